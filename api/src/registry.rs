@@ -672,10 +672,18 @@ pub struct DesiredWorkers {
     pub desired: u32,
 }
 
-#[derive(Clone, Debug)]
+/// A problem that needs an operator.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Alarm {
-    pub code: &'static str,
+    pub code: SmolStr,
     /// Wall clock, milliseconds since 1970.
     pub since_ms: u64,
+    /// The cause, the place and the remedy, for people.
     pub detail: String,
+}
+
+impl Alarm {
+    pub fn new(code: &str, since_ms: u64, detail: String) -> Self {
+        Self { code: code.into(), since_ms, detail }
+    }
 }

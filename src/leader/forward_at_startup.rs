@@ -164,6 +164,7 @@ mod tests {
     /// Returns the answer of a node: its cluster, and the leader that it names.
     fn answer(node: NodeId, cluster: &str, leader: Option<NodeId>) -> ProbeAnswer {
         ProbeAnswer {
+            members_at: 0,
             node,
             member: member("d"),
             list: ClusterList(BTreeMap::new()),

@@ -115,6 +115,7 @@ mod tests {
             made_from: "1=a:1".parse().expect("a list"),
             restore: restore.map(PathBuf::from),
             made_here: true,
+            joined_at: 0,
         });
         data.save(&identity).expect("saved");
         folder

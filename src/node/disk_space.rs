@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -50,6 +51,12 @@ pub struct Full {
     pub since_ms: u64,
     /// Message for users: which disks are full, and what to do.
     pub why: String,
+}
+
+impl Full {
+    pub fn alarm(self, code: &str) -> Alarm {
+        Alarm::new(code, self.since_ms, self.why)
+    }
 }
 
 impl DiskGuard {

@@ -43,6 +43,10 @@ pub struct ClusterIdentity {
     /// True if this disk created the cluster, and so may initialize Raft. A replacement disk may
     /// not: the cluster already has entries.
     pub made_here: bool,
+    /// Log index of a membership that includes this disk; 0 for the nodes with which the cluster
+    /// began. A later membership without this node means that the node was removed.
+    #[serde(default)]
+    pub joined_at: u64,
 }
 
 impl Identity {

@@ -204,7 +204,7 @@ impl Node {
     /// Returns the record of a cluster that this disk creates or joins now.
     pub fn new_cluster(&self, id: String, made_here: bool) -> ClusterIdentity {
         let (made_from, restore) = (self.cluster_list(), self.config.restore.clone());
-        ClusterIdentity { id, made_from, restore, made_here }
+        ClusterIdentity { id, made_from, restore, made_here, joined_at: 0 }
     }
 
     /// Permanently stores the cluster that this disk belongs to. Fails if the disk belongs to
@@ -253,17 +253,15 @@ impl Node {
         if both_are_new && question.list != self.config.cluster {
             *self.other_list.lock() = Some(question);
         }
-        let members = match self.running.get() {
-            Some(running) => running.members(),
-            None => BTreeMap::new(),
-        };
+        let membership = self.running.get().map(|running| running.membership()).unwrap_or_default();
         ProbeAnswer {
             node: self.config.node_id,
             member: self.member(),
             list: self.config.cluster.clone(),
             cluster_id: self.identity.borrow().cluster.as_ref().map(|c| c.id.clone()),
             running: self.running.get().is_some(),
-            members,
+            members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+            members_at: membership.log_id().map_or(0, |id| id.index),
             leader: self.running.get().and_then(|running| known_leader(&running.raft)),
             wall_ms: wall_ms(),
             level: LEVEL,
@@ -282,11 +280,12 @@ impl Node {
         if me.is_none_or(|member| member.disk_id != self.identity.borrow().disk_id) {
             return Err("this node's disk changed while the cluster was being created".into());
         }
-        self.store_joined_cluster(form.cluster_id).map_err(|e| e.to_string())
+        self.store_joined_cluster(form.cluster_id, 0).map_err(|e| e.to_string())
     }
 
-    /// Stores that this node joined a cluster created by another node.
-    pub fn store_joined_cluster(&self, id: String) -> std::io::Result<()> {
-        self.store_cluster(self.new_cluster(id, false))
+    /// Stores that this node joined a cluster created by another node. See
+    /// [`ClusterIdentity::joined_at`].
+    pub fn store_joined_cluster(&self, id: String, joined_at: u64) -> std::io::Result<()> {
+        self.store_cluster(ClusterIdentity { joined_at, ..self.new_cluster(id, false) })
     }
 }

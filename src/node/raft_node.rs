@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use roster_api::registry::{ClusterNodeAnswer, Unavailable};
+use roster_api::registry::{Alarm, ClusterNodeAnswer, Unavailable};
 use roster_api::traffic::Traffic;
 use roster_registry::command::LEVEL;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::{ApplyMeasures, LogStore, SnapshotStore};
-use roster_storage::raft_types::PeerNode;
+use roster_storage::raft_types::{PeerNode, StoredMembership};
 use roster_storage::version::Published;
 use tokio::time::{Instant, timeout};
 
@@ -66,11 +66,14 @@ pub struct RaftNode {
 }
 
 impl RaftNode {
+    /// Returns the newest membership in this node's log. It may not be committed yet.
+    pub fn membership(&self) -> Arc<StoredMembership> {
+        self.raft.server_metrics().borrow_watched().membership_config.clone()
+    }
+
     /// Returns the members known to this node, voters and standbys.
     pub fn members(&self) -> BTreeMap<NodeId, PeerNode> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().nodes().map(|(id, n)| (*id, n.clone())).collect()
+        self.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
     }
 
     pub fn other_voters(&self) -> Vec<NodeId> {
@@ -89,7 +92,6 @@ impl RaftNode {
         // answer to choose the next leader.
         self.disk.measure();
         let FullDisks { own: disk_full, majority: majority_full } = self.disk.full();
-        let (node, certificates) = (self.config.node_id, self.certificates.as_ref());
         StatusAnswer {
             node: self.own_answer(),
             can_lead: disk_full.is_none()
@@ -102,15 +104,22 @@ impl RaftNode {
                 .is_self()
                 .then(|| self.leases.heartbeats_per_second()),
             heartbeat_calls: self.forward.heartbeat_calls(),
-            shared_ids: self.leases.shared_ids.describe(self.leases.clock.now()),
-            certificate: certificates.and_then(|certificates| certificates.alarm(node)),
-            unused_certificate: certificates.and_then(|certificates| certificates.unused(node)),
-            slow_network: self.round_trips.alarm(),
-            wrong_address: self.check_addresses().err().map(|why| {
-                let started_at = process::started_at_seconds().unwrap_or_default();
-                ((started_at * 1000.0) as u64, why)
-            }),
+            alarms: self.own_alarms(),
         }
+    }
+
+    /// Returns the problems that only this node knows of, except a full disk.
+    fn own_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = Vec::from_iter(self.round_trips.alarm());
+        if let Err(why) = self.check_addresses() {
+            let started_ms = process::started_at_seconds().unwrap_or_default() * 1000.0;
+            alarms.push(Alarm::new("wrong-address", started_ms as u64, why));
+        }
+        for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
+            alarms.push(Alarm::new("shared-id", since_ms, detail));
+        }
+        alarms.extend(self.certificates.iter().flat_map(|it| it.alarms(self.config.node_id)));
+        alarms
     }
 
     fn own_answer(&self) -> ClusterNodeAnswer {

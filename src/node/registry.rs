@@ -19,16 +19,15 @@ use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
 use roster_storage::raft_types::PeerNode;
 use roster_storage::version::Version;
 
-use super::disk_space::Full;
 use super::identity::random_bytes;
 use super::raft_node::RaftNode;
+use super::round_trips::SLOW_NETWORK;
 use super::{Node, process};
 use crate::VERSION;
 use crate::leader::forward::{ForwardedOutcome, into_batch_answer, into_result};
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
 use crate::raft::rpc::{ForwardedHeartbeats, StatusAnswer};
-use crate::tls::CertificateAlarm;
 
 /// Maximum sessions per `last_heard` call to the leader. The leader needs less than 2 ms for such a
 /// call.
@@ -389,41 +388,12 @@ impl roster_api::registry::Node for Node {
                 answer: answer.as_ref().map(|answer| answer.node.clone()),
             })
             .collect();
-        let alarm = |code, full: Full| Alarm { code, since_ms: full.since_ms, detail: full.why };
-        let disks_full =
-            answers.iter().filter_map(|(.., answer)| answer.as_ref()?.disk_full.clone());
-        let disks_full = disks_full.map(|full| alarm("disk-full", full));
-        let read_only = running.disk.full().majority.map(|full| alarm("read-only", full));
-        let shared_ids = answers.iter().flat_map(|(.., answer)| answer).flat_map(|answer| {
-            let of_node = answer.shared_ids.iter();
-            of_node.map(|(since_ms, detail)| Alarm {
-                code: "shared-id",
-                since_ms: *since_ms,
-                detail: detail.clone(),
-            })
-        });
-        let certificates = answers.iter().filter_map(|(.., answer)| {
-            let CertificateAlarm { since_ms, detail } = answer.as_ref()?.certificate.clone()?;
-            Some(Alarm { code: "certificate-expires", since_ms, detail })
-        });
-        let reported = |code, by: fn(&StatusAnswer) -> Option<&(u64, String)>| {
-            let found = answers.iter().filter_map(move |(.., answer)| by(answer.as_ref()?));
-            found.map(move |(since_ms, detail)| Alarm {
-                code,
-                since_ms: *since_ms,
-                detail: detail.clone(),
-            })
-        };
-        let wrong_addresses = reported("wrong-address", |answer| answer.wrong_address.as_ref());
-        let unused_certificates =
-            reported("certificate-unused", |answer| answer.unused_certificate.as_ref());
-        // Distant nodes all report the same distance.
-        let slow_network = reported("slow-network", |answer| answer.slow_network.as_ref()).next();
-        let of_disks = read_only.into_iter().chain(disks_full);
         let voters = || nodes.iter().filter(|node| node.votes);
         let answered = voters().filter(|node| node.answer.is_some()).count();
-        let of_network = running.leaders.alarm(answered, voters().count()).into_iter();
-        let of_network = of_network.chain(slow_network);
+        let answers: Vec<_> = answers.into_iter().filter_map(|(.., answer)| answer).collect();
+        let mut alarms = Vec::from_iter(running.leaders.alarm(answered, voters().count()));
+        alarms.extend(running.disk.full().majority.map(|full| full.alarm("read-only")));
+        alarms.extend(reported_alarms(&answers));
         ClusterStatus {
             cluster_id,
             voters: running.wanted_voters(nodes.len()),
@@ -431,16 +401,19 @@ impl roster_api::registry::Node for Node {
             leader: running.leaders.leader(),
             term: running.term(),
             nodes,
-            alarms: of_network
-                .chain(of_disks)
-                .chain(wrong_addresses)
-                .chain(shared_ids)
-                .chain(certificates)
-                .chain(unused_certificates)
-                .collect(),
-            heartbeats_per_second: answers
-                .into_iter()
-                .find_map(|(.., answer)| answer?.heartbeats_per_second),
+            alarms,
+            heartbeats_per_second: answers.iter().find_map(|answer| answer.heartbeats_per_second),
         }
     }
+}
+
+/// Returns the alarms in the answers of all nodes.
+fn reported_alarms(answers: &[StatusAnswer]) -> impl Iterator<Item = Alarm> {
+    let full_disks = answers.iter().filter_map(|answer| answer.disk_full.clone());
+    let others = answers.iter().flat_map(|answer| &answer.alarms).cloned();
+    let (slow_network, others): (Vec<_>, Vec<_>) =
+        others.partition(|alarm| alarm.code == SLOW_NETWORK);
+    // Distant nodes all report the same distance.
+    let slow_network = slow_network.into_iter().take(1);
+    slow_network.chain(full_disks.map(|full| full.alarm("disk-full"))).chain(others)
 }

@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 
 use crate::wall_ms;
+
+/// Code of the alarm.
+pub const SLOW_NETWORK: &str = "slow-network";
 
 /// Number of latest answers that are kept per node. The fastest of them counts as the round trip: a
 /// busy node sometimes answers late, a distant one always does.
@@ -96,10 +100,9 @@ impl RoundTrips {
         }
     }
 
-    /// Returns the start of the alarm, in milliseconds since 1970, and a description for people.
-    pub fn alarm(&self) -> Option<(u64, String)> {
+    pub fn alarm(&self) -> Option<Alarm> {
         let state = self.state.lock();
-        Some((state.too_long_since_ms?, self.problem(&state)?))
+        Some(Alarm::new(SLOW_NETWORK, state.too_long_since_ms?, self.problem(&state)?))
     }
 
     fn problem(&self, state: &State) -> Option<String> {
@@ -137,7 +140,7 @@ mod tests {
             for ms in [[fastest_ms].as_slice(), &[others_ms; ANSWERS - 1]].concat() {
                 round_trips.record(to, Duration::from_millis(ms));
             }
-            round_trips.alarm().map(|(_, detail)| detail)
+            round_trips.alarm().map(|alarm| alarm.detail)
         };
         assert_eq!(after(2, 150, 170), None);
         assert_eq!(after(3, 10, 400), None, "all but one answer were late");

@@ -513,7 +513,7 @@ async fn start_raft(
     let identity = node.identity();
     let disk_id = identity.disk_id.clone();
     Ok(Arc::new(RaftNode {
-        candidacy: Arc::new(Candidacy::new(raft.clone(), disk_id, node.removal.clone())),
+        candidacy: Arc::new(Candidacy::new(raft.clone(), disk_id)),
         round_trips: RoundTrips::new(config.node_id, config.election_timeout),
         traffic: node.traffic.clone(),
         samples: Samples::default(),

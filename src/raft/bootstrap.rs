@@ -354,7 +354,7 @@ async fn join(
     let disk_id = node.identity().disk_id;
     match answer.members.get(&config.node_id) {
         Some(member) if member.disk_id == disk_id => {
-            node.store_joined_cluster(cluster_id.into())?;
+            node.store_joined_cluster(cluster_id.into(), answer.members_at)?;
         }
         None if answer.members.is_empty() => wait_for_members(node, cluster_id, answers),
         Some(_) | None if config.replace_disk => {

@@ -10,7 +10,6 @@ use roster_registry::names::NodeId;
 use roster_storage::raft_types::StoredMembership;
 use tokio::time::sleep;
 
-use super::removal::Removal;
 use super::{Raft, known_leader};
 
 /// Number of election timeouts for which a leader may be silent before Raft's own election timer
@@ -35,13 +34,12 @@ pub struct Candidacy {
     is_drained: AtomicBool,
     /// Set by [`Self::follow_patience`].
     is_patient: AtomicBool,
-    removal: Arc<Removal>,
 }
 
 impl Candidacy {
-    pub fn new(raft: Raft, disk_id: String, removal: Arc<Removal>) -> Self {
+    pub fn new(raft: Raft, disk_id: String) -> Self {
         let (is_drained, is_patient) = Default::default();
-        Self { raft, disk_id, is_drained, is_patient, removal }
+        Self { raft, disk_id, is_drained, is_patient }
     }
 
     pub fn is_allowed(&self) -> bool {
@@ -133,10 +131,6 @@ impl Candidacy {
                 if *members.log_id() != logged {
                     logged = *members.log_id();
                     log_members(members);
-                }
-                let own = members.membership().get_node(self.raft.node_id());
-                if own.is_some_and(|own| own.disk_id == self.disk_id) {
-                    self.removal.note_members(members.log_id().map_or(0, |id| id.index));
                 }
             }
             self.apply();

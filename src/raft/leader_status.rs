@@ -139,7 +139,7 @@ impl LeaderStatus {
             );
             ("no-quorum", detail)
         };
-        Some(Alarm { code, since_ms: self.without_leader_since_ms(), detail })
+        Some(Alarm::new(code, self.without_leader_since_ms(), detail))
     }
 
     /// Returns the start of the time without a leader, in milliseconds since 1970.

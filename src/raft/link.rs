@@ -89,10 +89,11 @@ impl PeerIdentity {
         let request = request
             .header(header::FROM, identity.node_id)
             .header(header::FROM_DISK, &identity.disk_id)
-            .header(header::TO_DISK, to_disk)
-            .header(header::MEMBERS_AT, self.removal.members_at());
+            .header(header::TO_DISK, to_disk);
         match &identity.cluster {
-            Some(cluster) => request.header(header::CLUSTER, &cluster.id),
+            Some(cluster) => request
+                .header(header::CLUSTER, &cluster.id)
+                .header(header::JOINED_AT, cluster.joined_at),
             None => request,
         }
     }

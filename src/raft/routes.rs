@@ -154,7 +154,7 @@ struct Caller<'a> {
     from: &'a str,
     from_disk: &'a str,
     to_disk: &'a str,
-    members_at: &'a str,
+    joined_at: &'a str,
 }
 
 impl<'a> Caller<'a> {
@@ -165,7 +165,7 @@ impl<'a> Caller<'a> {
             from: text(header::FROM),
             from_disk: text(header::FROM_DISK),
             to_disk: text(header::TO_DISK),
-            members_at: text(header::MEMBERS_AT),
+            joined_at: text(header::JOINED_AT),
         }
     }
 
@@ -208,16 +208,16 @@ impl<'a> Caller<'a> {
     }
 
     /// Returns whether the caller was removed: the committed membership does not include it, and is
-    /// newer than the one that the caller knows.
+    /// newer than the one with which the caller joined.
     fn was_removed(&self, running: &RaftNode, from: NodeId) -> bool {
         let metrics = running.raft.metrics();
         let metrics = metrics.borrow_watched();
         let committed = &metrics.committed_membership_config;
         committed.membership().get_node(&from).is_none()
             && self
-                .members_at
+                .joined_at
                 .parse()
-                .is_ok_and(|known_at| committed.log_id().is_some_and(|id| id.index > known_at))
+                .is_ok_and(|joined_at| committed.log_id().is_some_and(|id| id.index > joined_at))
     }
 
     /// Returns the caller's node id, or an error if it sent none.

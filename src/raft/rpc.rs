@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use roster_api::heartbeat_batch::{BodyAnswer, HeartbeatBatchBody};
-use roster_api::registry::{ClusterNodeAnswer, Heartbeat, HeartbeatError, NodeChange, Renewed};
+use roster_api::registry::{
+    Alarm, ClusterNodeAnswer, Heartbeat, HeartbeatError, NodeChange, Renewed,
+};
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{PeerNode, SnapshotMeta, Vote};
@@ -16,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use crate::config::ClusterList;
 use crate::leader::heartbeat_calls::HeartbeatCalls;
 use crate::node::disk_space::Full;
-use crate::tls::CertificateAlarm;
 
 /// Paths of the peer port.
 pub mod path {
@@ -46,8 +47,9 @@ pub mod header {
     pub const FROM_DISK: &str = "roster-from-disk";
     /// Disk id of the called node according to the caller's membership.
     pub const TO_DISK: &str = "roster-to-disk";
-    /// Log index of the newest membership in which the caller knows itself.
-    pub const MEMBERS_AT: &str = "roster-members-at";
+    /// Log index of a membership that includes the caller. With it, the called node can tell a
+    /// caller that was removed from one that was just added.
+    pub const JOINED_AT: &str = "roster-joined-at";
 }
 
 /// Probe of another node's identity, sent before a cluster exists and by members whose Raft does
@@ -73,6 +75,9 @@ pub struct ProbeAnswer {
     pub running: bool,
     /// Members known to the answering node; empty before Raft is initialized.
     pub members: BTreeMap<NodeId, PeerNode>,
+    /// Log index of the entry with these members.
+    #[serde(default)]
+    pub members_at: u64,
     pub leader: Option<NodeId>,
     /// Wall clock of the answering node, in milliseconds since 1970.
     #[serde(default)]
@@ -174,23 +179,9 @@ pub struct StatusAnswer {
     pub heartbeats_per_second: Option<u64>,
     /// Heartbeat requests received from clients.
     pub heartbeat_calls: HeartbeatCalls,
-    /// Instance ids that several processes use, known only to the leader: the time at which that
-    /// began, in milliseconds since 1970, and a description for people.
+    /// Problems that only this node knows of.
     #[serde(default)]
-    pub shared_ids: Vec<(u64, String)>,
-    /// Set while a certificate of this node expires soon.
-    #[serde(default)]
-    pub certificate: Option<CertificateAlarm>,
-    /// Set if the node was started with another address than the cluster knows: the time of that
-    /// start, in milliseconds since 1970, and a description for people.
-    #[serde(default)]
-    pub wrong_address: Option<(u64, String)>,
-    /// Set while the node does not use its new certificate files, in the same form.
-    #[serde(default)]
-    pub unused_certificate: Option<(u64, String)>,
-    /// Set while a round trip from this node is too long for the election timeout, in the same form.
-    #[serde(default)]
-    pub slow_network: Option<(u64, String)>,
+    pub alarms: Vec<Alarm>,
 }
 
 /// Header of a transferred snapshot, sent before its bytes and preceded by its own length in four

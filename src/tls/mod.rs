@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, Error, PeerIncompatible};
-use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::{spawn_blocking, yield_now};
@@ -47,14 +47,6 @@ const KEY_EXCHANGES: usize = 4;
 
 /// Time between the start of the alarm and the expiry of the certificate.
 const ALARM_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-
-/// Says that a certificate of a node expires soon.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CertificateAlarm {
-    /// Wall clock, milliseconds since 1970.
-    pub since_ms: u64,
-    pub detail: String,
-}
 
 /// Encryption of the connections to the ports of a node and between nodes.
 #[derive(Clone, Debug, Default)]
@@ -143,16 +135,19 @@ impl Certificates {
         }
     }
 
-    /// Returns since when this node does not use its new certificate files, in milliseconds since
-    /// 1970, and a description for people; `None` if it uses the files in its folder.
-    pub fn unused(&self, node: NodeId) -> Option<(u64, String)> {
+    /// Returns the alarms about the certificates of this node.
+    pub fn alarms(&self, node: NodeId) -> impl Iterator<Item = Alarm> {
+        [self.expiry_alarm(node), self.unused_alarm(node)].into_iter().flatten()
+    }
+
+    fn unused_alarm(&self, node: NodeId) -> Option<Alarm> {
         let (since_ms, why) = self.unused.lock().clone()?;
         let folder = self.folder.display();
         let detail = format!(
             "node {node} does not use the new certificates in {folder}: {why}. It keeps the earlier ones \
              until it stops, and would not start again"
         );
-        Some((since_ms, detail))
+        Some(Alarm::new("certificate-unused", since_ms, detail))
     }
 
     /// Returns the time at which the first certificate expires, in seconds since 1970.
@@ -160,17 +155,16 @@ impl Certificates {
         self.current.load().expires_at
     }
 
-    /// Returns the alarm of this node, if a certificate expires soon.
-    pub fn alarm(&self, node: NodeId) -> Option<CertificateAlarm> {
+    fn expiry_alarm(&self, node: NodeId) -> Option<Alarm> {
         let expires_at = self.expires_at();
         let since_ms = expires_at.saturating_sub(ALARM_BEFORE.as_secs()).saturating_mul(1_000);
-        (since_ms <= wall_ms()).then(|| CertificateAlarm {
-            since_ms,
-            detail: format!(
+        (since_ms <= wall_ms()).then(|| {
+            let detail = format!(
                 "a certificate of node {node} expires on {}; replace the files in {} there",
                 folder::date(expires_at),
                 self.folder.display()
-            ),
+            );
+            Alarm::new("certificate-expires", since_ms, detail)
         })
     }
 

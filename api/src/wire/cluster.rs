@@ -276,7 +276,7 @@ impl MemberView {
 /// An alarm of the cluster.
 #[derive(Serialize, ToSchema)]
 struct AlarmView {
-    code: &'static str,
+    code: String,
     since: Moment,
     /// The cause, the place and the remedy, for people.
     detail: String,
@@ -284,6 +284,6 @@ struct AlarmView {
 
 impl From<Alarm> for AlarmView {
     fn from(alarm: Alarm) -> Self {
-        Self { code: alarm.code, since: Moment(alarm.since_ms), detail: alarm.detail }
+        Self { code: alarm.code.into(), since: Moment(alarm.since_ms), detail: alarm.detail }
     }
 }

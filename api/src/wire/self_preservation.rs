@@ -234,7 +234,7 @@ pub(crate) fn alarms(catalog: &Catalog) -> Vec<Alarm> {
             "{more} more apps or nodes with fewer expired instances are in self-preservation (`roster \
              top` shows which apps have suspect instances)"
         );
-        alarms.push(Alarm { code: SELF_PRESERVATION, since_ms, detail });
+        alarms.push(Alarm::new(SELF_PRESERVATION, since_ms, detail));
     }
     alarms
 }
@@ -274,7 +274,7 @@ fn alarm(
     let detail = format!(
         "{missing} of {of} instances{whose} stopped sending heartbeats within a short time. {then}"
     );
-    Alarm { code: SELF_PRESERVATION, since_ms: self_preservation.since_ms, detail }
+    Alarm::new(SELF_PRESERVATION, self_preservation.since_ms, detail)
 }
 
 /// An override of self-preservation, for all apps or for one.

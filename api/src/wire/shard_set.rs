@@ -232,7 +232,7 @@ pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
              instance of app {workers} is in service. Start one, or put one that is draining or in \
              maintenance back into service (roster instance resume)"
         );
-        Some(Alarm { code: "no-workers", since_ms, detail })
+        Some(Alarm::new("no-workers", since_ms, detail))
     })
 }
 

@@ -149,6 +149,11 @@ async fn the_only_voter_can_be_replaced_by_another_node() {
     })
     .await;
     client.at(next).get("/v1/apps/pay/instances/before").await.expect("it is still there");
+
+    // Unlike other removed nodes, this one has the entry with its removal in its own log.
+    cluster.start(1, &[]);
+    let (status, log) = cluster.ends(1, ENDS_WITHIN).await;
+    assert_eq!(status.code(), USAGE, "{log}");
 }
 
 #[tokio::test]

@@ -491,7 +491,7 @@ impl Node for SingleNode {
             term: 1,
             level: LEVEL,
             nodes: vec![node(1, Some(answer)), node(2, None)],
-            alarms: vec![Alarm { code: "disk-full", since_ms: STARTED_MS, detail: "low".into() }],
+            alarms: vec![Alarm::new("disk-full", STARTED_MS, "low".into())],
             heartbeats_per_second: Some(3),
             voters: 2,
         }
