@@ -125,8 +125,9 @@ impl Progress {
     }
 }
 
-/// Triggers a snapshot after enough new entries or bytes of the Raft log. The limits are slightly
-/// higher on each further node, so that the nodes do not all write at the same time.
+/// Triggers a snapshot after enough new entries or bytes of the Raft log, or if the newest one is
+/// damaged. The limits are slightly higher on each further node, so that the nodes do not all write
+/// at the same time.
 ///
 /// The byte limit is at least the size of the newest snapshot. Otherwise a large, growing state
 /// would be written again after each small part; with this limit, it is written about twice in
@@ -146,7 +147,8 @@ async fn snapshot_if_due(
     let limit = running.config.snapshot_every_bytes.max(newest);
     let new = progress.applied.saturating_sub(progress.snapshot);
     let is_due = new >= staggered(running.config.snapshot_every)
-        || (new > 0 && growth.bytes >= staggered(limit));
+        || (new > 0 && growth.bytes >= staggered(limit))
+        || running.snapshots.newest().is_some_and(|snapshot| snapshot.is_damaged());
     // Without room, the log grows until the disk counts as full: a snapshot that fails would stop
     // the node. Most new entries replace earlier ones, so the state hardly grows by more than a
     // quarter, or 64 MiB.

@@ -241,6 +241,9 @@ impl Client {
         let Ok(one_at_a_time) = self.sending.acquire().await else {
             return Err(unreachable(&CallError::NotSent("the node is stopping".into())));
         };
+        if snapshot.is_damaged() {
+            return Err(unreachable(&CallError::NotSent("the snapshot is damaged".into())));
+        }
         let (bytes, index) = (snapshot.bytes, snapshot.index());
         if self.problem.recent().is_none() {
             tracing::info!(peer = %self.link, bytes, index, "sending snapshot");
@@ -304,14 +307,13 @@ fn snapshot_body(
     first.put_slice(&head);
     let (pieces, received) = mpsc::channel::<std::io::Result<Bytes>>(SNAPSHOT_CHUNKS_AHEAD);
     tokio::task::spawn_blocking(move || {
-        let mut next = Ok(first.freeze());
-        let mut offset = 0;
-        while pieces.blocking_send(next).is_ok() && offset < snapshot.bytes {
-            next = snapshot
-                .read_at(offset, SNAPSHOT_CHUNK_BYTES)
-                .map(Bytes::from)
-                .map_err(std::io::Error::from);
-            offset += next.as_ref().map_or(snapshot.bytes, |piece| piece.len() as u64);
+        let take = |piece: Bytes| pieces.blocking_send(Ok(piece)).is_ok();
+        if take(first.freeze())
+            && let Err(e) = snapshot.send(SNAPSHOT_CHUNK_BYTES, |piece| take(piece.into()))
+        {
+            tracing::error!("{e}. This node writes a new snapshot; check its disk");
+            // The receiver is gone if the call has ended already.
+            drop(pieces.blocking_send(Err(e.into())));
         }
     });
     let frames = futures::stream::unfold((received, progress), |(mut received, progress)| async {

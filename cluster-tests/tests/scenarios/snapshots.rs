@@ -1,4 +1,4 @@
-//! The times at which nodes write snapshots, and snapshots from a faulty sender.
+//! The times at which nodes write snapshots, damaged snapshots, and snapshots from a faulty sender.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::client::instance;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::faults::flip_a_bit;
 use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
-use crate::{newest_snapshot, three_nodes};
+use crate::{newest_snapshot, newest_snapshot_file, three_nodes};
 
 /// The number of entries alone would not cause a snapshot: there are few, but large ones.
 #[tokio::test]
@@ -64,6 +65,20 @@ async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
         of_all,
         "a snapshot was written after half of the log that it takes"
     );
+}
+
+#[tokio::test]
+async fn a_leader_replaces_its_damaged_snapshot_for_a_new_node() {
+    let mut cluster = three_nodes().nodes(1).start().await;
+    cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
+    let file = newest_snapshot_file(&cluster.data_dir(1).join("snapshots")).expect("a snapshot");
+    flip_a_bit(&file, fs::read(&file).expect("its bytes").len() / 2);
+
+    let added = cluster.join(1);
+    cluster.ready().await;
+    cluster.client().at(added).get(&instance("pay", "a")).await.expect("it has the state");
+    let log = cluster.last_log(1);
+    assert!(log.contains("it has changed since it was written"), "{log}");
 }
 
 /// A node receives one snapshot at a time, so a sender that died must not block the next one.

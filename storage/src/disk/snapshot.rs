@@ -11,7 +11,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
@@ -54,6 +54,8 @@ pub struct SnapshotFile {
     pub file: Arc<File>,
     /// Deletes the file if the snapshot is dropped before it is installed.
     unfinished: Option<Arc<TempFile>>,
+    /// Set once [`Self::send`] has found that the file no longer has the bytes that were written.
+    is_damaged: Arc<AtomicBool>,
 }
 
 impl SnapshotFile {
@@ -105,6 +107,7 @@ impl SnapshotFile {
             checksum: sum.checksum,
             file: Arc::new(file),
             unfinished: None,
+            is_damaged: Arc::default(),
         };
         Ok(Some((snapshot, version)))
     }
@@ -126,6 +129,40 @@ impl SnapshotFile {
         let mut bytes = vec![0; length.min(left)];
         self.file.read_exact_at(&mut bytes, offset).map_err(DiskError::io("read", &self.path))?;
         Ok(bytes)
+    }
+
+    /// Passes the file to `take` in pieces of `length` bytes, until `take` returns false.
+    ///
+    /// # Errors
+    /// The file cannot be read, or does not match its checksum. The next snapshot then replaces it,
+    /// even if the state has not changed.
+    pub fn send(
+        &self,
+        length: usize,
+        mut take: impl FnMut(Vec<u8>) -> bool,
+    ) -> Result<(), DiskError> {
+        let mark_damaged = |e| {
+            self.is_damaged.store(true, Ordering::Relaxed);
+            e
+        };
+        let mut sent = Checksummed::new(());
+        while sent.sum().bytes < self.bytes {
+            let piece = self.read_at(sent.sum().bytes, length).map_err(mark_damaged)?;
+            sent.count(&piece);
+            if !take(piece) {
+                return Ok(());
+            }
+        }
+        if sent.sum().checksum != self.checksum {
+            let changed = io::Error::other("it has changed since it was written");
+            return Err(mark_damaged(DiskError::io("read", &self.path)(changed)));
+        }
+        Ok(())
+    }
+
+    /// Returns whether [`Self::send`] has found damage.
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
     }
 
     /// The index of the last log entry that the snapshot includes.
@@ -168,6 +205,7 @@ impl SnapshotFile {
             checksum: sum.checksum,
             file: temp_file.file.clone(),
             unfinished: Some(Arc::new(temp_file)),
+            is_damaged: Arc::default(),
         }
     }
 }

@@ -90,7 +90,7 @@ impl<T> Checksummed<T> {
         &self.inner
     }
 
-    fn count(&mut self, bytes: &[u8]) {
+    pub fn count(&mut self, bytes: &[u8]) {
         self.hash.write(bytes);
         self.bytes += bytes.len() as u64;
     }

@@ -65,10 +65,10 @@ impl SnapshotStore {
         &self.measures
     }
 
-    /// Writes a snapshot of a version, unless a snapshot of this or a later version exists. Does
-    /// not hold the lock while writing.
+    /// Writes a snapshot of a version, unless an intact snapshot of this or a later version exists.
+    /// Does not hold the lock while writing.
     fn write(&self, version: &Version) -> Result<SnapshotFile, DiskError> {
-        match self.newest() {
+        match self.newest().filter(|newest| !newest.is_damaged()) {
             Some(newest) if newest.meta.last_log_id >= version.applied => Ok(newest),
             Some(_) | None => {
                 let since = Stopwatch::start();
