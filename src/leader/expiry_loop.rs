@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use roster_api::registry::SelfPreservationSettings;
 use roster_registry::command::Command;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::Leader;
 use super::evictor::Evictor;
@@ -55,11 +55,15 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         ticks.tick().await;
         // The lease clock does not tick while the leadership is unconfirmed. So that time counts as
         // the leader's own delay, not as missing heartbeats (rule 5 in `leases`).
+        let asked = Instant::now();
         match leader.confirm().await {
             Ok(confirmed) if confirmed.term == term => {}
             Ok(_) => return,
             Err(_) => continue,
         }
+        // If the other nodes are far away, each confirmation takes one or two round trips. That time
+        // is no delay, since heartbeats are accepted meanwhile.
+        let confirmation_ms = (asked.elapsed() * 2).min(leader.lease).as_millis() as u64;
         // Nodes without disk space report that they are not ready, so clients may find no node for
         // their heartbeats. The clock does not tick then either: sessions get the rest of their TTL
         // once the cluster accepts writes again.
@@ -68,10 +72,9 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         }
         evictor.turn(&mut clock).await;
         let_time_pass(leader, term).await;
-        if evictor.is_idle()
-            && let Some(pause_ms) = pause_ms(leader, &table, clock.tick())
-        {
-            clock.tick_before_pause(pause_ms);
+        let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());
+        clock.tick_before_pause(pause_ms.unwrap_or(SLOT_MS) + confirmation_ms);
+        if let Some(pause_ms) = pause_ms {
             drop(timeout(Duration::from_millis(pause_ms), changes.next()).await);
         }
     }
