@@ -170,7 +170,7 @@ impl Runner<'_> {
 
 fn line(load: &Load, measured: &Measured, cpu: f64) -> String {
     format!(
-        "{:<44} {:>10.0} {:>9.2} {:>9.2} {:>15.4}",
+        "{:<44} {:>10.0} {:>9.2} {:>9.2} {:>15.7}",
         load.name,
         measured.operations as f64 / measured.seconds,
         measured.percentile_ms(0.50),
