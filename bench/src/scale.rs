@@ -8,10 +8,11 @@ mod figures;
 mod fill;
 mod lateness;
 mod machine;
+mod metadata;
+mod operations;
 mod outage;
 mod roster;
 mod servers;
-mod system;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -34,7 +35,6 @@ use crate::scale::fill::{
 use crate::scale::machine::Machine;
 use crate::scale::roster::{HEARTBEATS_AT_ONCE, REGISTERED_AT_ONCE, Roster};
 use crate::scale::servers::Servers;
-use crate::scale::system::System;
 use crate::{MANY, delete_app, prepare, register_job};
 
 /// Number of instances in the smaller fleet, with which some figures are measured as well.
@@ -63,6 +63,9 @@ pub struct Options {
     /// Number of times the leader is killed to measure write outages
     #[arg(long, default_value_t = 20, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000))]
     kills: u64,
+    /// Number of times the leadership is transferred to measure write outages
+    #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000))]
+    transfers: u64,
     /// Number of instances that stop sending heartbeats, to measure the delay of their eviction
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     tries: u64,
@@ -81,6 +84,7 @@ pub struct Options {
 struct Plan {
     fleet: usize,
     kills: usize,
+    transfers: usize,
     tries: usize,
     duration: Duration,
     figures: Vec<Figure>,
@@ -146,6 +150,7 @@ fn plan(options: &Options, duration: Duration, only: Option<&str>) -> Result<Pla
     Ok(Plan {
         fleet: options.instances as usize,
         kills: options.kills as usize,
+        transfers: options.transfers as usize,
         tries: options.tries as usize,
         duration,
         figures,
@@ -164,7 +169,7 @@ fn print_environment(machine: &Machine, plan: &Plan) {
     say(&format!(
         "{} instances, {} bytes of metadata each; {} per load; the load generator runs on the same cores",
         grouped(plan.fleet as f64),
-        system::METADATA_BYTES,
+        metadata::METADATA_BYTES,
         humantime::format_duration(plan.duration)
     ));
     if !crate::IS_OPTIMIZED {
@@ -240,7 +245,7 @@ fn write_json(
         debug_build: cfg!(debug_assertions),
         machine,
         instances: plan.fleet,
-        metadata_bytes: system::METADATA_BYTES,
+        metadata_bytes: metadata::METADATA_BYTES,
         load_ms: plan.duration.as_millis(),
         figures,
     };
@@ -252,8 +257,8 @@ fn write_json(
 /// those for which nodes are killed.
 async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     use Figure::{Memory, MemorySmall, Restart, RestartSmall};
-    let system = Roster { program: plan.program.clone(), fleet: plan.fleet };
-    let mut servers = Servers::start(system, &plan.folder).await?;
+    let roster = Roster { program: plan.program.clone(), fleet: plan.fleet };
+    let mut servers = Servers::start(roster, &plan.folder).await?;
     outages(plan, &mut servers, sink).await;
     let outages_only = [Figure::OutageMedian, Figure::OutageWorst];
     if plan.figures.iter().all(|figure| outages_only.contains(figure)) {
@@ -285,7 +290,13 @@ async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     loads(plan, &mut servers, sink).await;
     evictions(plan, &mut servers, sink).await;
     evictions_under_load(plan, &mut servers, sink).await;
+    transfers(plan, &mut servers, sink).await;
     new_leader(plan, &mut servers, sink).await;
+    if plan.wants(&[Figure::NewVoter]) {
+        let replaced = operations::replace_disk(&mut servers).await;
+        sink.put(&[Figure::NewVoter], replaced, |took, all| all.set(Figure::NewVoter, took));
+    }
+    backup_and_restore(plan, &mut servers, sink).await;
     Ok(())
 }
 
@@ -297,9 +308,9 @@ struct Loading {
     note: String,
 }
 
-async fn load<S: System>(
+async fn load(
     plan: &Plan,
-    servers: &mut Servers<S>,
+    servers: &mut Servers,
     job: Job,
     connections: usize,
     per_call: usize,
@@ -348,13 +359,13 @@ fn put_cpu(sink: &Sink, figure: Figure, load: Result<Loading, String>) {
     });
 }
 
-async fn outages<S: System>(plan: &Plan, servers: &mut Servers<S>, sink: &Sink) {
+async fn outages(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     let figures = [Figure::OutageMedian, Figure::OutageWorst];
     if !plan.wants(&figures) {
         return;
     }
-    let system = servers.system.clone();
-    let probe: outage::Probe = Arc::new(move |number| system.write(number));
+    let roster = servers.roster.clone();
+    let probe: outage::Probe = Arc::new(move |number| roster.write(number));
     let outages = outage::after_kills(servers, plan.kills, &probe).await;
     sink.put(&figures, outages, |outages, measured| {
         measured.set(Figure::OutageMedian, percentile(&outages, 0.50));
@@ -371,9 +382,9 @@ fn percentile(sorted: &[f64], part: f64) -> f64 {
 
 /// Measures the memory per instance and the time of a restart. `grown` has the memory of each node
 /// without instances, and the number of instances now.
-async fn memory_and_restart<S: System>(
+async fn memory_and_restart(
     plan: &Plan,
-    servers: &mut Servers<S>,
+    servers: &mut Servers,
     grown: (&[u64], usize),
     [memory, restart]: [Figure; 2],
     sink: &Sink,
@@ -406,13 +417,13 @@ async fn memory_and_restart<S: System>(
     }
 }
 
-async fn loads(plan: &Plan, servers: &mut Servers<Roster>, sink: &Sink) {
+async fn loads(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     use Figure::{HeartbeatCpu, HeartbeatsBatched, HeartbeatsBatchedCpu, ListCpu, Register};
     if plan.wants(&[ListCpu]) {
         put_cpu(sink, ListCpu, list(plan, servers).await);
     }
     if plan.wants(&[HeartbeatCpu]) {
-        let job = servers.system.any_heartbeat();
+        let job = servers.roster.any_heartbeat();
         put_cpu(sink, HeartbeatCpu, load(plan, servers, job, MANY, 1, 1).await);
     }
     let batched = [HeartbeatsBatched, HeartbeatsBatchedCpu];
@@ -434,7 +445,7 @@ async fn loads(plan: &Plan, servers: &mut Servers<Roster>, sink: &Sink) {
     }
 }
 
-async fn list(plan: &Plan, servers: &mut Servers<Roster>) -> Result<Loading, String> {
+async fn list(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
     servers.ensure_up().await?;
     prepare(&ClusterConnection::open(servers.addresses().join(",")), "scale")
         .await
@@ -445,9 +456,9 @@ async fn list(plan: &Plan, servers: &mut Servers<Roster>) -> Result<Loading, Str
 
 /// Measures batches of heartbeats that the nodes have already parsed once, which is the usual case,
 /// since clients send the same batch again and again. The note has the rate for new batches.
-async fn batches(plan: &Plan, servers: &mut Servers<Roster>) -> Result<Loading, String> {
+async fn batches(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
     servers.ensure_up().await?;
-    let calls = servers.system.all_heartbeats();
+    let calls = servers.roster.all_heartbeats();
     let read = send_each(&servers.addresses(), &calls, BATCHING).await?;
     let at_first = plan.fleet as f64 / read.as_secs_f64();
     let job: Job =
@@ -459,13 +470,13 @@ async fn batches(plan: &Plan, servers: &mut Servers<Roster>) -> Result<Loading, 
     Ok(heartbeats)
 }
 
-async fn register(plan: &Plan, servers: &mut Servers<Roster>) -> Result<Loading, String> {
+async fn register(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
     let loaded = load(plan, servers, register_job("single".into()), MANY, 1, 1).await?;
     delete_app(&servers.addresses(), "single").await;
     Ok(loaded)
 }
 
-async fn evictions<S: System>(plan: &Plan, servers: &mut Servers<S>, sink: &Sink) {
+async fn evictions(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     let figures = [Figure::EvictionMedian, Figure::EvictionWorst];
     if !plan.wants(&figures) {
         return;
@@ -489,14 +500,14 @@ fn extremes(late: &[f64]) -> String {
     format!("of {} instances, from {first:.0} to {last:.0} ms late{early}", late.len())
 }
 
-async fn evictions_under_load(plan: &Plan, servers: &mut Servers<Roster>, sink: &Sink) {
+async fn evictions_under_load(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     let figure = Figure::EvictionBusy;
     if !plan.wants(&[figure]) {
         return;
     }
     let evicted = async {
         servers.ensure_up().await?;
-        let calls = servers.system.all_heartbeats();
+        let calls = servers.roster.all_heartbeats();
         let per_call = HEARTBEATS_AT_ONCE.min(plan.fleet);
         let heartbeats =
             HeartbeatLoad::start(&servers.addresses(), calls, per_call, HEARTBEAT_EVERY).await?;
@@ -519,15 +530,50 @@ async fn evictions_under_load(plan: &Plan, servers: &mut Servers<Roster>, sink: 
     });
 }
 
-async fn new_leader(plan: &Plan, servers: &mut Servers<Roster>, sink: &Sink) {
+async fn new_leader(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     let figure = Figure::NewLeader;
     if !plan.wants(&[figure]) {
         return;
     }
-    let system = servers.system.clone();
-    let probe: outage::Probe = Arc::new(move |number| system.heartbeat(number));
+    let roster = servers.roster.clone();
+    let probe: outage::Probe = Arc::new(move |number| roster.heartbeat(number));
     let outages = outage::after_kills(servers, 1, &probe).await;
     sink.put(&[figure], outages, |outages, measured| {
         measured.set(figure, percentile(&outages, 1.0));
     });
+}
+
+async fn transfers(plan: &Plan, servers: &mut Servers, sink: &Sink) {
+    let figures = [Figure::TransferMedian, Figure::TransferWorst];
+    if !plan.wants(&figures) {
+        return;
+    }
+    wait_until_idle(servers).await;
+    let roster = servers.roster.clone();
+    let probe: outage::Probe = Arc::new(move |number| roster.write(number));
+    let outages = outage::during_transfers(servers, plan.transfers, &probe).await;
+    sink.put(&figures, outages, |outages, measured| {
+        measured.set(Figure::TransferMedian, percentile(&outages, 0.50) * 1e3);
+        measured.set(Figure::TransferWorst, percentile(&outages, 1.0) * 1e3);
+        measured.note(Figure::TransferWorst, format!("of {} transfers", outages.len()));
+    });
+}
+
+async fn backup_and_restore(plan: &Plan, servers: &mut Servers, sink: &Sink) {
+    use Figure::{BackupSize, BackupTime, BackupWrites, Restore};
+    if !plan.wants(&[BackupTime, BackupWrites, BackupSize, Restore]) {
+        return;
+    }
+    let backup = operations::back_up(servers, plan.duration).await;
+    let file = backup.as_ref().map(|backup| backup.file.clone()).map_err(String::clone);
+    sink.put(&[BackupTime, BackupWrites, BackupSize], backup, |backup, measured| {
+        let (during, usual) = (backup.writes_per_second, backup.usual_writes_per_second);
+        measured.set(BackupTime, backup.seconds);
+        measured.set(BackupWrites, (1.0 - during / usual) * 100.0);
+        let note = format!("{} per second instead of {}", grouped(during), grouped(usual));
+        measured.note(BackupWrites, note);
+        measured.set(BackupSize, backup.bytes as f64 / plan.fleet as f64);
+    });
+    let restored = async { operations::restore(servers, &file?, plan.fleet).await };
+    sink.put(&[Restore], restored.await, |took, measured| measured.set(Restore, took));
 }

@@ -17,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 fn bench_scale(folder: &Path, arguments: &[&str]) -> Child {
     Command::new(env!("CARGO_BIN_EXE_roster"))
         .args(["bench", "scale", "--instances", "2000", "--duration", "300ms"])
-        .args(["--kills", "1", "--tries", "5"])
+        .args(["--kills", "1", "--transfers", "2", "--tries", "5"])
         .args(arguments)
         .arg("--data-dir")
         .arg(folder)
@@ -69,7 +69,7 @@ async fn a_small_fleet_yields_every_figure_and_leaves_nothing_behind() {
         serde_json::from_slice(&fs::read(&file).expect("the figures")).expect("JSON");
     assert_eq!(document["instances"], 2_000);
     let figures = document["figures"].as_array().expect("a list");
-    assert_eq!(figures.len(), 14, "{document:#}");
+    assert_eq!(figures.len(), 21, "{document:#}");
     for figure in figures {
         let what = figure["what"].as_str().expect("a name");
         assert!(text.contains(what), "{what} is not in {text}");

@@ -27,6 +27,13 @@ pub enum Figure {
     OutageMedian,
     OutageWorst,
     ListCpu,
+    TransferMedian,
+    TransferWorst,
+    NewVoter,
+    BackupTime,
+    BackupWrites,
+    BackupSize,
+    Restore,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -54,6 +61,7 @@ const PER_SECOND: Unit = Unit::new("per second", true, 0);
 const CPU: Unit = Unit::new("CPU s per 1,000", false, 4);
 const BYTES: Unit = Unit::new("bytes", false, 0);
 const MS: Unit = Unit::new("ms", false, 0);
+const PERCENT: Unit = Unit::new("%", false, 0);
 const SECONDS: Unit = Unit::new("s", false, 2);
 
 impl Figure {
@@ -79,6 +87,13 @@ impl Figure {
             Self::OutageMedian => ("write outage, leader killed, p50", 0.6, SECONDS),
             Self::OutageWorst => ("write outage, leader killed, worst", 1.0, SECONDS),
             Self::ListCpu => ("list of 100, linearizable", 0.08, CPU),
+            Self::TransferMedian => ("write outage, leader transfer, p50", 100.0, MS),
+            Self::TransferWorst => ("write outage, leader transfer, worst", 300.0, MS),
+            Self::NewVoter => ("empty node until it votes", 20.0, SECONDS),
+            Self::BackupTime => ("backup while 64 clients write", 15.0, SECONDS),
+            Self::BackupWrites => ("backup: fewer writes meanwhile", 10.0, PERCENT),
+            Self::BackupSize => ("backup: size per instance", 100.0, BYTES),
+            Self::Restore => ("backup: restore until the first answer", 5.0, SECONDS),
         }
     }
 
@@ -112,7 +127,7 @@ pub fn grouped(value: f64) -> String {
     text
 }
 
-/// The results for one system.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
     values: BTreeMap<Figure, Result<f64, String>>,

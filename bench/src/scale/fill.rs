@@ -11,7 +11,6 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::connection::{Connection, Request};
 use crate::scale::servers::Servers;
-use crate::scale::system::System;
 
 /// Connections that send the heartbeats of the whole fleet.
 const BEATERS: usize = 6;
@@ -34,8 +33,8 @@ pub struct FillOptions {
 }
 
 /// Registers these instances and returns how long it took.
-pub async fn fill<S: System>(
-    servers: &Servers<S>,
+pub async fn fill(
+    servers: &Servers,
     numbers: Range<usize>,
     filling: &FillOptions,
 ) -> Result<Duration, String> {
@@ -43,7 +42,7 @@ pub async fn fill<S: System>(
     let begun = Instant::now();
     let mut workers = JoinSet::new();
     for address in servers.addresses().into_iter().cycle().take(filling.connections) {
-        let (system, next) = (servers.system.clone(), next.clone());
+        let (roster, next) = (servers.roster.clone(), next.clone());
         let (at_once, end) = (filling.at_once, numbers.end);
         workers.spawn(async move {
             let mut connection = Connection::open(&address).await?;
@@ -52,9 +51,8 @@ pub async fn fill<S: System>(
                 if first >= end {
                     return Ok::<_, String>(());
                 }
-                for request in system.registrations(first..end.min(first + at_once)) {
-                    connection.send(&request).await?.ok()?;
-                }
+                let request = roster.registrations(first..end.min(first + at_once));
+                connection.send(&request).await?.ok()?;
             }
         });
     }
@@ -62,7 +60,7 @@ pub async fn fill<S: System>(
         done.map_err(|e| e.to_string())??;
     }
     let took = begun.elapsed();
-    let count = servers.system.count(&servers.addresses()[0]).await?;
+    let count = servers.roster.count(&servers.addresses()[0]).await?;
     match count == numbers.end {
         true => Ok(took),
         false => Err(format!("{} instances were registered, but {count} exist", numbers.end)),
@@ -89,14 +87,14 @@ pub async fn send_each(
 }
 
 /// Returns the resident memory of each node after a quiet period.
-pub async fn memory_when_idle<S: System>(servers: &Servers<S>) -> Vec<u64> {
+pub async fn memory_when_idle(servers: &Servers) -> Vec<u64> {
     sleep(SETTLE).await;
     servers.memory()
 }
 
 /// Waits until the servers have finished earlier work, such as the snapshot after registrations,
 /// which must not count for the next load. Gives up after [`REST_WITHIN`].
-pub async fn wait_until_idle<S: System>(servers: &Servers<S>) {
+pub async fn wait_until_idle(servers: &Servers) {
     let begun = Instant::now();
     while begun.elapsed() < REST_WITHIN {
         let (busy, since) = (servers.cpu_seconds(), Instant::now());

@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::connection::{Connection, Lines};
-use crate::scale::servers::Servers;
-use crate::scale::system::{NODES, System};
+use crate::scale::roster::Roster;
+use crate::scale::servers::{NODES, Servers};
 
 /// Instances that exist at the same time.
 const AT_ONCE: usize = 25;
@@ -31,7 +31,7 @@ const HEARTBEATS: Range<u32> = 2..5;
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the delays of all evictions in seconds, sorted. Negative delays mean early evictions.
-pub async fn evictions<S: System>(servers: &Servers<S>, tries: usize) -> Result<Vec<f64>, String> {
+pub async fn evictions(servers: &Servers, tries: usize) -> Result<Vec<f64>, String> {
     let mut late = Vec::new();
     while late.len() < tries {
         let first = fastrand::usize(1..1 << 30);
@@ -45,20 +45,20 @@ pub async fn evictions<S: System>(servers: &Servers<S>, tries: usize) -> Result<
 /// The times at which the watcher on each node was notified of an eviction.
 type Seen = Arc<[Mutex<std::collections::BTreeMap<usize, Instant>>; NODES]>;
 
-async fn round<S: System>(servers: &Servers<S>, numbers: Range<usize>) -> Result<Vec<f64>, String> {
+async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, String> {
     let addresses = servers.addresses();
     let seen = Seen::default();
     let (woken, mut news) = mpsc::unbounded_channel();
     let mut watchers = JoinSet::new();
     for (node, address) in addresses.iter().enumerate() {
-        let lines = follow(&servers.system, address, numbers.clone()).await?;
-        watchers.spawn(note(servers.system.clone(), lines, node, seen.clone(), woken.clone()));
+        let lines = follow(&servers.roster, address, numbers.clone()).await?;
+        watchers.spawn(note(servers.roster.clone(), lines, node, seen.clone(), woken.clone()));
     }
     let mut lives = JoinSet::new();
     for number in numbers.clone() {
-        let (system, address) = (servers.system.clone(), addresses[number % NODES].clone());
+        let (roster, address) = (servers.roster.clone(), addresses[number % NODES].clone());
         lives.spawn(async move {
-            run_instance(&system, &address, number).await.map(|end| (number, end))
+            run_instance(&roster, &address, number).await.map(|end| (number, end))
         });
     }
     let mut late = Vec::new();
@@ -90,19 +90,15 @@ async fn round<S: System>(servers: &Servers<S>, numbers: Range<usize>) -> Result
     Ok(late)
 }
 
-async fn follow<S: System>(
-    system: &S,
-    address: &str,
-    numbers: Range<usize>,
-) -> Result<Lines, String> {
-    let mut lines = Connection::open(address).await?.follow(&system.watch(numbers)).await?;
-    while !system.is_following(&lines.next().await?) {}
+async fn follow(roster: &Roster, address: &str, numbers: Range<usize>) -> Result<Lines, String> {
+    let mut lines = Connection::open(address).await?.follow(&roster.watch(numbers)).await?;
+    while !roster.is_following(&lines.next().await?) {}
     Ok(lines)
 }
 
 /// Records when each eviction was reported.
-async fn note<S: System>(
-    system: S,
+async fn note(
+    roster: Roster,
     mut lines: Lines,
     node: usize,
     seen: Seen,
@@ -110,7 +106,7 @@ async fn note<S: System>(
 ) {
     while let Ok(line) = lines.next().await {
         let now = Instant::now();
-        for number in system.evictions(&line) {
+        for number in roster.evictions(&line) {
             seen[node].lock().entry(number).or_insert(now);
             // Sending fails if nobody waits any more, after the end of the round.
             let _ = woken.send(());
@@ -119,15 +115,11 @@ async fn note<S: System>(
 }
 
 /// Registers an instance, sends a few heartbeats, and returns when its TTL ends.
-async fn run_instance<S: System>(
-    system: &S,
-    address: &str,
-    number: usize,
-) -> Result<Instant, String> {
+async fn run_instance(roster: &Roster, address: &str, number: usize) -> Result<Instant, String> {
     let mut connection = Connection::open(address).await?;
     sleep(HEARTBEAT_EVERY.mul_f64(fastrand::f64())).await;
     let mut sent = Instant::now();
-    let lease = system.register_short_lived(&mut connection, number, TTL).await?;
+    let lease = roster.register_short_lived(&mut connection, number, TTL).await?;
     for _ in 0..fastrand::u32(HEARTBEATS) {
         sleep(HEARTBEAT_EVERY.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         let begun = Instant::now();

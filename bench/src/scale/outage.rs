@@ -1,16 +1,17 @@
-//! Measures the effect of killed nodes: the time without writes or heartbeats until a new leader
-//! serves, and the time until a restarted node serves reads.
+//! Measures the effect of killed nodes and of leadership transfers: the time without writes or
+//! heartbeats until a new leader serves, and the time until a restarted node serves reads.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use http::Method;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::connection::{Connection, Request};
-use crate::scale::servers::Servers;
-use crate::scale::system::{NODES, System};
+use crate::connection::{Connection, Request, send};
+use crate::scale::servers::{NODES, Servers};
 
 /// Pause between an answer and the next request of each probe. The probes start at different nodes.
 const PROBE_EVERY: Duration = Duration::from_millis(2);
@@ -22,6 +23,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum duration of an outage; longer ones mean a failure.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
+/// Time after a leadership transfer in which outages still count as its effect.
+const AFTER_TRANSFER: Duration = Duration::from_millis(200);
+
 /// Maximum time for a node to load its state.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -31,8 +35,8 @@ pub type Probe = Arc<dyn Fn(usize) -> Request + Send + Sync>;
 
 /// Kills the leader repeatedly and returns how long no request succeeded each time, in seconds,
 /// sorted.
-pub async fn after_kills<S: System>(
-    servers: &mut Servers<S>,
+pub async fn after_kills(
+    servers: &mut Servers,
     kills: usize,
     probe: &Probe,
 ) -> Result<Vec<f64>, String> {
@@ -46,15 +50,9 @@ pub async fn after_kills<S: System>(
     Ok(outages)
 }
 
-async fn after_kill<S: System>(servers: &mut Servers<S>, probe: &Probe) -> Result<f64, String> {
+async fn after_kill(servers: &mut Servers, probe: &Probe) -> Result<f64, String> {
     let leader = servers.leader().await?;
-    let (acknowledged, mut probed) = watch::channel(None);
-    let mut tasks = JoinSet::new();
-    for first in 0..NODES {
-        let (addresses, probe) = (servers.addresses(), probe.clone());
-        tasks.spawn(probe_steadily(addresses, first, probe, acknowledged.clone()));
-    }
-    let broken = |_| "the probes have ended".to_owned();
+    let (_probes, mut probed) = start_probes(servers, probe);
     probed.wait_for(Option::is_some).await.map_err(broken)?;
     sleep(Duration::from_millis(fastrand::u64(100..300))).await;
     servers.kill(leader).await?;
@@ -67,6 +65,69 @@ async fn after_kill<S: System>(servers: &mut Servers<S>, probe: &Probe) -> Resul
         .map_err(broken)?
         .map_or(killed, |call| call.answered);
     Ok(first.saturating_duration_since(last).as_secs_f64())
+}
+
+/// Transfers the leadership repeatedly and returns the longest time without a successful request
+/// during each transfer, in seconds, sorted.
+pub async fn during_transfers(
+    servers: &mut Servers,
+    transfers: usize,
+    probe: &Probe,
+) -> Result<Vec<f64>, String> {
+    servers.ensure_up().await?;
+    let (_probes, mut probed) = start_probes(servers, probe);
+    let mut outages = Vec::new();
+    for _ in 0..transfers {
+        let next = (servers.leader().await? + 1) % NODES;
+        let lead = Request::new(Method::POST, format!("/v1/cluster/nodes/{}/lead", next + 1));
+        let address = servers.address(next);
+        let transfer = async {
+            send(&address, lead).await?;
+            sleep(AFTER_TRANSFER).await;
+            Ok(())
+        };
+        let outage = timeout(OUTAGE_MAX, longest_outage(&mut probed, transfer)).await;
+        outages.push(outage.map_err(|_| "no request succeeded after a transfer")??.as_secs_f64());
+    }
+    outages.sort_by(f64::total_cmp);
+    Ok(outages)
+}
+
+/// Returns the longest time between two successful calls, from before `work` until after it.
+async fn longest_outage(
+    probed: &mut Probed,
+    work: impl Future<Output = Result<(), String>>,
+) -> Result<Duration, String> {
+    let (mut work, mut is_done) = (pin!(work), false);
+    let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+    loop {
+        tokio::select! {
+            done = &mut work, if !is_done => is_done = done.map(|()| true)?,
+            changed = probed.changed() => {
+                changed.map_err(broken)?;
+                longest = longest.max(last.elapsed());
+                last = Instant::now();
+                if is_done {
+                    return Ok(longest);
+                }
+            }
+        }
+    }
+}
+
+/// The last successful call of the probes.
+type Probed = watch::Receiver<Option<Call>>;
+
+/// Starts a probe at each node. They end when the tasks are dropped.
+fn start_probes(servers: &Servers, probe: &Probe) -> (JoinSet<()>, Probed) {
+    let (acknowledged, probed) = watch::channel(None);
+    let probe_at =
+        |first| probe_steadily(servers.addresses(), first, probe.clone(), acknowledged.clone());
+    ((0..NODES).map(probe_at).collect(), probed)
+}
+
+fn broken(_: watch::error::RecvError) -> String {
+    "the probes have ended".into()
 }
 
 /// A successful call.
@@ -117,25 +178,31 @@ pub struct Restart {
 }
 
 /// Kills a follower and starts it again.
-pub async fn restart<S: System>(servers: &mut Servers<S>, fleet: usize) -> Result<Restart, String> {
+pub async fn restart(servers: &mut Servers, fleet: usize) -> Result<Restart, String> {
     servers.ensure_up().await?;
     let node = (servers.leader().await? + 1) % NODES;
-    let address = servers.addresses()[node].clone();
+    let address = servers.address(node);
     servers.kill(node).await?;
     let begun = Instant::now();
-    servers.start_node(node)?;
+    servers.start_node(node, &[])?;
+    wait_for_fleet(servers, node, fleet).await?;
+    let counted = begun.elapsed().as_secs_f64();
+    let read = servers.roster.read_all(&address).await?;
+    if read != fleet {
+        return Err(format!("only {read} of {fleet} instances were read"));
+    }
+    Ok(Restart { counted, read: begun.elapsed().as_secs_f64() })
+}
+
+/// Waits until a linearizable read at a node that is starting counts all instances.
+pub async fn wait_for_fleet(servers: &Servers, node: usize, fleet: usize) -> Result<(), String> {
+    let begun = Instant::now();
     loop {
-        match servers.system.count(&address).await {
-            Ok(count) if count == fleet => break,
+        match servers.roster.count(&servers.address(node)).await {
+            Ok(count) if count == fleet => return Ok(()),
             Ok(count) => return Err(format!("only {count} of {fleet} instances are left")),
             Err(e) if begun.elapsed() > RESTART_TIMEOUT => return Err(e),
             Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
-    let counted = begun.elapsed().as_secs_f64();
-    let read = servers.system.read_all(&address).await?;
-    if read != fleet {
-        return Err(format!("only {read} of {fleet} instances were read"));
-    }
-    Ok(Restart { counted, read: begun.elapsed().as_secs_f64() })
 }

@@ -1,6 +1,6 @@
-//! Roster as a system to measure.
+//! The requests of the benchmark. Instances have numbers. There are two kinds: the instances of the
+//! fleet stay registered, and short-lived ones stop sending heartbeats and are evicted.
 
-use std::ffi::OsString;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use serde::Deserialize;
 
 use crate::connection::{Connection, Request, send};
 use crate::load::Job;
-use crate::scale::system::{Lease, NODES, NodeConfig, System, decimal, hashed, metadata};
+use crate::scale::metadata::{decimal, hashed, metadata};
+use crate::scale::servers::NODES;
 use crate::{Target, heartbeats};
 
 /// Instances per batched registration.
@@ -60,6 +61,101 @@ impl Roster {
             })
             .map(heartbeats)
             .collect()
+    }
+
+    pub async fn is_ready(&self, address: &str) -> bool {
+        send(address, Request::get("/readyz")).await.is_ok()
+    }
+
+    pub async fn leads(&self, address: &str) -> Result<bool, String> {
+        Ok(send(address, Request::get("/v1/node")).await?.json::<Node>()?.role == "leader")
+    }
+
+    /// Returns a write that changes something every time.
+    pub fn write(&self, number: usize) -> Request {
+        let path = format!("/v1/apps/probe/instances/writer-{}", number % NODES);
+        Request::new(Method::PUT, path).json(format!(
+            r#"{{"ip":"10.0.0.1","port":8080,"metadata":{{"n":"{number}"}},"ttl":"24h"}}"#
+        ))
+    }
+
+    /// Returns a heartbeat for a member of the fleet.
+    pub fn heartbeat(&self, number: usize) -> Request {
+        let number = number % self.fleet;
+        let path = format!("/v1/apps/{}/instances/{}/heartbeat", app(number), id(number));
+        Request::new(Method::PUT, path)
+    }
+
+    /// Returns the request that registers these members of the fleet.
+    pub fn registrations(&self, numbers: Range<usize>) -> Request {
+        let mut body = String::with_capacity(numbers.len() * 512);
+        body.push_str(r#"{"items":["#);
+        for (place, number) in numbers.enumerate() {
+            if place > 0 {
+                body.push(',');
+            }
+            registration(&mut body, number);
+        }
+        body.push_str("]}");
+        Request::new(Method::POST, "/v1/instances:batch").json(body)
+    }
+
+    /// Counts the members of the fleet with a linearizable read.
+    pub async fn count(&self, address: &str) -> Result<usize, String> {
+        let apps = self.counts(address).await?;
+        Ok(apps.iter().map(|app| app.counts.up + app.counts.suspect).sum())
+    }
+
+    /// Reads all members of the fleet with linearizable reads, and returns their number.
+    pub async fn read_all(&self, address: &str) -> Result<usize, String> {
+        let apps: Vec<String> =
+            self.counts(address).await?.into_iter().map(|app| app.app).collect();
+        let readers = apps.chunks(apps.len().div_ceil(READERS).max(1)).map(async |apps| {
+            let mut connection = Connection::open(address).await?;
+            let mut read = 0;
+            for app in apps {
+                let path = format!("/v1/apps/{app}/instances?limit={PAGE}");
+                let answer = connection.send(&Request::get(path)).await?.ok()?;
+                read += occurrences(&answer.body, br#""incarnation":"#);
+            }
+            Ok::<_, String>(read)
+        });
+        Ok(try_join_all(readers).await?.into_iter().sum())
+    }
+
+    /// Registers a short-lived instance. Each has an app of its own, so that their eviction does not
+    /// start self-preservation.
+    pub async fn register_short_lived(
+        &self,
+        connection: &mut Connection,
+        number: usize,
+        ttl: Duration,
+    ) -> Result<Lease, String> {
+        let path = format!("/v1/apps/late-{number}/instances/{number}");
+        let ttl = humantime::format_duration(ttl);
+        let body = format!(r#"{{"ip":"10.0.0.1","port":8080,"ttl":"{ttl}"}}"#);
+        let registration = Request::new(Method::PUT, &path).json(body);
+        let ttl_text = connection.send(&registration).await?.ok()?.json::<Registered>()?.ttl;
+        let ttl =
+            humantime::parse_duration(&ttl_text).map_err(|e| format!("ttl {ttl_text:?}: {e}"))?;
+        Ok(Lease { ttl, heartbeat: Request::new(Method::PUT, format!("{path}/heartbeat")) })
+    }
+
+    /// Returns a watch for short-lived instances.
+    pub fn watch(&self, numbers: Range<usize>) -> Request {
+        let apps: String = numbers.map(|number| format!("&app=late-{number}")).collect();
+        Request::get(format!("/v1/watch?kind=instance{apps}"))
+    }
+
+    /// Returns true for the line of a watch after which no change is missed.
+    pub fn is_following(&self, line: &str) -> bool {
+        line.contains("initial-state-end")
+    }
+
+    /// Returns the evicted short-lived instances in a line of a watch.
+    pub fn evictions(&self, line: &str) -> Vec<usize> {
+        let event = serde_json::from_str(line).ok().filter(|event: &Event| event.event == "delete");
+        event.and_then(|event| event.id.parse().ok()).into_iter().collect()
     }
 
     async fn counts(&self, address: &str) -> Result<Vec<AppLine>, String> {
@@ -138,117 +234,10 @@ struct Node {
     role: String,
 }
 
-impl System for Roster {
-    const NAME: &str = "node";
-
-    fn command(&self, place: &NodeConfig) -> Vec<OsString> {
-        let list: Vec<_> = (1..=NODES)
-            .zip(&place.peer_ports)
-            .map(|(id, port)| format!("{id}=127.0.0.1:{port}"))
-            .collect();
-        let mut command: Vec<OsString> = vec![self.program.clone().into(), "serve".into()];
-        for (flag, value) in [
-            ("--node-id", (place.node + 1).to_string()),
-            ("--listen", place.address()),
-            ("--peer-listen", format!("127.0.0.1:{}", place.peer_ports[place.node])),
-            ("--cluster", list.join(",")),
-        ] {
-            command.extend([flag.into(), value.into()]);
-        }
-        command.extend(["--data-dir".into(), place.data.clone().into()]);
-        command
-    }
-
-    fn is_setting(variable: &str) -> bool {
-        variable.starts_with("ROSTER_")
-    }
-
-    async fn is_ready(&self, address: &str) -> bool {
-        send(address, Request::get("/readyz")).await.is_ok()
-    }
-
-    async fn leads(&self, address: &str) -> Result<bool, String> {
-        Ok(send(address, Request::get("/v1/node")).await?.json::<Node>()?.role == "leader")
-    }
-
-    fn write(&self, number: usize) -> Request {
-        let path = format!("/v1/apps/probe/instances/writer-{}", number % NODES);
-        Request::new(Method::PUT, path).json(format!(
-            r#"{{"ip":"10.0.0.1","port":8080,"metadata":{{"n":"{number}"}},"ttl":"24h"}}"#
-        ))
-    }
-
-    fn heartbeat(&self, number: usize) -> Request {
-        let number = number % self.fleet;
-        let path = format!("/v1/apps/{}/instances/{}/heartbeat", app(number), id(number));
-        Request::new(Method::PUT, path)
-    }
-
-    fn registrations(&self, numbers: Range<usize>) -> Vec<Request> {
-        let mut body = String::with_capacity(numbers.len() * 512);
-        body.push_str(r#"{"items":["#);
-        for (place, number) in numbers.enumerate() {
-            if place > 0 {
-                body.push(',');
-            }
-            registration(&mut body, number);
-        }
-        body.push_str("]}");
-        vec![Request::new(Method::POST, "/v1/instances:batch").json(body)]
-    }
-
-    async fn count(&self, address: &str) -> Result<usize, String> {
-        let apps = self.counts(address).await?;
-        Ok(apps.iter().map(|app| app.counts.up + app.counts.suspect).sum())
-    }
-
-    async fn read_all(&self, address: &str) -> Result<usize, String> {
-        let apps: Vec<String> =
-            self.counts(address).await?.into_iter().map(|app| app.app).collect();
-        let readers = apps.chunks(apps.len().div_ceil(READERS).max(1)).map(async |apps| {
-            let mut connection = Connection::open(address).await?;
-            let mut read = 0;
-            for app in apps {
-                let path = format!("/v1/apps/{app}/instances?limit={PAGE}");
-                let answer = connection.send(&Request::get(path)).await?.ok()?;
-                read += occurrences(&answer.body, br#""incarnation":"#);
-            }
-            Ok::<_, String>(read)
-        });
-        Ok(try_join_all(readers).await?.into_iter().sum())
-    }
-
-    /// Uses a separate app for each instance, so that their eviction does not start
-    /// self-preservation.
-    async fn register_short_lived(
-        &self,
-        connection: &mut Connection,
-        number: usize,
-        ttl: Duration,
-    ) -> Result<Lease, String> {
-        let path = format!("/v1/apps/late-{number}/instances/{number}");
-        let ttl = humantime::format_duration(ttl);
-        let body = format!(r#"{{"ip":"10.0.0.1","port":8080,"ttl":"{ttl}"}}"#);
-        let registration = Request::new(Method::PUT, &path).json(body);
-        let ttl_text = connection.send(&registration).await?.ok()?.json::<Registered>()?.ttl;
-        let ttl =
-            humantime::parse_duration(&ttl_text).map_err(|e| format!("ttl {ttl_text:?}: {e}"))?;
-        Ok(Lease { ttl, heartbeat: Request::new(Method::PUT, format!("{path}/heartbeat")) })
-    }
-
-    fn watch(&self, numbers: Range<usize>) -> Request {
-        let apps: String = numbers.map(|number| format!("&app=late-{number}")).collect();
-        Request::get(format!("/v1/watch?kind=instance{apps}"))
-    }
-
-    fn is_following(&self, line: &str) -> bool {
-        line.contains("initial-state-end")
-    }
-
-    fn evictions(&self, line: &str) -> Vec<usize> {
-        let event = serde_json::from_str(line).ok().filter(|event: &Event| event.event == "delete");
-        event.and_then(|event| event.id.parse().ok()).into_iter().collect()
-    }
+/// TTL of an instance and the request that renews it.
+pub struct Lease {
+    pub ttl: Duration,
+    pub heartbeat: Request,
 }
 
 /// Counts the occurrences of `needle`.

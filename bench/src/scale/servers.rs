@@ -5,7 +5,9 @@
 //! kernel kills them, as it does when the thread that started them ends. So the main thread must
 //! start them.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -13,10 +15,13 @@ use std::time::{Duration, Instant};
 use roster_cli::child_guard::{kill_and_wait, tied};
 use roster_cli::dev::free_ports;
 use tempfile::TempDir;
-use tokio::process::Child;
+use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-use crate::scale::system::{NODES, NodeConfig, System};
+use crate::scale::roster::Roster;
+
+/// Nodes per cluster.
+pub const NODES: usize = 3;
 
 /// Maximum time until all servers are ready, including loading a million instances.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -26,53 +31,76 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Log lines shown when a server fails.
 const LINES_SHOWN: usize = 5;
 
-pub struct Servers<S: System> {
-    pub system: S,
-    places: Vec<NodeConfig>,
+pub struct Servers {
+    pub roster: Roster,
+    /// The API port of the first node. Those of the other nodes follow, then the peer ports.
+    first_port: u16,
     /// The current process of each node; `None` while it is not running.
     processes: Vec<Option<Child>>,
     /// Deleted on drop, after the processes have ended.
     folder: TempDir,
 }
 
-impl<S: System> Servers<S> {
+impl Servers {
     /// Starts a new cluster with default settings and temporary data under `under`, and waits until
     /// all nodes are ready.
-    pub async fn start(system: S, under: &Path) -> Result<Self, String> {
+    pub async fn start(roster: Roster, under: &Path) -> Result<Self, String> {
         let folder =
             tempfile::Builder::new().prefix("roster-bench-").tempdir_in(under).map_err(|e| {
                 format!("cannot make a temporary folder under {}: {e}", under.display())
             })?;
-        let first = free_ports(2 * NODES as u16)?;
-        let places = (0..NODES)
-            .map(|node| NodeConfig {
-                node,
-                ports: (first..).take(NODES).collect(),
-                peer_ports: (first + NODES as u16..).take(NODES).collect(),
-                data: folder.path().join(format!("node-{}", node + 1)),
-            })
-            .collect();
+        let first_port = free_ports(2 * NODES as u16)?;
         let processes = (0..NODES).map(|_| None).collect();
-        let mut servers = Self { system, places, processes, folder };
+        let mut servers = Self { roster, first_port, processes, folder };
         servers.ensure_up().await?;
         Ok(servers)
     }
 
     /// Returns HOST:PORT of each node's API.
     pub fn addresses(&self) -> Vec<String> {
-        self.places.iter().map(NodeConfig::address).collect()
+        (0..NODES).map(|node| self.address(node)).collect()
+    }
+
+    pub fn address(&self, node: usize) -> String {
+        format!("127.0.0.1:{}", self.first_port + node as u16)
+    }
+
+    /// Returns the temporary folder, which has the nodes' data folders and logs.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
+    fn data(&self, node: usize) -> PathBuf {
+        self.folder().join(format!("node-{}", node + 1))
+    }
+
+    /// Returns program and arguments for a node.
+    fn command(&self, node: usize) -> Vec<OsString> {
+        let peer = |node| self.address(NODES + node);
+        let list: Vec<_> = (0..NODES).map(|node| format!("{}={}", node + 1, peer(node))).collect();
+        let mut command = vec![self.roster.program.clone().into(), "serve".into()];
+        for (flag, value) in [
+            ("--node-id", (node + 1).to_string()),
+            ("--listen", self.address(node)),
+            ("--peer-listen", peer(node)),
+            ("--cluster", list.join(",")),
+        ] {
+            command.extend([flag.into(), value.into()]);
+        }
+        command.extend(["--data-dir".into(), self.data(node).into()]);
+        command
     }
 
     /// Starts all nodes that are not running, and waits until all are ready.
     pub async fn ensure_up(&mut self) -> Result<(), String> {
         for node in 0..NODES {
             if self.has_ended(node) {
-                self.start_node(node)?;
+                self.start_node(node, &[])?;
             }
         }
         let deadline = Instant::now() + READY_TIMEOUT;
         for node in 0..NODES {
-            while !self.system.is_ready(&self.places[node].address()).await {
+            while !self.roster.is_ready(&self.address(node)).await {
                 if self.has_ended(node) {
                     return Err(self.failure(node, "has ended"));
                 }
@@ -92,19 +120,13 @@ impl<S: System> Servers<S> {
         }
     }
 
-    /// Starts a node without waiting until it is ready.
-    pub fn start_node(&mut self, node: usize) -> Result<(), String> {
-        let place = &self.places[node];
-        let error_text = |e: std::io::Error| format!("cannot start {} {}: {e}", S::NAME, node + 1);
+    /// Starts a node with `more` arguments, without waiting until it is ready.
+    pub fn start_node(&mut self, node: usize, more: &[OsString]) -> Result<(), String> {
+        let error_text = |e: io::Error| format!("cannot start node {}: {e}", node + 1);
         let log = self.log(node);
         let log = File::options().create(true).append(true).open(log).map_err(error_text)?;
-        let command = self.system.command(place);
-        let mut command = tied(&command).map_err(error_text)?;
-        // The nodes must not inherit settings from this shell's environment.
-        let settings = std::env::vars_os().map(|(name, _)| name);
-        for name in settings.filter(|name| S::is_setting(&name.to_string_lossy())) {
-            command.env_remove(name);
-        }
+        let mut command =
+            with_defaults(&[&self.command(node), more].concat()).map_err(error_text)?;
         command.stdin(Stdio::null()).stdout(log.try_clone().map_err(error_text)?).stderr(log);
         // Ctrl-C sends a signal to this program's whole process group. The servers have groups of
         // their own, because this program ends them.
@@ -116,13 +138,20 @@ impl<S: System> Servers<S> {
     /// Kills a node with SIGKILL and waits until its process has ended.
     pub async fn kill(&mut self, node: usize) -> Result<(), String> {
         let Some(mut process) = self.processes[node].take() else { return Ok(()) };
-        process.kill().await.map_err(|e| format!("cannot kill {} {}: {e}", S::NAME, node + 1))
+        process.kill().await.map_err(|e| format!("cannot kill node {}: {e}", node + 1))
+    }
+
+    /// Kills a node and deletes its data.
+    pub async fn wipe(&mut self, node: usize) -> Result<(), String> {
+        self.kill(node).await?;
+        let data = self.data(node);
+        fs::remove_dir_all(&data).map_err(|e| format!("cannot delete {}: {e}", data.display()))
     }
 
     /// Returns the node that is the leader.
     pub async fn leader(&self) -> Result<usize, String> {
         for node in 0..NODES {
-            if self.system.leads(&self.places[node].address()).await? {
+            if self.roster.leads(&self.address(node)).await? {
                 return Ok(node);
             }
         }
@@ -152,14 +181,25 @@ impl<S: System> Servers<S> {
         let log = fs::read_to_string(self.log(node)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let last = &lines[lines.len().saturating_sub(LINES_SHOWN)..];
-        format!("{} {} {what}; last lines of its log:\n{}", S::NAME, node + 1, last.join("\n"))
+        format!("node {} {what}; last lines of its log:\n{}", node + 1, last.join("\n"))
     }
 }
 
-impl<S: System> Drop for Servers<S> {
+impl Drop for Servers {
     fn drop(&mut self) {
         kill_and_wait(self.processes.iter_mut().flatten());
     }
+}
+
+/// Returns a `roster` command that inherits no settings from this shell's environment, and ends with
+/// this process.
+pub fn with_defaults(command: &[OsString]) -> io::Result<Command> {
+    let mut command = tied(command)?;
+    let variables = std::env::vars_os().map(|(name, _)| name);
+    for name in variables.filter(|name| name.as_encoded_bytes().starts_with(b"ROSTER_")) {
+        command.env_remove(name);
+    }
+    Ok(command)
 }
 
 /// Returns the user and system time of a process.

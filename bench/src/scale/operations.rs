@@ -1,0 +1,122 @@
+//! Measures what operators do: a backup under load, its restore, and the replacement of a disk.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::MANY;
+use crate::connection::{Request, send};
+use crate::load::{Load, run_load};
+use crate::scale::fill::wait_until_idle;
+use crate::scale::outage::wait_for_fleet;
+use crate::scale::servers::{NODES, Servers, with_defaults};
+
+/// Time limit for a backup, and for a node with a new disk to become a voter.
+const TIME_MAX: Duration = Duration::from_secs(600);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A backup, and the writes while it was made.
+pub struct Backup {
+    pub file: PathBuf,
+    pub bytes: u64,
+    pub seconds: f64,
+    pub writes_per_second: f64,
+    /// The mean of the rates before and after the backup.
+    pub usual_writes_per_second: f64,
+}
+
+/// Runs `roster backup` while [`MANY`] clients write. They also write for `duration` before and after
+/// it.
+pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup, String> {
+    servers.ensure_up().await?;
+    wait_until_idle(servers).await;
+    let ((), before) = write_during(servers, sleep(duration)).await?;
+    let begun = Instant::now();
+    let (file, writes_per_second) = write_during(servers, run_backup(servers)).await?;
+    let (file, seconds) = (file?, begun.elapsed().as_secs_f64());
+    let ((), after) = write_during(servers, sleep(duration)).await?;
+    let bytes = fs::metadata(&file).map_err(|e| format!("{}: {e}", file.display()))?.len();
+    let usual_writes_per_second = before.midpoint(after);
+    Ok(Backup { file, bytes, seconds, writes_per_second, usual_writes_per_second })
+}
+
+/// Returns the result of `work`, and the writes per second meanwhile.
+async fn write_during<T>(
+    servers: &Servers,
+    work: impl Future<Output = T>,
+) -> Result<(T, f64), String> {
+    let roster = servers.roster.clone();
+    let job = Arc::new(move |worker, call| roster.write(call * MANY + worker));
+    let load = Load { name: String::new(), connections: MANY, per_call: 1, round: 1, job };
+    let (addresses, stop) = (servers.addresses(), CancellationToken::new());
+    let work = async {
+        let _stops_the_load = stop.drop_guard_ref();
+        work.await
+    };
+    let (result, written) = tokio::join!(work, run_load(&addresses, &load, TIME_MAX, &stop));
+    written.map(|written| (result, written.operations as f64 / written.seconds))
+}
+
+/// Returns the path of the backup.
+async fn run_backup(servers: &Servers) -> Result<PathBuf, String> {
+    let error_text = |e| format!("cannot run `roster backup`: {e}");
+    let mut command =
+        with_defaults(&[servers.roster.program.clone().into()]).map_err(error_text)?;
+    command.arg("backup").arg(servers.folder()).args(["--endpoint", &servers.address(0)]);
+    let output = command.kill_on_drop(true).output().await.map_err(error_text)?;
+    match String::from_utf8_lossy(&output.stdout).lines().next() {
+        Some(file) if output.status.success() => Ok(file.into()),
+        _ => Err(format!("`roster backup` failed: {}", String::from_utf8_lossy(&output.stderr))),
+    }
+}
+
+/// Empties all disks and restores a backup. Returns the seconds from the start of the nodes until a
+/// linearizable read counts all instances.
+pub async fn restore(servers: &mut Servers, backup: &Path, fleet: usize) -> Result<f64, String> {
+    for node in 0..NODES {
+        servers.wipe(node).await?;
+    }
+    let begun = Instant::now();
+    for node in 0..NODES {
+        servers.start_node(node, &["--restore".into(), backup.into()])?;
+    }
+    wait_for_fleet(servers, 0, fleet).await?;
+    Ok(begun.elapsed().as_secs_f64())
+}
+
+/// Empties the disk of a follower. Returns the seconds from its start until it votes again.
+pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
+    servers.ensure_up().await?;
+    wait_until_idle(servers).await;
+    let node = (servers.leader().await? + 1) % NODES;
+    servers.wipe(node).await?;
+    let begun = Instant::now();
+    servers.start_node(node, &["--replace-disk".into()])?;
+    let address = servers.address(node);
+    let voting = async {
+        while !(servers.roster.is_ready(&address).await && all_vote(&address).await) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout(TIME_MAX, voting).await.map_err(|_| "the node has not become a voter")?;
+    Ok(begun.elapsed().as_secs_f64())
+}
+
+async fn all_vote(address: &str) -> bool {
+    #[derive(Deserialize)]
+    struct Cluster {
+        nodes: Vec<Member>,
+    }
+    #[derive(Deserialize)]
+    struct Member {
+        votes: bool,
+    }
+    let cluster = send(address, Request::get("/v1/cluster")).await.and_then(|it| it.json());
+    cluster.is_ok_and(|Cluster { nodes }| nodes.iter().filter(|node| node.votes).count() == NODES)
+}
