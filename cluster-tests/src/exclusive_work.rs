@@ -1,13 +1,14 @@
-//! Detects if two processes work on the same shard, with a folder that has one lock file per shard.
+//! Detects if two processes work on the same shard, with a folder of lock files per shard.
 //!
-//! A worker creates the file when it starts and removes it when it stops; creating fails if the
-//! file exists. A worker with a newer fencing token may take over the file of a process that is
-//! dead or frozen. Anything else is a violation, and is recorded in the folder for the test to
-//! find.
+//! A worker creates a file of its own there when it starts, and removes it when it stops. If there
+//! is another file, the process with the older fencing token must be dead or frozen, and its file is
+//! removed. Anything else is a violation, and is recorded for the test to find. No file is ever
+//! replaced, so a process that resumes cannot remove the file of its successor.
 
+use std::cmp::min_by_key;
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -17,20 +18,11 @@ use rustix::time::{ClockId, clock_gettime};
 #[derive(Clone, Debug)]
 pub struct LockFiles(PathBuf);
 
-/// Content of a lock file: the worker's process and its fencing token.
+/// Name of a lock file: the worker's process and its fencing token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockEntry {
     pub pid: u32,
     pub fencing_token: u64,
-}
-
-/// Outcome of taking a lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
-    Free,
-    /// Taken over from a process that is dead or frozen, or that has resumed and not yet noticed
-    /// the loss of the shard.
-    LeftBehind(LockEntry),
 }
 
 impl LockFiles {
@@ -41,35 +33,36 @@ impl LockFiles {
 
     /// Takes the lock of a shard. If another live process has it, records this violation and
     /// returns its description.
-    pub fn take(&self, shard: &str, mine: LockEntry) -> Result<Taken, String> {
-        loop {
-            if self.link(shard, mine, |new, lock| fs::hard_link(new, lock)) {
-                return Ok(Taken::Free);
-            }
-            let Some(theirs) = self.mark(shard) else { continue };
-            if theirs.fencing_token >= mine.fencing_token || !self.may_be_replaced(theirs.pid) {
+    pub fn take(&self, shard: &str, mine: LockEntry) -> Result<(), String> {
+        fs::create_dir_all(self.folder(shard)).expect("a folder");
+        fs::write(self.file(shard, mine), "").expect("written");
+        for theirs in self.entries(shard).filter(|entry| *entry != mine) {
+            let older = min_by_key(mine, theirs, |entry| entry.fencing_token);
+            let is_same_token = mine.fencing_token == theirs.fencing_token;
+            // The other process may have finished its work since the folder was read.
+            if (is_same_token || !self.may_be_replaced(older.pid))
+                && self.file(shard, theirs).exists()
+            {
                 return Err(self.violated(shard, mine, theirs));
             }
-            if self.link(shard, mine, |new, lock| fs::rename(new, lock)) {
-                return Ok(Taken::LeftBehind(theirs));
-            }
+            self.unlock(shard, older);
         }
+        Ok(())
     }
 
-    /// Removes the lock file if it still belongs to `mine`.
-    pub fn unlock(&self, shard: &str, mine: LockEntry) {
-        if self.mark(shard) == Some(mine) {
-            fs::remove_file(self.file(shard)).expect("it is there");
+    /// Removes a lock file, unless another process has done so.
+    pub fn unlock(&self, shard: &str, entry: LockEntry) {
+        if let Err(e) = fs::remove_file(self.file(shard, entry)) {
+            assert_eq!(e.kind(), ErrorKind::NotFound, "the lock of {shard}: {e}");
         }
     }
 
     /// Returns all locked shards.
     pub fn all(&self) -> BTreeMap<String, LockEntry> {
-        let names = fs::read_dir(&self.0).expect("the folder").map(|entry| {
-            entry.expect("an entry").file_name().into_string().expect("names are text")
-        });
-        let shards = names.filter_map(|name| Some(unescaped(name.strip_prefix("shard-")?)));
-        shards.filter_map(|shard| Some((shard.clone(), self.mark(&shard)?))).collect()
+        let shards =
+            names_in(&self.0).filter_map(|name| Some(unescaped(name.strip_prefix("shard-")?)));
+        let newest = |shard: &str| self.entries(shard).max_by_key(|entry| entry.fencing_token);
+        shards.filter_map(|shard| Some((shard.clone(), newest(&shard)?))).collect()
     }
 
     /// Returns the recorded violations, if there are any.
@@ -88,36 +81,11 @@ impl LockFiles {
         fs::remove_file(self.frozen(pid)).expect("it was noted");
     }
 
-    /// Creates the lock file with `put`; returns false if the file exists.
-    fn link(
-        &self,
-        shard: &str,
-        mine: LockEntry,
-        put: impl Fn(&Path, &Path) -> io::Result<()>,
-    ) -> bool {
-        // Write another file first and link it, so that no reader sees an empty lock file.
-        let new = self.0.join(format!("new-{}", mine.pid));
-        fs::write(&new, format!("{} {}", mine.pid, mine.fencing_token)).expect("written");
-        match put(&new, &self.file(shard)) {
-            Ok(()) => {
-                // Fails if `put` renamed the file, which then no longer exists.
-                drop(fs::remove_file(&new));
-                true
-            }
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => false,
-            Err(e) => panic!("the lock of {shard}: {e}"),
-        }
-    }
-
-    /// Reads a lock file; returns `None` if there is none.
-    fn mark(&self, shard: &str) -> Option<LockEntry> {
-        let text = match fs::read_to_string(self.file(shard)) {
-            Ok(text) => text,
-            Err(e) if e.kind() == ErrorKind::NotFound => return None,
-            Err(e) => panic!("the lock of {shard}: {e}"),
-        };
-        let (pid, fencing_token) = text.split_once(' ').expect("a mark has two numbers");
-        Some(LockEntry { pid: number(pid), fencing_token: number(fencing_token) })
+    fn entries(&self, shard: &str) -> impl Iterator<Item = LockEntry> {
+        names_in(&self.folder(shard)).map(|name| {
+            let (pid, fencing_token) = name.split_once('-').expect("a name has two numbers");
+            LockEntry { pid: number(pid), fencing_token: number(fencing_token) }
+        })
     }
 
     fn may_be_replaced(&self, pid: u32) -> bool {
@@ -135,13 +103,22 @@ impl LockFiles {
         text
     }
 
-    fn file(&self, shard: &str) -> PathBuf {
+    fn file(&self, shard: &str, entry: LockEntry) -> PathBuf {
+        self.folder(shard).join(format!("{}-{}", entry.pid, entry.fencing_token))
+    }
+
+    fn folder(&self, shard: &str) -> PathBuf {
         self.0.join(format!("shard-{}", escaped(shard)))
     }
 
     fn frozen(&self, pid: u32) -> PathBuf {
         self.0.join(format!("frozen-{pid}"))
     }
+}
+
+fn names_in(folder: &Path) -> impl Iterator<Item = String> + use<> {
+    let entries = fs::read_dir(folder).expect("the folder");
+    entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("a text"))
 }
 
 /// Escapes a shard's name for use as a file name and as a single word.

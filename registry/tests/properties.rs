@@ -14,9 +14,11 @@ use proptest::prelude::*;
 use roster_registry::catalog::{
     At, Catalog, CatalogBuilder, Record, ShardSetRecord, recomputed_hash,
 };
-use roster_registry::command::{Command, EncodedCommand, Outcome, QueueExit, Refusal, Reply};
+use roster_registry::command::{
+    BatchItem, Command, EncodedCommand, Outcome, QueueExit, Refusal, Reply,
+};
 use roster_registry::events::Event;
-use roster_registry::names::Revision;
+use roster_registry::names::{InstanceKey, Revision};
 use serde_json::Value;
 
 use acts::{Act, Step, World, acts, garbage, may_release};
@@ -105,6 +107,14 @@ fn refused(outcome: &Outcome) -> bool {
             *epoch != outcome.revision
         }
         Ok(_) => false,
+    }
+}
+
+fn key_of(item: &BatchItem) -> &InstanceKey {
+    match item {
+        BatchItem::Register(c) => &c.key,
+        BatchItem::Deregister(c) => &c.key,
+        BatchItem::Displace(c) => &c.key,
     }
 }
 
@@ -303,6 +313,12 @@ proptest! {
             let alone = matches!(step.command, Command::Register(_) | Command::Deregister(_));
             for event in &events {
                 let Event::ShardDeleted { key, held, .. } = event else { continue };
+                // An earlier item of a batch may have created the shard, or changed its sets.
+                if let Command::Batch(batch) = &step.command
+                    && batch.items.iter().filter(|item| key_of(item) == key).count() > 1
+                {
+                    continue;
+                }
                 let had = before.shard_sets().filter(|(_, set)| {
                     set.group.shard(&key.into()).is_some_and(|shard| !shard.deleted)
                 });

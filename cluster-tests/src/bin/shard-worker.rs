@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster_tests::exclusive_work::{LockEntry, LockFiles, Taken, now_us};
+use cluster_tests::exclusive_work::{LockEntry, LockFiles, now_us};
 use cluster_tests::ledger::Entry;
 use cluster_tests::workers::TTL;
 use roster_client::{
@@ -113,18 +113,10 @@ impl ShardWork for Work {
     fn start(&self, shard: &ShardToken) {
         let ShardToken { shard, fencing_token } = shard;
         let mut state = self.state();
-        let taken = match self
-            .locks
-            .take(shard, LockEntry { pid: self.pid, fencing_token: fencing_token.0 })
-        {
-            Ok(taken) => taken,
-            Err(violation) => {
-                eprintln!("shard-worker: {violation}");
-                std::process::exit(VIOLATION);
-            }
-        };
-        if let Taken::LeftBehind(by) = taken {
-            eprintln!("shard-worker: took {shard} over from {by:?}");
+        let mine = LockEntry { pid: self.pid, fencing_token: fencing_token.0 };
+        if let Err(violation) = self.locks.take(shard, mine) {
+            eprintln!("shard-worker: {violation}");
+            std::process::exit(VIOLATION);
         }
         state.at_work.insert(shard.clone(), fencing_token.0);
         state.log_entry(&Entry::Begin {
