@@ -413,32 +413,42 @@ mod tests {
     struct Fleet {
         /// Interval that each client wants.
         every: u64,
-        /// Number of heartbeats, by the time at which they are due and by the scale that their
-        /// clients know. The numbers are fractions, since each stands for many clients.
-        due: BTreeMap<(u64, u32), f64>,
+        /// Number of heartbeats, by the time steps until they are due and by the position in
+        /// [`SCALES`] of the scale that their clients know. The numbers are fractions, since each
+        /// stands for many clients.
+        due: VecDeque<[f64; SCALES.len()]>,
     }
 
     impl Fleet {
         fn new(per_second: u64, every_seconds: u64) -> Self {
             let every = every_seconds * PARTS;
-            let each = per_second as f64 / PARTS as f64;
-            Self { every, due: (0..every).map(|at| ((at, UNSCALED), each)).collect() }
+            // The longest delay is a tenth more than the longest interval.
+            let steps = every as usize * SCALES[SCALES.len() - 1] as usize / 100 * 2;
+            let mut due = VecDeque::from(vec![[0.0; SCALES.len()]; steps]);
+            for step in due.range_mut(..every as usize) {
+                step[0] = per_second as f64 / PARTS as f64;
+            }
+            Self { every, due }
         }
 
         /// Runs one second in which clients learn the scale `advertised`. Returns the number of
         /// heartbeats.
-        fn heartbeat(&mut self, second: u64, advertised: u32) -> u64 {
+        fn heartbeat(&mut self, advertised: u32) -> u64 {
+            let learned = SCALES.binary_search(&advertised).expect("one of the scales");
+            let mut pauses = [const { None }; SCALES.len()];
             let mut calls = 0.0;
-            while let Some(first) = self.due.first_entry()
-                && first.key().0 < (second + 1) * PARTS
-            {
-                let ((now, before), count) = first.remove_entry();
-                calls += count;
-                let pauses = self.pauses(before, advertised);
-                for pause in &pauses {
-                    let at = now + (*pause).max(1);
-                    *self.due.entry((at, advertised)).or_default() += count / pauses.len() as f64;
+            for _ in 0..PARTS {
+                let now = std::mem::take(&mut self.due[0]);
+                for (known, count) in now.into_iter().enumerate().filter(|(_, count)| *count > 0.0)
+                {
+                    calls += count;
+                    let pauses =
+                        pauses[known].get_or_insert_with(|| self.pauses(SCALES[known], advertised));
+                    for pause in &*pauses {
+                        self.due[(*pause).max(1) as usize][learned] += count / pauses.len() as f64;
+                    }
                 }
+                self.due.rotate_left(1);
             }
             calls.round() as u64
         }
@@ -596,7 +606,7 @@ mod tests {
             let mut fleet = Fleet::new(RATE * percent_of_rate / 100, every);
             let limits = TtlScalingLimits { propagation_seconds: 400, calm_seconds: 450, ..LIMITS };
             let mut scaling = TtlScaling::new(limits, SCALES[begin]);
-            let advertised = run(&mut scaling, 0..12_000, |now, advertised| calls(fleet.heartbeat(now, advertised)));
+            let advertised = run(&mut scaling, 0..12_000, |_, advertised| calls(fleet.heartbeat(advertised)));
             let (_, rest) = advertised.split_at(9_000);
             prop_assert!(rest.iter().all(|advertised| *advertised == rest[0]), "it swings: {:?}", rest);
             let smallest = needed(percent_of_rate, UNSCALED, 100);
@@ -634,8 +644,8 @@ mod tests {
             let limits = TtlScalingLimits { propagation_seconds: 400, calm_seconds: 450, ..LIMITS };
             let mut scaling = TtlScaling::new(limits, UNSCALED);
             let mut came = 0;
-            let advertised = run(&mut scaling, 0..24_000, |now, advertised| {
-                came = fleet.heartbeat(now, advertised) + others;
+            let advertised = run(&mut scaling, 0..24_000, |_, advertised| {
+                came = fleet.heartbeat(advertised) + others;
                 calls(came)
             });
             let (_, rest) = advertised.split_at(20_000);

@@ -1,10 +1,14 @@
 //! Arbitrary requests never cause a 5xx answer or a panic.
 
-use crate::support::Server;
+use std::cell::Cell;
+
 use axum::body::Body;
 use http::{HeaderValue, Request, Uri};
 use proptest::prelude::*;
 use roster_api::ApiOptions;
+use tokio::runtime::Builder;
+
+use crate::support::{Reply, Server};
 
 const PATHS: [&str; 50] = [
     "/v1/apps",
@@ -184,6 +188,38 @@ fn document() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
+/// Returns a server that has objects of all kinds.
+async fn filled_server() -> Server {
+    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
+    server.call("PUT /v1/apps/a/instances/a", "{}").await;
+    server.call("PUT /v1/apps/a/documents/a", "{}").await;
+    server.call("PUT /v1/apps/a/ring", "").await;
+    server.call("PUT /v1/apps/b/instances/b", "{}").await;
+    let set = r#"{"workers":"a","apps":["b"],"scaling":{"shards_per_worker":1,"max":9}}"#;
+    server.call("PUT /v1/shard-sets/a", set).await;
+    server.registry.rebalance("a").await;
+    server.call("POST /v1/sessions", "{}").await;
+    let lock_request = r#"{"session":"3"}"#;
+    server.call("POST /v1/locks/a/acquire", lock_request).await;
+    server.call("POST /v1/elections/a/campaign", lock_request).await;
+    server
+}
+
+/// Sends a request to a [`filled_server`]. Creating one takes long, so it is used again until a
+/// request has changed its state.
+fn send(request: Request<Body>) -> Reply {
+    thread_local! { static UNCHANGED: Cell<Option<Server>> = const { Cell::new(None) }; }
+    let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime");
+    let server = UNCHANGED.take().unwrap_or_else(|| runtime.block_on(filled_server()));
+    let commands = || server.registry.commands.lock().len();
+    let before = commands();
+    let reply = runtime.block_on(server.send(request));
+    if commands() == before {
+        UNCHANGED.set(Some(server));
+    }
+    reply
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_500))]
 
@@ -214,22 +250,7 @@ proptest! {
             request = request.header(name, value);
         }
         let request = request.body(Body::from(body)).expect("a request");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
-        let reply = runtime.block_on(async {
-            let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
-            server.call("PUT /v1/apps/a/instances/a", "{}").await;
-            server.call("PUT /v1/apps/a/documents/a", "{}").await;
-            server.call("PUT /v1/apps/a/ring", "").await;
-            server.call("PUT /v1/apps/b/instances/b", "{}").await;
-            let set = r#"{"workers":"a","apps":["b"],"scaling":{"shards_per_worker":1,"max":9}}"#;
-            server.call("PUT /v1/shard-sets/a", set).await;
-            server.registry.rebalance("a").await;
-            server.call("POST /v1/sessions", "{}").await;
-            let lock_request = r#"{"session":"3"}"#;
-            server.call("POST /v1/locks/a/acquire", lock_request).await;
-            server.call("POST /v1/elections/a/campaign", lock_request).await;
-            server.send(request).await
-        });
+        let reply = send(request);
         prop_assert!(reply.status.as_u16() < 500, "{}: {}", reply.status, reply.text());
         prop_assert!(!reply.header("request-id").is_empty());
     }

@@ -9,9 +9,7 @@ use roster_registry::events::{Change, Event, EventFilter, Reason};
 use roster_registry::names::{LockKey, Revision};
 use roster_storage::history::{Gap, GapReason, History, HistoryError, HistoryLimits, Sizes};
 
-use crate::model::{
-    SMALL, UNLIMITED, assert_right, at, changes, covered, interest, open, plain, wall_ms,
-};
+use crate::model::{SMALL, UNLIMITED, assert_right, at, changes, covered, interest, open, wall_ms};
 
 fn append(history: &History, from: u64, upto: u64) {
     history.append(Revision(from), Revision(upto), &changes(from, upto));
@@ -98,7 +96,7 @@ fn a_revision_with_20_000_events_is_read_back_completely() {
     assert_eq!(visible[0].events, expected);
     assert!(history.bytes_kept() > 10 * Sizes::default().value_bytes as u64, "it is large");
     let (rest, _) = history.after(Revision(11), &interest(None), 100).expect("covered");
-    assert_eq!(plain(&rest), crate::model::visible(11, 20, &interest(None)));
+    assert_eq!(rest, crate::model::visible(11, 20, &interest(None)));
     let blobs = std::fs::read_dir(folder.join("blobs")).expect("it is there");
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }
@@ -288,7 +286,7 @@ fn readers_get_correct_changes_during_writing_and_trimming() {
                     match history.after(Revision(from), &interest(None), 500) {
                         Ok((visible, upto)) => {
                             let expected = crate::model::visible(from, upto.0, &interest(None));
-                            assert_eq!(plain(&visible), expected);
+                            assert_eq!(visible, expected);
                         }
                         Err(gap) => assert_eq!(gap.reason, GapReason::BeyondRetention, "{gap}"),
                     }
@@ -296,7 +294,7 @@ fn readers_get_correct_changes_during_writing_and_trimming() {
                         Ok((mut visible, downto)) => {
                             visible.reverse();
                             let expected = crate::model::visible(downto.0, from, &interest(None));
-                            assert_eq!(plain(&visible), expected);
+                            assert_eq!(visible, expected);
                         }
                         Err(gap) => assert_eq!(gap.reason, GapReason::BeyondRetention, "{gap}"),
                     }

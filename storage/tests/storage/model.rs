@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use roster_registry::catalog::{At, Instance, State};
 use roster_registry::command::{AppPolicy, Profile, Stamp};
 use roster_registry::events::{Change, Event, EventFilter, InstanceState, Kinds, Reason};
@@ -161,17 +162,15 @@ pub fn changes(from: u64, upto: u64) -> Vec<Arc<Change>> {
 }
 
 /// The changes that match, without events that are invisible to clients.
-pub fn visible(from: u64, upto: u64, interest: &EventFilter) -> Vec<Change> {
-    let all = changes(from, upto).into_iter();
-    let visible = all.map(|change| {
-        let events = change.visible().cloned().collect();
-        Change::new(change.at, events)
-    });
-    visible.filter(|change| interest.matches_change(change)).collect()
-}
-
-pub fn plain(changes: &[Arc<Change>]) -> Vec<Change> {
-    changes.iter().map(|change| Change::clone(change)).collect()
+pub fn visible(from: u64, upto: u64, interest: &EventFilter) -> Vec<Arc<Change>> {
+    static MADE: Mutex<Vec<Option<Arc<Change>>>> = Mutex::new(Vec::new());
+    let mut made = MADE.lock();
+    for revision in made.len() as u64 + 1..=upto {
+        let visible = |all: Arc<Change>| Change::new(all.at, all.visible().cloned().collect());
+        made.push(change(revision).map(visible).map(Arc::new));
+    }
+    let asked = made[from as usize..upto as usize].iter().flatten();
+    asked.filter(|change| interest.matches_change(change)).cloned().collect()
 }
 
 /// Opens a history. Waits until the previous user of the folder has closed it.
@@ -198,7 +197,7 @@ pub fn read_forwards(
     while from < newest {
         match history.after(Revision(from), interest, count) {
             Ok((changes, upto)) => {
-                assert_eq!(plain(&changes), visible(from, upto.0, interest), "({from}, {upto}]");
+                assert_eq!(changes, visible(from, upto.0, interest), "({from}, {upto}]");
                 assert!(changes.len() <= count, "{} of {count}", changes.len());
                 if upto.0 == from {
                     break;
@@ -230,11 +229,7 @@ pub fn read_backwards(
         match history.before(Revision(upto + 1), interest, count) {
             Ok((mut changes, downto)) => {
                 changes.reverse();
-                assert_eq!(
-                    plain(&changes),
-                    visible(downto.0, upto, interest),
-                    "({downto}, {upto}]"
-                );
+                assert_eq!(changes, visible(downto.0, upto, interest), "({downto}, {upto}]");
                 assert!(changes.len() <= count, "{} of {count}", changes.len());
                 assert!(downto.0 < upto, "it comes on");
                 join_down(&mut ranges, (downto.0, upto));
