@@ -66,9 +66,8 @@ spec:
                 - { name: ROSTER_CA_FILE, value: /etc/roster/certs/ca.crt }
                 - { name: ROSTER_TOKEN_FILE, value: /etc/roster/backup/token }
               resources:
-                # The backup is checked in memory, where an instance takes about 700 bytes.
-                requests: { cpu: 100m, memory: 128Mi }
-                limits: { memory: 1Gi }
+                requests: { cpu: 100m, memory: 64Mi }
+                limits: { memory: 256Mi }
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true

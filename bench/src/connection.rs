@@ -116,7 +116,8 @@ impl Connection {
     /// Connects to `address`, HOST:PORT with or without a scheme.
     pub async fn open(address: &str) -> Result<Self, String> {
         let error_text = |e: &dyn fmt::Display| format!("{address}: {e}");
-        let host = address.split_once("://").map_or(address, |(_, host)| host).trim_end_matches('/');
+        let host =
+            address.split_once("://").map_or(address, |(_, host)| host).trim_end_matches('/');
         let stream = TcpStream::connect(host).await.map_err(|e| error_text(&e))?;
         stream.set_nodelay(true).map_err(|e| error_text(&e))?;
         let sender = match CREDENTIALS.get().and_then(|credentials| credentials.tls.as_ref()) {

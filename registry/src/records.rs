@@ -1,5 +1,6 @@
 //! The records of the replicated state. Each is part of the state hash, and is written to snapshots
-//! with its field names.
+//! with its field names. Sessions and instances are written without them: their new fields must come
+//! last and have a default.
 
 use std::sync::Arc;
 

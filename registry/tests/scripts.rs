@@ -19,7 +19,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use roster_registry::access::SessionKey;
-use roster_registry::catalog::{At, Catalog, CatalogBuilder, Inconsistent};
+use roster_registry::catalog::{
+    At, Catalog, CatalogBuilder, HashedRecords, Inconsistent, Restorer,
+};
 use roster_registry::command::{Command, Stamp};
 use roster_registry::names::Revision;
 
@@ -92,8 +94,9 @@ impl World {
         match act {
             Act::Term(term) => self.term = term,
             Act::Restore(began_after) => {
-                let backup = self.catalog.for_backup();
-                let restored = backup.restored(began_after, SessionKey::new([0; 16]), true);
+                let backup = HashedRecords::new(self.catalog.for_backup().records().collect());
+                let mut restorer = Restorer::new(began_after, SessionKey::new([0; 16]), true);
+                let restored = restorer.add_all(backup).and_then(|()| restorer.finish());
                 self.catalog = restored.map_err(|e| e.to_string())?;
                 self.at.revision = began_after;
             }

@@ -10,8 +10,7 @@ use roster_cli::connection::{Connection, ConnectionOptions};
 use roster_cli::event_lines::escaped;
 use roster_cli::nodes::{asking_once, find_followers};
 use roster_cli::output::{CommandError, note, print};
-use roster_storage::disk::{read_backup, write_backup};
-use roster_storage::version::Version;
+use roster_storage::disk::{self, BackupError, Summary, write_backup};
 use tempfile::NamedTempFile;
 
 /// Begin and end of a backup's file name. The time and the revision are between them.
@@ -20,10 +19,6 @@ const SUFFIX: &str = ".backup";
 
 /// End of the file name while a backup is being written.
 const UNFINISHED: &str = ".unfinished";
-
-/// Nice value of the thread that makes a backup and of those that it starts. Checking a large backup
-/// takes both cores of a small machine for seconds, and a node on the same machine needs them first.
-const NICE: i32 = 10;
 
 /// An unfinished file that has not changed for this time was left behind by an interrupted backup.
 const LEFT_BEHIND: Duration = Duration::from_secs(3_600);
@@ -40,7 +35,7 @@ pub(super) struct Backup {
 
 #[derive(Debug, clap::Subcommand)]
 enum BackupCommand {
-    /// Verify every byte of a backup, and show its revision, time and content
+    /// Load a backup as a restore would, and show its revision, time and content
     #[command(
         after_help = "Example: roster backup check roster-20261222T020000Z-1797904800.backup"
     )]
@@ -69,7 +64,10 @@ struct Create {
 impl Backup {
     pub async fn run(self) -> Result<(), CommandError> {
         match self.what {
-            Some(BackupCommand::Check { file }) => print(&described(&checked(&file)?)),
+            Some(BackupCommand::Check { file }) => {
+                let version = disk::Backup::open(&file).and_then(|backup| backup.read());
+                print(&described(Summary::of(&version.map_err(unusable)?)))
+            }
             None => self.create.run().await,
         }
     }
@@ -77,8 +75,6 @@ impl Backup {
 
 impl Create {
     async fn run(self) -> Result<(), CommandError> {
-        // An error is harmless: the backup is then made with normal priority.
-        let _ = rustix::process::nice(NICE);
         // Always given here: the parser requires the folder unless there is a subcommand.
         let folder = self.folder.as_deref().unwrap_or(Path::new("."));
         let mut file = tempfile::Builder::new()
@@ -94,10 +90,10 @@ impl Create {
             None => fetch(&self.connection.connection()?, file.as_file_mut()).await?,
         }
         file.as_file().sync_all().map_err(|e| problem(file.path(), &e))?;
-        let version = checked(file.path())?;
-        let path = folder.join(file_name(&version));
+        let summary = disk::Backup::open(file.path()).map_err(unusable)?.summary;
+        let path = folder.join(file_name(summary));
         persist(file, &path)?;
-        print(&format!("{}\n{}", escaped(&path.display().to_string()), described(&version)))?;
+        print(&format!("{}\n{}", escaped(&path.display().to_string()), described(summary)))?;
         match self.keep {
             Some(keep) => delete_older(folder, keep as usize),
             None => Ok(()),
@@ -144,14 +140,14 @@ fn problem(path: &Path, e: &std::io::Error) -> String {
     format!("cannot write {}: {e}", path.display())
 }
 
-fn checked(file: &Path) -> Result<Version, CommandError> {
-    read_backup(file).map_err(|e| CommandError::Failed(e.to_string()))
+fn unusable(e: BackupError) -> CommandError {
+    CommandError::Failed(e.to_string())
 }
 
 /// Returns the name of a backup that is made now. Names sort by time.
-fn file_name(version: &Version) -> String {
+fn file_name(summary: Summary) -> String {
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    format!("{PREFIX}{}-{}{SUFFIX}", time.replace(['-', ':'], ""), version.revision())
+    format!("{PREFIX}{}-{}{SUFFIX}", time.replace(['-', ':'], ""), summary.revision)
 }
 
 /// Returns whether a file name has the form that [`file_name`] gives to backups. `--keep` deletes
@@ -192,17 +188,13 @@ fn delete_older(folder: &Path, keep: usize) -> Result<(), CommandError> {
     Ok(deleted.map_err(problem)?)
 }
 
-fn described(version: &Version) -> String {
-    let catalog = &version.catalog;
-    let last_change = UNIX_EPOCH + Duration::from_millis(catalog.clock().wall_ms);
+fn described(summary: Summary) -> String {
+    let Summary { revision, changed_at_ms, apps, instances, shard_sets, tokens, .. } = summary;
+    let last_change = UNIX_EPOCH + Duration::from_millis(changed_at_ms);
     format!(
-        "revision {}, last change {}\n{} apps, {} instances, {} shard sets, {} tokens",
-        version.revision(),
+        "revision {revision}, last change {}\n\
+         {apps} apps, {instances} instances, {shard_sets} shard sets, {tokens} tokens",
         humantime::format_rfc3339_seconds(last_change),
-        catalog.app_count(),
-        catalog.instance_count(),
-        catalog.shard_sets().count(),
-        catalog.access().tokens.len(),
     )
 }
 

@@ -7,19 +7,17 @@
 
 use std::path::Path;
 
-use roster_registry::access::SessionKey;
-use roster_registry::catalog::Catalog;
-use roster_registry::names::Revision;
-use roster_storage::disk::{self, read_backup};
+use roster_registry::catalog::{Catalog, Restorer};
+use roster_storage::disk::{self, Backup};
 use roster_storage::version::Version;
 
 use crate::config::{Config, ConfigError};
 use crate::node::identity::{DataDir, Identity};
 use crate::node::start::{StartError, make_files_private};
 
-/// Reads and verifies the backup from which this node will create a cluster. Returns `None` if this
+/// Opens and verifies the backup from which this node will create a cluster. Returns `None` if this
 /// node will not create a cluster from a backup. Writes nothing.
-pub fn read(config: &Config) -> Result<Option<Version>, ConfigError> {
+pub fn read(config: &Config) -> Result<Option<Backup>, ConfigError> {
     let identity = Identity::read_unlocked(&config.data_dir);
     let has_begun = identity.as_ref().is_some_and(|identity| identity.log_begun);
     let cluster = identity.and_then(|identity| identity.cluster);
@@ -50,7 +48,7 @@ pub fn read(config: &Config) -> Result<Option<Version>, ConfigError> {
             );
             Ok(None)
         }
-        (Some(file), _) => read_backup(file).map(Some).map_err(refused),
+        (Some(file), _) => Backup::open(file).map(Some).map_err(refused),
         (None, _) => Ok(None),
     }
 }
@@ -75,14 +73,9 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, StartError> {
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored. See
-/// [`Catalog::restored`].
-pub fn begin_with(
-    backup: &Catalog,
-    began_after: Revision,
-    session_key: SessionKey,
-    keeps_tokens: bool,
-) -> Result<Catalog, ConfigError> {
-    let catalog = backup.restored(began_after, session_key, keeps_tokens).map_err(refused)?;
+/// [`Restorer`].
+pub fn begin_with(backup: &Backup, restorer: Restorer) -> Result<Catalog, ConfigError> {
+    let catalog = backup.restore(restorer).map_err(refused)?;
     let (apps, instances) = (catalog.app_count(), catalog.instance_count());
     tracing::info!(apps, instances, "restored the backup");
     let tokens: Vec<_> = catalog.access().tokens.keys().map(ToString::to_string).collect();

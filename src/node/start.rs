@@ -11,10 +11,10 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use roster_api::Authentication;
 use roster_registry::access::SessionKey;
-use roster_registry::catalog::Catalog;
+use roster_registry::catalog::{Catalog, Restorer};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
-use roster_storage::disk::{Disk, DiskError, FirstState, LOG_DIR, LogOptions};
+use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
 use roster_storage::version::{LoadProgress, Observer, Version};
 use rustix::fs::Mode;
 use tokio::runtime::Handle;
@@ -251,7 +251,7 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
 /// Finds the cluster, starts Raft and runs until Raft fails.
 async fn join_cluster(
     node: &Arc<Node>,
-    backup: Option<Version>,
+    backup: Option<Backup>,
     runtimes: &RuntimeHandles,
     stop: &CancellationToken,
 ) -> Result<std::convert::Infallible, StartError> {
@@ -311,23 +311,29 @@ async fn join_cluster(
 /// repeated.
 async fn create_state_if_new(
     node: &Arc<Node>,
-    backup: Option<Version>,
+    backup: Option<Backup>,
 ) -> Result<Option<FirstState>, StartError> {
     let identity = node.identity();
     if identity.log_begun || !identity.cluster.is_some_and(|cluster| cluster.made_here) {
         return Ok(None);
     }
-    let NewCluster { members, began_after, level } = form_cluster(node, backup.as_ref()).await?;
+    let summary = backup.as_ref().map(|backup| backup.summary).unwrap_or_default();
+    let NewCluster { members, began_after, level } = form_cluster(node, summary).await?;
     let session_key = SessionKey::new(random_bytes()?);
-    let (folder, keeps_tokens) = (node.data.path().to_owned(), node.config.restore_tokens);
+    let node = node.clone();
     let create = move || {
         let catalog = match backup {
             None => Catalog::of_new_cluster(began_after, level, session_key),
             Some(backup) => {
-                backup::begin_with(&backup.catalog, began_after, session_key, keeps_tokens)?
+                node.report_waiting("restoring the backup".into());
+                let restorer = Restorer::new(began_after, session_key, node.config.restore_tokens);
+                backup::begin_with(&backup, restorer)?
             }
         };
-        Ok::<_, StartError>(Disk::create(&folder, Version::of_new_cluster(catalog, members))?)
+        Ok::<_, StartError>(Disk::create(
+            node.data.path(),
+            Version::of_new_cluster(catalog, members),
+        )?)
     };
     let created = tokio::task::spawn_blocking(create);
     created.await.map_err(|e| StartError::Raft(e.to_string()))?.map(Some)

@@ -24,8 +24,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use roster_registry::command::LEVEL;
 use roster_registry::names::{NodeId, Revision};
+use roster_storage::disk::Summary;
 use roster_storage::raft_types::PeerNode;
-use roster_storage::version::Version;
 use tokio::time::sleep;
 
 use super::link::{Link, Protocol};
@@ -278,16 +278,10 @@ pub struct NewCluster {
 }
 
 /// Runs on the node that creates the cluster, before Raft starts. Sends the cluster id to the other
-/// nodes, and returns once all have written it to disk. The cluster begins with `backup` if there
-/// is one.
-pub async fn form_cluster(
-    node: &Arc<Node>,
-    backup: Option<&Version>,
-) -> Result<NewCluster, BootstrapError> {
-    let (backup_level, backup_end) = match backup {
-        Some(backup) => (backup.catalog.clock().level, backup.revision()),
-        None => (0, Revision(0)),
-    };
+/// nodes, and returns once all have written it to disk. `backup` describes the backup with which
+/// the cluster begins, and is empty if there is none.
+pub async fn form_cluster(node: &Arc<Node>, backup: Summary) -> Result<NewCluster, BootstrapError> {
+    let (backup_level, backup_end) = (backup.level, backup.revision);
     loop {
         let answers = ask_all(node).await?;
         if let Some(cluster) = node.identity().cluster

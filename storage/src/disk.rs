@@ -51,11 +51,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use backup::{BackupError, read_backup, read_stopped_node, send_backup, write_backup};
+pub use backup::{Backup, BackupError, read_stopped_node, write_backup};
 pub use log_store::{LogOptions, LogStore};
 pub use measures::{ApplyMeasures, SnapshotMeasures};
 pub use repair::Repair;
 pub use snapshot::{Incoming, SnapshotFile};
+pub use snapshot_format::Summary;
 pub use state_machine::{SnapshotBuilder, SnapshotStore, StateMachine};
 
 use crate::version::{Observer, Version};
@@ -141,7 +142,7 @@ impl Disk {
             Ok(()) | Err(_) => {}
         }
         ensure_dir(&snapshots)?;
-        Ok(FirstState(SnapshotFile::write(&snapshots, &version)?, version))
+        Ok(FirstState(SnapshotFile::write_first(&snapshots, &version)?, version))
     }
 
     /// Opens both subfolders, creating them if they do not exist. `first` is the result of

@@ -1,12 +1,16 @@
 //! `GET /v1/backup`
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::io::{self, BufWriter, Write};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
+use bytes::Bytes;
 use futures::stream::unfold;
-use roster_storage::disk::send_backup;
-use tokio::time::sleep;
+use roster_storage::disk::write_backup;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::mpsc;
 
 use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
@@ -15,9 +19,15 @@ use crate::extract::{Params, Reading};
 use crate::openapi::refusals::{RATE_LIMITED, READ, Refused};
 use crate::state::Api;
 
-/// Pause before each piece of 256 KiB. It limits a backup to 5 MB/s, so that compressing it leaves
-/// most of a core to the requests of clients.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The size of most pieces in which a backup is sent.
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// The maximum number of pieces buffered for a slow reader.
+const PIECES_AHEAD: usize = 16;
+
+/// A backup pauses, so that it takes this many times its CPU time. It thus uses a fifth of one core.
+/// With a low priority instead, it would hardly progress on a busy node.
+const SLOWDOWN: u32 = 5;
 
 /// Returns a backup: the whole state as one file, from which `roster serve --restore` creates a new
 /// cluster. It contains digests of the tokens, but no secrets.
@@ -47,18 +57,41 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
     let slot = api.backup_slot.clone().try_acquire_owned();
     let slot = slot.map_err(|_| ApiError::backup_is_running())?;
     let (revision, traffic) = (version.revision(), api.options.traffic.clone());
-    let ended = move |is_complete| {
-        if is_complete {
+    let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
+    // Ends early if the client closes the connection.
+    let write = move || {
+        let out = BufWriter::with_capacity(PIECE_BYTES, Pieces { sender, begun: Instant::now() });
+        if write_backup(out, &version).is_ok() {
             traffic.served_backup();
         }
         drop(slot);
     };
-    let pieces = send_backup(version, ended);
-    let pieces = pieces.map_err(|e| ApiError::not_ready(format!("cannot start a thread: {e}")))?;
+    let started = thread::Builder::new().name("backup".into()).spawn(write);
+    started.map_err(|e| ApiError::not_ready(format!("cannot start a thread: {e}")))?;
     let pieces = unfold(pieces, |mut pieces| async move {
         let piece = pieces.recv().await?;
-        sleep(PAUSE).await;
         Some((Ok::<_, Infallible>(piece), pieces))
     });
     Ok(Answer::file(Body::from_stream(pieces)).at(revision))
+}
+
+/// A writer whose output is received in pieces. It pauses before each, see [`SLOWDOWN`].
+struct Pieces {
+    sender: mpsc::Sender<Bytes>,
+    /// The start of the writing thread.
+    begun: Instant,
+}
+
+impl Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let used = clock_gettime(ClockId::ThreadCPUTime);
+        let used = Duration::try_from(used).map_err(io::Error::other)?;
+        thread::sleep((used * SLOWDOWN).saturating_sub(self.begun.elapsed()));
+        let sent = self.sender.blocking_send(Bytes::copy_from_slice(bytes));
+        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }

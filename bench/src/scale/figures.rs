@@ -271,6 +271,6 @@ mod tests {
             figures.filter_map(|figure| Line::new(*figure, 2_000, &none)).collect();
         let count = |what: &str| lines.iter().filter(|line| line.what.starts_with(what)).count();
         assert_eq!((count("memory per instance"), count("restart until")), (1, 1));
-        assert_eq!(lines.len(), 14);
+        assert_eq!(lines.len(), 21);
     }
 }

@@ -18,7 +18,7 @@ use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Stream};
 use reqwest::Method;
 use roster_client::{Client as Living, LockSettings, Registration, SessionSettings, Status};
-use roster_storage::disk::read_backup;
+use roster_storage::disk::Backup;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -355,7 +355,7 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
     let folder = TempDir::new().expect("a folder");
     let file = folder.path().join("backup");
     fs::write(&file, &backup).expect("written");
-    let state = read_backup(&file).expect("it is sound").catalog;
+    let state = Backup::open(&file).and_then(|file| file.read()).expect("it is sound").catalog;
     assert!(state.access().tokens.len() == 1 && state.access().session_key.is_none());
     for (keep, status) in [("true", 200), ("false", 401)] {
         cluster.kill(1);
@@ -377,14 +377,14 @@ async fn a_node_sends_one_backup_at_a_time() {
     let client = cluster.client();
     let at = client.at(1);
     // The backup must be larger than the buffers between the node and a client that does not read.
-    // Two random payloads alternate, and equal ones are too far apart to be compressed.
+    // Random payloads alternate, and equal ones are too far apart to be compressed.
     let mut seed = Seed::from_env("backups");
-    let mut payload =
-        || -> String { (0..60 << 10).map(|_| char::from(b'A' + seed.below(26) as u8)).collect() };
-    let payloads = [payload(), payload()];
+    let letters: Vec<_> = ('A'..='Z').chain('a'..='z').chain('0'..='9').collect();
+    let payload = |_| (0..60 << 10).map(|_| letters[seed.below(letters.len())]).collect();
+    let payloads: Vec<String> = (0..10).map(payload).collect();
     for batch in 0..8 {
         let register = |i| {
-            let (id, payload) = (format!("{batch}-{i:02}"), &payloads[i % 2]);
+            let (id, payload) = (format!("{batch}-{i:02}"), &payloads[i % 10]);
             json!({"op": "register", "app": "pay", "id": id, "ip": "::1", "payload": payload})
         };
         let items: Vec<_> = (0..50_usize).map(register).collect();

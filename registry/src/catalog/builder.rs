@@ -13,8 +13,8 @@ use crate::packed_map::CompactMap;
 /// Records with their part of the state hash. May be created on any thread.
 #[derive(Debug, Default)]
 pub struct HashedRecords {
-    records: Vec<Record>,
-    hash: StateHash,
+    pub(super) records: Vec<Record>,
+    pub(super) hash: StateHash,
 }
 
 impl HashedRecords {

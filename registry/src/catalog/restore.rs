@@ -9,8 +9,8 @@
 use std::sync::Arc;
 
 use super::{
-    AppRecord, Catalog, CatalogBuilder, Clock, Document, Inconsistent, Instance, Override, Record,
-    ShardSetRecord,
+    AppRecord, Catalog, CatalogBuilder, Clock, Document, HashedRecords, Inconsistent, Instance,
+    Override, Record, Session, ShardSetRecord, StateHash,
 };
 use crate::access::{SessionKey, Token};
 use crate::names::{Incarnation, Revision, SessionId};
@@ -26,35 +26,6 @@ impl Catalog {
         catalog
     }
 
-    /// Returns the state of a new cluster that begins with the content of a backup. Its first entry
-    /// follows the revision `began_after`.
-    ///
-    /// Instances stay until their processes register again or their TTL is over. Workers keep their
-    /// shards, with new fencing tokens. Locks and elections are free. Sessions without instances,
-    /// stored answers and self-preservation end. Tokens end unless `keeps_tokens`.
-    ///
-    /// # Errors
-    /// The records of the backup contradict each other.
-    pub fn restored(
-        &self,
-        began_after: Revision,
-        session_key: SessionKey,
-        keeps_tokens: bool,
-    ) -> Result<Self, Inconsistent> {
-        let numbers = NewNumbers::of(self, began_after);
-        let mut builder = CatalogBuilder::default();
-        for record in self.records() {
-            let is_token = matches!(record, Record::Token { .. });
-            if let Some(record) = numbers.renumber(record).filter(|_| keeps_tokens || !is_token) {
-                builder.add(record)?;
-            }
-        }
-        if self.clock().level > 0 {
-            builder.add(Record::SessionKey(session_key))?;
-        }
-        Ok(builder.finish())
-    }
-
     /// Returns whether an instance comes from a backup, and its process has not registered it in this
     /// cluster yet.
     pub fn is_restored(&self, instance: &Instance) -> bool {
@@ -62,43 +33,90 @@ impl Catalog {
     }
 }
 
-/// The new numbers of restored records. All records get the same revision, the one after which the
-/// new cluster begins. Session ids are counted up from it.
-struct NewNumbers {
+/// Builds the state of a new cluster from the records of a backup.
+///
+/// Instances stay until their processes register again or their TTL is over. Workers keep their
+/// shards, with new fencing tokens. Locks and elections are free. Sessions without instances, stored
+/// answers and self-preservation end.
+#[derive(Debug)]
+pub struct Restorer {
+    /// The revision after which the new cluster begins. All records get it, and session ids are
+    /// counted up from it.
     revision: Revision,
-    /// The former ids of the sessions that have instances, in order, each with the number of its
-    /// instances.
-    sessions: Vec<(SessionId, u16)>,
+    session_key: SessionKey,
+    keeps_tokens: bool,
+    builder: CatalogBuilder,
+    /// The hash of the backup's records so far.
+    backup_hash: StateHash,
+    /// The clock and the sessions of the backup. They are added last, when it is known how many
+    /// sessions there are, and how many instances each has.
+    clock: Clock,
+    sessions: Vec<(SessionId, Session)>,
 }
 
-impl NewNumbers {
-    fn of(backup: &Catalog, revision: Revision) -> Self {
-        let sessions = backup.sessions().filter_map(|(id, session)| {
-            let lock_requests = backup.lock_requests_of(id).count() as u16;
-            Some((id, session.attachments - lock_requests)).filter(|(_, instances)| *instances > 0)
-        });
-        Self { revision, sessions: sessions.collect() }
+impl Restorer {
+    /// Begins a cluster whose first entry follows the revision `began_after`.
+    pub fn new(began_after: Revision, session_key: SessionKey, keeps_tokens: bool) -> Self {
+        let (builder, backup_hash, clock, sessions) = Default::default();
+        let revision = began_after;
+        Self { revision, session_key, keeps_tokens, builder, backup_hash, clock, sessions }
     }
 
-    /// Returns the new id of a session and the number of its instances.
-    fn session(&self, former: SessionId) -> Option<(SessionId, u16)> {
+    /// Adds the next records of the backup.
+    ///
+    /// # Errors
+    /// The records contradict each other.
+    pub fn add_all(&mut self, hashed: HashedRecords) -> Result<(), Inconsistent> {
+        self.backup_hash.add_hash(hashed.hash);
+        let records = hashed.records.into_iter().filter_map(|record| self.renumber(record));
+        let records = HashedRecords::new(records.collect());
+        self.builder.add_all(records)
+    }
+
+    /// Returns the state hash of the backup, once all its records were added.
+    pub fn backup_hash(&self) -> u64 {
+        self.backup_hash.with_clock(&self.clock)
+    }
+
+    /// Returns the state. [`Catalog::verify_records`] checks whether it is complete.
+    ///
+    /// # Errors
+    /// The backup is of a higher level than this binary.
+    pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
+        let began_after = self.revision;
+        let last_session = began_after.0 + self.sessions.len() as u64;
+        for (id, (_, value)) in (began_after.0 + 1..).map(SessionId).zip(self.sessions) {
+            if value.attachments > 0 {
+                self.builder.add(Record::Session { id, value })?;
+            }
+        }
+        self.builder.add(Record::Clock(Clock { last_session, began_after, ..self.clock }))?;
+        if self.clock.level > 0 {
+            self.builder.add(Record::SessionKey(self.session_key))?;
+        }
+        Ok(self.builder.finish())
+    }
+
+    /// Counts an instance of a session, and returns the session's new id.
+    fn attach(&mut self, former: SessionId) -> Option<SessionId> {
         let at = self.sessions.binary_search_by_key(&former, |(id, _)| *id).ok()?;
-        Some((SessionId(self.revision.0 + 1 + at as u64), self.sessions[at].1))
+        let attachments = &mut self.sessions[at].1.attachments;
+        *attachments = attachments.saturating_add(1);
+        Some(SessionId(self.revision.0 + 1 + at as u64))
     }
 
-    /// Returns the record with new numbers, or `None` if the new cluster does not keep the record.
-    fn renumber(&self, record: Record) -> Option<Record> {
+    /// Returns the record with new numbers, or `None` if it is added later or not at all.
+    fn renumber(&mut self, record: Record) -> Option<Record> {
         let revision = self.revision;
         Some(match record {
-            Record::Clock(clock) => Record::Clock(Clock {
-                last_session: revision.0 + self.sessions.len() as u64,
-                began_after: revision,
-                ..clock
-            }),
+            Record::Clock(clock) => {
+                self.clock = clock;
+                return None;
+            }
             Record::Session { id, mut value } => {
-                let (id, instances) = self.session(id)?;
-                (value.attachments, value.suspect, value.touched) = (instances, false, revision);
-                Record::Session { id, value }
+                (value.attachments, value.suspect, value.touched) = (0, false, revision);
+                self.sessions.push((id, value));
+                return None;
             }
             Record::App { app, value } => {
                 let had_documents = value.documents_changed > Revision(0);
@@ -110,11 +128,12 @@ impl NewNumbers {
                 };
                 Record::App { app, value }
             }
-            Record::Instance { key, value } => {
-                let (session, _) = self.session(value.session)?;
-                let incarnation = revision.into();
-                let value = Instance { session, incarnation, revision, ..Instance::clone(&value) };
-                Record::Instance { key, value: Arc::new(value) }
+            Record::Instance { key, mut value } => {
+                let instance = Arc::make_mut(&mut value);
+                // An unknown session keeps its id, so that the check of the whole state finds it.
+                instance.session = self.attach(instance.session).unwrap_or(instance.session);
+                (instance.incarnation, instance.revision) = (revision.into(), revision);
+                Record::Instance { key, value }
             }
             Record::Document { app, name, value } => {
                 let value = Arc::new(Document { revision, ..Document::clone(&value) });
@@ -140,6 +159,7 @@ impl NewNumbers {
             Record::EvictionOverride { scope, value } => {
                 Record::EvictionOverride { scope, value: Override { revision, ..value } }
             }
+            Record::Token { .. } if !self.keeps_tokens => return None,
             Record::Token { name, value } => {
                 let value = Token { revision, restricted_at: revision, ..Token::clone(&value) };
                 Record::Token { name, value: Arc::new(value) }

@@ -2,24 +2,15 @@
 //! contains no secrets, and belongs to no node.
 
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 
-use bytes::Bytes;
-use tokio::sync::mpsc;
+use roster_registry::catalog::{Catalog, Restorer};
 
-use super::state_machine::WRITING_NICE;
-use super::{Disk, DiskError, LOG_DIR, LogOptions, snapshot_format as format};
+use super::{Disk, DiskError, LOG_DIR, LogOptions, Summary, snapshot_format as format};
 use crate::version::Version;
-
-/// The size of most pieces in which a backup is sent.
-const PIECE_BYTES: usize = 256 * 1024;
-
-/// The maximum number of pieces buffered for a slow reader.
-const PIECES_AHEAD: usize = 4;
 
 /// The reason why a file cannot be used as a backup.
 #[derive(Debug, thiserror::Error)]
@@ -45,44 +36,30 @@ pub fn write_backup(out: impl Write, version: &Version) -> io::Result<()> {
     format::write(out, &Version { catalog, ..version.clone() }, true).map(drop)
 }
 
-/// Writes a backup in pieces on a thread of low priority, which ends when the receiver is dropped.
-/// `ended` is called at the end, with true if the receiver took everything.
-///
-/// # Errors
-/// The thread cannot be started.
-pub fn send_backup(
-    version: Arc<Version>,
-    ended: impl FnOnce(bool) + Send + 'static,
-) -> io::Result<mpsc::Receiver<Bytes>> {
-    let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-    thread::Builder::new().name("backup".into()).spawn(move || {
-        // On Linux this lowers the priority of this thread only. If that fails, the backup is
-        // written at the normal priority.
-        let _ = rustix::process::nice(WRITING_NICE);
-        let out = BufWriter::with_capacity(PIECE_BYTES, Pieces(sender));
-        ended(write_backup(out, &version).is_ok());
-    })?;
-    Ok(pieces)
+/// A backup file whose bytes all match their checksums.
+#[derive(Debug)]
+pub struct Backup {
+    path: PathBuf,
+    file: File,
+    pub summary: Summary,
 }
 
-/// A writer whose output is received in pieces.
-struct Pieces(mpsc::Sender<Bytes>);
-
-impl Write for Pieces {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
-        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+impl Backup {
+    /// Opens a backup and verifies its checksums, which takes little time and memory.
+    pub fn open(path: &Path) -> Result<Self, BackupError> {
+        let file = File::open(path).map_err(DiskError::io("open", path))?;
+        Ok(Self { summary: format::verify(path, &file)?, path: path.into(), file })
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+    /// Decodes the state, and verifies that its records fit together.
+    pub fn read(&self) -> Result<Version, BackupError> {
+        Ok(format::read(&self.path, &self.file, &|_| {})?.0)
     }
-}
 
-/// Reads a backup and verifies every byte.
-pub fn read_backup(path: &Path) -> Result<Version, BackupError> {
-    let file = File::open(path).map_err(DiskError::io("open", path))?;
-    Ok(format::read(path, &file, &|_| {})?.0)
+    /// Like [`Self::read`], but returns the state of a new cluster.
+    pub fn restore(&self, restorer: Restorer) -> Result<Catalog, BackupError> {
+        Ok(format::restore(&self.path, &self.file, restorer)?)
+    }
 }
 
 /// Reads the state from the disk of a stopped node: the newest snapshot with the whole log applied.

@@ -7,7 +7,7 @@
 //! sending a snapshot never conflicts with writing the next.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,12 +59,16 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Writes a snapshot of a version to the folder. The previous snapshot becomes the spare.
-    pub fn write(folder: &Path, version: &Version) -> Result<Self, DiskError> {
-        Self::write_into(folder, version, None)
+    /// Writes the snapshot with which a cluster begins. The other nodes wait for it, so it is
+    /// compressed and stays in the page cache.
+    pub(super) fn write_first(folder: &Path, version: &Version) -> Result<Self, DiskError> {
+        let temp_file = TempFile::create(folder)?;
+        let written = format::write(BufWriter::new(&*temp_file.file), version, true);
+        Self::finish(folder, version, temp_file, written)
     }
 
-    /// Writes a snapshot, into the spare file if there is one. See [`Self::write`].
+    /// Writes a snapshot of a version, into the spare file if there is one. The previous snapshot
+    /// becomes the spare.
     pub(super) fn write_into(
         folder: &Path,
         version: &Version,
@@ -74,8 +78,19 @@ impl SnapshotFile {
             Some(Spare(room)) => room,
             None => TempFile::create(folder)?,
         };
-        let sum = format::write(SyncedPieces::direct_io(temp_file.file.clone()), version, false)
-            .map_err(temp_file.failed("write"))?;
+        let written =
+            format::write(SyncedPieces::direct_io(temp_file.file.clone()), version, false);
+        Self::finish(folder, version, temp_file, written)
+    }
+
+    /// Makes a written snapshot durable under its final name.
+    fn finish(
+        folder: &Path,
+        version: &Version,
+        temp_file: TempFile,
+        written: io::Result<FileChecksum>,
+    ) -> Result<Self, DiskError> {
+        let sum = written.map_err(temp_file.failed("write"))?;
         temp_file.file.set_len(sum.bytes).map_err(temp_file.failed("truncate"))?;
         temp_file.file.sync_all().map_err(temp_file.failed("sync"))?;
         Self::of(version.snapshot_meta(), temp_file, sum).install(folder)

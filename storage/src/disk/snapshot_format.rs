@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! "ROSTSNAP" | format u32
-//! block: the header, msgpack with field names: log id, membership, state hash, level, and whether
-//!        the following blocks are compressed
-//! block: records, msgpack with field names, one after the other
+//! block: the header, msgpack with field names: log id, membership, state hash, level, a summary, and
+//!        whether the following blocks are compressed
+//! block: records, msgpack, one after the other; sessions and instances have no field names
 //! ...
 //! 0 u32 | number of records u64 | XXH64 of all before u64
 //! block = length u32 (never 0) | XXH64 of the bytes u64 | bytes
-//! compressed bytes = their length before u32 | LZ4 block
+//! compressed bytes = Zstandard frame
 //! ```
 //!
 //! A reader verifies the checksum of each block before it decodes the block. At the end it verifies
@@ -25,13 +25,18 @@ use std::thread;
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
+use zstd::bulk::{Compressor, decompress};
+use zstd::zstd_safe::get_frame_content_size;
 
 use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
 use crate::version::{LoadProgress, Version};
-use roster_registry::catalog::{CatalogBuilder, HashedRecords, Record};
+use roster_registry::catalog::{
+    Catalog, CatalogBuilder, HashedRecords, Inconsistent, Record, Restorer,
+};
 use roster_registry::command::LEVEL;
 use roster_registry::msgpack;
+use roster_registry::names::Revision;
 
 const MAGIC: [u8; 8] = *b"ROSTSNAP";
 const FORMAT: u32 = 1;
@@ -42,6 +47,9 @@ const BLOCK_BYTES: usize = 256 * 1024;
 /// The maximum length of a block: it exceeds [`BLOCK_BYTES`] by at most one record, which is far
 /// smaller than this. A longer one is damage and must not cause a large allocation.
 const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The level of Zstandard. Higher ones take longer and save little.
+const COMPRESSION_LEVEL: i32 = 1;
 
 /// The maximum number of decoding threads. More would wait for the thread that inserts the records.
 const DECODERS_MAX: usize = 8;
@@ -55,12 +63,43 @@ struct Header {
     applied: Option<LogId>,
     membership: StoredMembership,
     state_hash: u64,
-    /// Backups are compressed. Snapshots of nodes are not, since they are written and loaded often.
+    /// Backups and the first snapshot of a cluster are compressed. Later snapshots are not, since
+    /// they are written and loaded often.
     #[serde(default)]
     is_compressed: bool,
+    #[serde(default)]
+    summary: Summary,
     /// The cluster's level, which says whether this binary can read the records.
     #[serde(default)]
     level: u32,
+}
+
+/// The content of a backup, as far as it is known without decoding its records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    pub revision: Revision,
+    /// The leader's wall clock at the last change, in milliseconds since 1970.
+    pub changed_at_ms: u64,
+    pub level: u32,
+    pub apps: u64,
+    pub instances: u64,
+    pub shard_sets: u64,
+    pub tokens: u64,
+}
+
+impl Summary {
+    pub fn of(version: &Version) -> Self {
+        let catalog = &version.catalog;
+        Self {
+            revision: version.revision(),
+            changed_at_ms: catalog.clock().wall_ms,
+            level: catalog.clock().level,
+            apps: catalog.app_count() as u64,
+            instances: catalog.instance_count(),
+            shard_sets: catalog.shard_sets().count() as u64,
+            tokens: catalog.access().tokens.len() as u64,
+        }
+    }
 }
 
 /// The length of a file and the XXH64 of all its bytes.
@@ -130,6 +169,7 @@ pub(super) fn write(
         membership: version.membership.clone(),
         state_hash: version.catalog.state_hash(),
         is_compressed,
+        summary: Summary::of(version),
         level: version.catalog.clock().level,
     };
     write_block(&mut out, &rmp_serde::to_vec_named(&header).map_err(io::Error::other)?)?;
@@ -147,14 +187,20 @@ fn write_records(
     records: impl Iterator<Item = Record>,
     is_compressed: bool,
 ) -> io::Result<u64> {
-    let mut write = |block: &[u8]| match is_compressed {
-        true => write_block(out, &compress(block)),
-        false => write_block(out, block),
+    let mut compressor = is_compressed.then(|| Compressor::new(COMPRESSION_LEVEL)).transpose()?;
+    let mut write = |block: &[u8]| match &mut compressor {
+        Some(compressor) => write_block(out, &compressor.compress(block)?),
+        None => write_block(out, block),
     };
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     let mut count = 0;
     for record in records {
-        msgpack::write_named(&mut block, &record).map_err(io::Error::other)?;
+        let written = match record {
+            // There may be millions of these, and field names would be a quarter of their bytes.
+            Record::Session { .. } | Record::Instance { .. } => msgpack::write(&mut block, &record),
+            _ => msgpack::write_named(&mut block, &record),
+        };
+        written.map_err(io::Error::other)?;
         count += 1;
         if block.len() >= BLOCK_BYTES {
             write(&block)?;
@@ -167,19 +213,10 @@ fn write_records(
     Ok(count)
 }
 
-fn compress(block: &[u8]) -> Vec<u8> {
-    let mut bytes = (block.len() as u32).to_be_bytes().to_vec();
-    bytes.extend(lz4_flex::block::compress(block));
-    bytes
-}
-
-fn decompress(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let (length, block) = bytes.split_first_chunk().ok_or("a block is too short")?;
-    match u32::from_be_bytes(*length) as usize {
-        length @ ..=BLOCK_BYTES_MAX => {
-            lz4_flex::block::decompress(block, length).map_err(|e| e.to_string())
-        }
-        _ => Err("a block is too long".into()),
+fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    match get_frame_content_size(bytes) {
+        Ok(Some(length)) if length <= BLOCK_BYTES_MAX as u64 => decompress(bytes, length as usize),
+        Ok(_) | Err(_) => Err(io::Error::other("a block has no valid length")),
     }
 }
 
@@ -213,17 +250,63 @@ struct Checked<'a> {
 /// A callback for the progress of reading, called after each block.
 pub(super) type OnProgress<'a> = &'a dyn Fn(LoadProgress);
 
-/// Reads and verifies a whole snapshot. One thread reads the file, others verify and decode a block
-/// each, and the calling thread inserts the records.
+/// Reads and verifies a whole snapshot.
 pub(super) fn read(
     path: &Path,
     file: &File,
     on_progress: OnProgress<'_>,
 ) -> Result<(Version, FileChecksum), DiskError> {
+    let mut builder = CatalogBuilder::default();
+    let (header, sum) = read_records(path, file, on_progress, |block| builder.add_all(block))?;
+    let catalog = builder.finish();
+    verify_state(&header, catalog.state_hash(), &catalog)
+        .map_err(|what| DiskError::damaged(path, sum.bytes, what))?;
+    Ok((Version { catalog, applied: header.applied, membership: header.membership }, sum))
+}
+
+/// Reads and verifies a whole backup, and returns the state that `restorer` makes of it.
+pub(super) fn restore(
+    path: &Path,
+    file: &File,
+    mut restorer: Restorer,
+) -> Result<Catalog, DiskError> {
+    let (header, sum) = read_records(path, file, &|_| {}, |block| restorer.add_all(block))?;
+    let damaged = |what: String| DiskError::damaged(path, sum.bytes, what);
+    let state_hash = restorer.backup_hash();
+    let catalog = restorer.finish().map_err(|e| damaged(e.to_string()))?;
+    verify_state(&header, state_hash, &catalog).map_err(damaged)?;
+    Ok(catalog)
+}
+
+/// Checks the hash of the records that were read, and the catalogue that was built of them.
+fn verify_state(header: &Header, state_hash: u64, catalog: &Catalog) -> Result<(), String> {
+    if state_hash != header.state_hash {
+        return Err("its records do not match its state hash".into());
+    }
+    catalog.verify_records().map_err(|e| e.to_string())
+}
+
+/// Verifies every byte of a file by its checksums, without decoding the records.
+pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
+    let mut input = Checked::new(path, file);
+    let header = input.header()?;
+    while let Some(block) = input.block()? {
+        block.verify(path)?;
+    }
+    input.footer().map(|_| header.summary)
+}
+
+/// Reads all records. One thread reads the file, others verify and decode a block each, and the
+/// calling thread passes the records to `add`.
+fn read_records(
+    path: &Path,
+    file: &File,
+    on_progress: OnProgress<'_>,
+    mut add: impl FnMut(HashedRecords) -> Result<(), Inconsistent>,
+) -> Result<(Header, FileChecksum), DiskError> {
     let mut input = Checked::new(path, file);
     let header = input.header()?;
     let of = expected_records(file);
-    let mut builder = CatalogBuilder::default();
     let mut records = 0;
     let ended = thread::scope(|scope| {
         let (distribute, decoded) = decoders(scope, path, header.is_compressed);
@@ -233,7 +316,7 @@ pub(super) fn read(
             let Ok(block) = decoder.recv() else { break };
             let Decoded { at, counted } = block?;
             records += counted.len() as u64;
-            builder.add_all(counted).map_err(|e| DiskError::damaged(path, at, e))?;
+            add(counted).map_err(|e| DiskError::damaged(path, at, e))?;
             on_progress(LoadProgress { records, of });
         }
         drop(decoded);
@@ -243,14 +326,7 @@ pub(super) fn read(
         let what = format!("it has {records} records, not {}", ended.records);
         return Err(DiskError::damaged(path, ended.sum.bytes, what));
     }
-    let damaged = |what: &dyn std::fmt::Display| DiskError::damaged(path, ended.sum.bytes, what);
-    let catalog = builder.finish();
-    if catalog.state_hash() != header.state_hash {
-        return Err(damaged(&"its records do not match its state hash"));
-    }
-    catalog.verify_records().map_err(|e| damaged(&e))?;
-    let version = Version { catalog, applied: header.applied, membership: header.membership };
-    Ok((version, ended.sum))
+    Ok((header, ended.sum))
 }
 
 /// The number of records according to the end of the file, to show progress; 0 if unreadable.
@@ -303,14 +379,20 @@ fn decoders<'scope>(
 }
 
 impl Block {
-    fn decode(self, path: &Path, is_compressed: bool) -> DecodedOrNot {
-        let Self { at, checksum, mut bytes } = self;
-        let damaged = |what: &dyn std::fmt::Display| DiskError::damaged(path, at, what);
-        if XxHash64::oneshot(0, &bytes) != checksum {
-            return Err(damaged(&"the block that begins here has the wrong checksum"));
+    fn verify(&self, path: &Path) -> Result<(), DiskError> {
+        let what = "the block that begins here has the wrong checksum";
+        match XxHash64::oneshot(0, &self.bytes) == self.checksum {
+            true => Ok(()),
+            false => Err(DiskError::damaged(path, self.at, what)),
         }
+    }
+
+    fn decode(self, path: &Path, is_compressed: bool) -> DecodedOrNot {
+        self.verify(path)?;
+        let Self { at, mut bytes, .. } = self;
+        let damaged = |what: &dyn std::fmt::Display| DiskError::damaged(path, at, what);
         if is_compressed {
-            bytes = decompress(&bytes).map_err(|why| damaged(&why))?;
+            bytes = decompressed(&bytes).map_err(|why| damaged(&why))?;
         }
         // Borrows texts from the block; `from_read` would copy each of them twice.
         let mut input = rmp_serde::Deserializer::from_read_ref(&bytes);

@@ -32,7 +32,7 @@ use roster_registry::events::Change;
 use roster_registry::names::Revision;
 
 /// The niceness of the thread that writes snapshots: it gets about a tenth of a contended core.
-pub(super) const WRITING_NICE: i32 = 10;
+const WRITING_NICE: i32 = 10;
 
 /// The niceness of the threads that read a leader's snapshot: they get a quarter of a contended
 /// core, since this node lags until they are done.

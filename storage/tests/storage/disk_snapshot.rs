@@ -19,7 +19,7 @@ use roster_registry::events::Change;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, ShardSetName};
 use roster_registry::shards::scaling::ScalingPolicy;
 use roster_storage::disk::{
-    Disk, DiskError, Incoming, LogOptions, SnapshotFile, StateMachine, read_backup,
+    Backup, Disk, DiskError, Incoming, LogOptions, SnapshotFile, StateMachine,
 };
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, PeerNode};
 use roster_storage::version::{Observer, Published, Version};
@@ -234,7 +234,7 @@ async fn damage_anywhere_in_a_snapshot_is_refused() {
 #[tokio::test]
 async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
     let folder = tempfile::tempdir().expect("a folder");
-    let path = snapshot(&mut filled(folder.path(), 3000).await).await.path;
+    let path = snapshot(&mut filled(folder.path(), 4000).await).await.path;
     let whole = fs::read(&path).expect("a file");
     for at in (0..whole.len()).step_by(100_003) {
         let mut bytes = whole.clone();
@@ -283,7 +283,7 @@ async fn a_backup_of_a_newer_level_is_refused_with_the_reason() {
     let checksum = XxHash64::oneshot(0, &head[24..]);
     head[16..24].copy_from_slice(&checksum.to_be_bytes());
     fs::write(&path, joined(&head, &blocks, 0)).expect("it is written");
-    let refused = read_backup(&path).expect_err("it is refused").to_string();
+    let refused = Backup::open(&path).expect_err("it is refused").to_string();
     assert!(refused.contains("level 99") && refused.contains("newer version"), "{refused}");
 }
 
