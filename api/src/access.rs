@@ -148,10 +148,9 @@ impl Identity {
 fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
     let text = |header: &'a HeaderValue| header.to_str().unwrap_or_default();
     let Some(header) = headers.get(AUTHORIZATION) else {
-        let is_of_consul = || extensions.get::<MatchedPath>().is_some_and(consul::is_served_at);
         return headers
             .get(CONSUL_TOKEN)
-            .filter(|_| is_of_consul())
+            .filter(|_| consul::is_requested(extensions))
             .map(|header| text(header).into());
     };
     let (scheme, token) = text(header).split_once(' ').unwrap_or_default();

@@ -24,7 +24,6 @@ use tracing::Span;
 use crate::error::ApiError;
 use crate::registry::{Consistency, Registry, ResponseHeader, Unavailable};
 use crate::retry_after::RetryAfter;
-use crate::routes;
 use crate::traffic::{AccessIssue, Begun, RequestOutcome, RouteCounter, Traffic};
 use crate::wire::scalar::unix_ms;
 
@@ -87,7 +86,6 @@ impl Conventions {
     /// Wraps all routes in the common layer.
     pub fn wrap(self: Arc<Self>, routes: Router) -> Router {
         routes
-            .fallback(routes::unknown)
             .method_not_allowed_fallback(async || ApiError::method_not_allowed())
             .layer(CommonHeadersLayer(self))
     }

@@ -14,7 +14,7 @@ use axum::extract::MatchedPath;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header::HeaderName;
-use http::{HeaderValue, StatusCode, Uri};
+use http::{Extensions, HeaderValue, StatusCode, Uri};
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
@@ -379,10 +379,15 @@ const CONSUL_ONLY: [&str; 17] = [
     "txn",
 ];
 
-/// Returns whether a route is one of Consul's.
-pub(crate) fn is_served_at(route: &MatchedPath) -> bool {
-    is_path(route.as_str())
+/// Returns whether a request is for a path of Consul.
+pub(crate) fn is_requested(extensions: &Extensions) -> bool {
+    extensions.get::<MatchedPath>().is_some_and(|route| is_path(route.as_str()))
+        || extensions.get::<UnservedPath>().is_some()
 }
+
+/// Marks a request for a path of Consul that has no route.
+#[derive(Clone)]
+pub(super) struct UnservedPath;
 
 fn is_path(path: &str) -> bool {
     let first = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());

@@ -30,9 +30,9 @@ mod watch;
 
 use std::sync::Arc;
 
+use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::response::{IntoResponse, Response};
-use http::Uri;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
@@ -53,8 +53,16 @@ where
 }
 
 /// Answers requests for a path that no route matches.
-pub(crate) async fn unknown(uri: Uri) -> Response {
-    consul::refusal(uri.path()).unwrap_or_else(|| ApiError::unknown_route().into_response())
+pub(crate) async fn unknown(State(state): State<Arc<ApiState>>, mut request: Request) -> Response {
+    let Some(refusal) = consul::refusal(request.uri().path()) else {
+        return ApiError::unknown_route().into_response();
+    };
+    // The refusal has the status 500, which callers without a token must not be able to cause.
+    request.extensions_mut().insert(consul::UnservedPath);
+    match state.on_behalf_of(request.headers(), request.extensions()) {
+        Ok(_) => refusal,
+        Err(why) => why.into_response(),
+    }
 }
 
 /// Returns the router of all paths. Each route is registered together with its description.

@@ -97,6 +97,49 @@ async fn every_operation_refuses_callers_without_a_valid_token() {
     }
 }
 
+#[tokio::test]
+async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
+    let server = secured();
+    for operation in Document::of(&server).await.operations() {
+        if PUBLIC.contains(&operation.id()) {
+            continue;
+        }
+        let (method, path) =
+            (operation.method.to_uppercase(), operation.path.replace(['{', '}'], ""));
+        let encoded = operation.path.replace('{', "%61").replace('}', "%2F..");
+        // The router takes these.
+        for path in [encoded, format!("{path}?next=/readyz"), format!("http://localhost{path}")] {
+            let reply = server.plain(&format!("{method} {path}")).await;
+            assert_eq!(reply.status, 401, "{method} {path}: {}", reply.text());
+        }
+        let other_methods =
+            ["HEAD", "OPTIONS", "TRACE", "get"].map(|other| format!("{other} {path}"));
+        let other_paths = [
+            format!("{path}/"),
+            format!("/{path}"),
+            format!("{path};/readyz"),
+            format!("/readyz/..{path}"),
+            format!("/ui/..{path}"),
+            path.to_uppercase(),
+        ];
+        for line in
+            other_paths.map(|other| format!("{method} {other}")).iter().chain(&other_methods)
+        {
+            let reply = server.plain(line).await;
+            assert!([401, 404, 405].contains(&reply.status.as_u16()), "{line}: {}", reply.status);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_client_of_consul_with_a_token_learns_that_a_path_is_not_served() {
+    let server = secured();
+    let token = server.token("ci", "right", &[]).await;
+    let request = Request::get("/v1/kv/a").header("x-consul-token", token);
+    let reply = server.send_unchecked(request.body(Body::empty()).expect("a request")).await;
+    assert!(reply.text().starts_with("This is Roster, not Consul"), "{}", reply.text());
+}
+
 /// Clients of Consul, Eureka and Sentinel cannot send a bearer token in the usual header.
 #[tokio::test]
 async fn clients_of_other_registries_send_their_token_in_their_own_way() {

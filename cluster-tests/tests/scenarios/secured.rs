@@ -1,5 +1,7 @@
 //! Clusters with TLS and tokens.
 
+mod tokens;
+
 use std::fs;
 use std::io::Write;
 use std::net::SocketAddr;

@@ -529,7 +529,7 @@ impl Server {
         reply
     }
 
-    async fn send_unchecked(&self, request: Request<Body>) -> Reply {
+    pub async fn send_unchecked(&self, request: Request<Body>) -> Reply {
         let response = self.service.clone().oneshot(request).await.expect("infallible");
         let (parts, body) = response.into_parts();
         let body = body.collect().await.expect("a body").to_bytes().to_vec();
@@ -537,7 +537,7 @@ impl Server {
     }
 
     /// Sends a request without checking the answer.
-    async fn plain(&self, line: &str) -> Reply {
+    pub async fn plain(&self, line: &str) -> Reply {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let request = Request::builder().method(method).uri(path);
         self.send_unchecked(request.body(Body::empty()).expect("a request")).await

@@ -1,0 +1,153 @@
+//! Secrets stay secret, and revoked tokens stop working.
+
+use std::fs;
+use std::path::Path;
+
+use cluster_tests::client::{CallError, Client, Credentials, NodeClient, instance};
+use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
+use cluster_tests::faults::files_in;
+use cluster_tests::watch::{Form, Stream};
+use futures::future::join_all;
+use reqwest::Method;
+use roster::node::process::raise_file_limit;
+use roster_storage::disk::Backup;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::time::timeout;
+
+use crate::three_nodes;
+
+/// The token `ci`, its secret part, and the SHA-256 of its text.
+const CI: &str = "rst_ci_PlantedSecret";
+const SECRET: &str = "PlantedSecret";
+const CI_SHA256: &str = "70805948526fc72dc6ada172e1cf2ac5599d6dea653cf31ca9f47ffa288d3fe7";
+
+const WATCHES: usize = 1_000;
+
+/// Starts a secured node with this `--log` and with certificates in `folder`. Returns it with a client
+/// that has the token [`CI`].
+async fn secured_node(folder: &Path, log: &str) -> (Cluster, Client) {
+    let certs = folder.join("certs");
+    let mut cluster = three_nodes().nodes(1).set("--certs", certs.join("1").display()).prepare();
+    cluster.create_certificates(certs.to_str().expect("UTF-8"), &[]);
+    let credentials =
+        |token: &str| Credentials { ca_file: certs.join("ca.crt"), token: token.into() };
+    cluster.use_credentials(credentials(TOKEN));
+    cluster.start_with_setting(1, "--log", log);
+    cluster.ready().await;
+    cluster.create_token(1).await;
+    let token = json!({"grants": ["join pay"], "sha256": CI_SHA256});
+    cluster.client().at(1).put("/v1/tokens/ci", &token).await.expect("created");
+    let client = Client::with([(1, cluster.api(1))].into(), Some(credentials(CI)));
+    (cluster, client)
+}
+
+#[tokio::test]
+async fn a_token_and_a_key_appear_nowhere() {
+    let folder = TempDir::new().expect("a folder");
+    let (cluster, client) = secured_node(folder.path(), "debug").await;
+    let (admin, ci) = (cluster.client(), client.at(1));
+    let admin = admin.at(1);
+    ci.register("pay", "a", "10m").await.expect("registered");
+    let machine = "?app=pay&ip=192.0.2.1&port=8719";
+    let mut places = Vec::new();
+    // Allowed and refused requests, and requests with the token in a wrong place.
+    for (method, path, token) in [
+        (Method::PUT, format!("{}/heartbeat", instance("pay", "a")), CI.to_owned()),
+        (Method::GET, "/v1/whoami".into(), CI.into()),
+        (Method::GET, "/v1/apps/cart".into(), CI.into()),
+        (Method::GET, "/v1/apps/pay".into(), format!("{CI}-misspelt")),
+        (Method::GET, "/v1/apps/pay".into(), SECRET.into()),
+        (Method::GET, format!("/v1/apps/pay?token={CI}"), CI.into()),
+        (Method::GET, format!("/unknown/{CI}"), CI.into()),
+        (Method::POST, format!("/registry/machine/{CI}{machine}"), CI.into()),
+        (Method::POST, format!("/registry/machine/{CI}-misspelt{machine}"), CI.into()),
+    ] {
+        let answer = answer(&ci, method, &path, &token).await;
+        places.push((format!("the answer to {path}"), answer));
+    }
+    for path in
+        ["/metrics", "/v1/events", "/v1/events?kind=token", "/v1/tokens", "/v1/node/diagnostics"]
+    {
+        places.push((path.into(), admin.get(path).await.expect("answered").text));
+    }
+    let backup = admin.begin(admin.request(Method::GET, "/v1/backup")).await.expect("it begins");
+    let file = folder.path().join("backup");
+    fs::write(&file, backup.bytes().await.expect("all of it")).expect("written");
+    let state = Backup::open(&file).and_then(|backup| backup.read()).expect("it is sound");
+    places.push(("the backup".into(), format!("{:?}", Vec::from_iter(state.catalog.records()))));
+    places.push(("the log".into(), cluster.last_log(1)));
+    add_files(cluster.data_dir(1), &mut places);
+
+    let key = fs::read_to_string(folder.path().join("certs/1/tls.key")).expect("a key");
+    let key = key.lines().nth(2).expect("a line of the private part");
+    for (place, text) in places {
+        assert!(!text.contains(SECRET) && !text.contains(key), "a secret is in {place}:\n{text}");
+    }
+}
+
+/// Returns the headers and the body of the answer to a request with this token.
+async fn answer(at: &NodeClient<'_>, method: Method, path: &str, token: &str) -> String {
+    let response = at.request(method, path).bearer_auth(token).send().await.expect("an answer");
+    let headers = format!("{:?}", response.headers());
+    headers + &response.text().await.expect("its body")
+}
+
+/// Adds the path and the content of each file in a folder and its subfolders.
+fn add_files(folder: &Path, places: &mut Vec<(String, String)>) {
+    for path in files_in(folder) {
+        if path.is_dir() {
+            add_files(&path, places);
+        } else if let Ok(bytes) = fs::read(&path) {
+            places.push((path.display().to_string(), String::from_utf8_lossy(&bytes).into()));
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
+    raise_file_limit();
+    let folder = TempDir::new().expect("a folder");
+    let (cluster, client) = secured_node(folder.path(), "info").await;
+    let admin = cluster.client();
+    let mut watches = Vec::new();
+    // An HTTP/2 connection carries a limited number of requests at once.
+    for _ in 0..WATCHES / 100 {
+        let client = client.reconnected();
+        for _ in 0..100 {
+            let watch = Stream::open(&client.at(1), "app=pay&kind=instance", Form::Lines).await;
+            watches.push(last_revision(watch.expect("it begins")));
+        }
+    }
+    let write = async |ids: std::ops::Range<u32>| {
+        for id in ids {
+            admin.at(1).register("pay", &id.to_string(), "10m").await?;
+        }
+        Ok::<_, CallError>(())
+    };
+    write(0..3).await.expect("registered");
+    let admin = admin.at(1);
+    let revoke = async {
+        let revoked = admin.delete("/v1/tokens/ci").await?;
+        write(6..9).await.map(|()| revoked.revision)
+    };
+    let watches = timeout(READY_WITHIN, join_all(watches));
+    let (written, revoked, last) = tokio::join!(write(3..6), revoke, watches);
+    let revoked = written.and(revoked).expect("all writes succeed");
+    let last = last.expect("all watches end").into_iter().max().expect("there are watches");
+    assert!(last <= revoked, "a watch got revision {last}, the token was revoked at {revoked}");
+}
+
+/// Reads a watch until it is forbidden. Returns the revision of its last change.
+async fn last_revision(mut watch: Stream) -> u64 {
+    let mut last = 0;
+    loop {
+        let line = watch.text().await.expect("it ends with a reason");
+        let line: Value = serde_json::from_str(&line).expect("JSON");
+        match line["event"].as_str() {
+            Some("forbidden") => return last,
+            Some("put") => last = line["revision"].as_u64().expect("a revision"),
+            _ => {}
+        }
+    }
+}
