@@ -286,7 +286,7 @@ impl RaftNode {
             NodeChange::Lead if id == own => Ok(Ok(())),
             NodeChange::Lead if !can_lead || !seen.members.voters().contains(&id) => {
                 Ok(Err(NodeRefusal::CannotLead(format!(
-                    "node {id} cannot lead: it is a standby, drained or stopping, or its disk is full"
+                    "node {id} cannot lead: it is a standby, drained, stopping or catching up, or its disk is full"
                 ))))
             }
             NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(NodeRefusal::NotReady)),

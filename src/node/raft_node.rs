@@ -38,6 +38,10 @@ use crate::{VERSION, wall_ms};
 /// Time limit for another node's answer to a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Maximum number of committed entries that a node may still have to apply, if it is to be ready or
+/// to take over the leadership. Under load a node always lags a little.
+pub const CAUGHT_UP_WITHIN: u64 = 10_000;
+
 /// A node on which Raft runs.
 pub struct RaftNode {
     pub config: Config,
@@ -95,6 +99,7 @@ impl RaftNode {
         StatusAnswer {
             node: self.own_answer(),
             can_lead: disk_full.is_none()
+                && self.commit().saturating_sub(self.applied()) <= CAUGHT_UP_WITHIN
                 && !self.candidacy.is_drained()
                 && !self.stopping.load(Ordering::Relaxed),
             disk_full,

@@ -20,7 +20,7 @@ use roster_storage::raft_types::PeerNode;
 use roster_storage::version::Version;
 
 use super::identity::random_bytes;
-use super::raft_node::RaftNode;
+use super::raft_node::{CAUGHT_UP_WITHIN, RaftNode};
 use super::round_trips::SLOW_NETWORK;
 use super::{Node, process};
 use crate::VERSION;
@@ -32,9 +32,6 @@ use crate::raft::rpc::{ForwardedHeartbeats, StatusAnswer};
 /// Maximum sessions per `last_heard` call to the leader. The leader needs less than 2 ms for such a
 /// call.
 const LAST_HEARD_AT_ONCE: usize = 4_096;
-
-/// Maximum lag of a ready node, in committed entries. Under load a node always lags a little.
-const CAUGHT_UP_WITHIN: u64 = 10_000;
 
 impl Node {
     fn serving(&self) -> Result<&Arc<RaftNode>, Unavailable> {

@@ -168,8 +168,8 @@ pub struct LastHeard {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StatusAnswer {
     pub node: ClusterNodeAnswer,
-    /// True if this node can become leader: its disk has space, and it is neither drained nor
-    /// stopping.
+    /// True if this node can become leader: its disk has space, it has caught up, and it is neither
+    /// drained nor stopping.
     pub can_lead: bool,
     /// Set while the disk of this node is full.
     pub disk_full: Option<Full>,

@@ -12,7 +12,8 @@
 //!   folder is fsynced. Only then is the older snapshot renamed, and only later does openraft purge
 //!   the log up to the new one. The older file stays as the spare, which the next snapshot
 //!   overwrites.
-//! - **The state** is in memory. It is rebuilt from a snapshot and the entries after it.
+//! - **The state** is in memory. It is rebuilt from a snapshot and the entries after it. A snapshot
+//!   from the leader is acknowledged once its file is durable, and is loaded afterwards.
 //!
 //! # Crash recovery
 //!

@@ -63,7 +63,7 @@ impl SnapshotFile {
     /// compressed and stays in the page cache.
     pub(super) fn write_first(folder: &Path, version: &Version) -> Result<Self, DiskError> {
         let temp_file = TempFile::create(folder)?;
-        let written = format::write(BufWriter::new(&*temp_file.file), version, true);
+        let written = format::write_in_parallel(BufWriter::new(&*temp_file.file), version);
         Self::finish(folder, version, temp_file, written)
     }
 

@@ -161,6 +161,25 @@ pub(super) fn write(
     version: &Version,
     is_compressed: bool,
 ) -> io::Result<FileChecksum> {
+    write_encoded(file, version, is_compressed, encode(&version.catalog))
+}
+
+/// Writes a compressed snapshot in about half the time, with a second thread that encodes it.
+pub(super) fn write_in_parallel(file: impl Write, version: &Version) -> io::Result<FileChecksum> {
+    thread::scope(|scope| {
+        let (send, blocks) = mpsc::sync_channel(BLOCKS_AHEAD);
+        // Sending fails after an error in writing.
+        scope.spawn(move || encode(&version.catalog).all(|block| send.send(block).is_ok()));
+        write_encoded(file, version, true, blocks.into_iter())
+    })
+}
+
+fn write_encoded(
+    file: impl Write,
+    version: &Version,
+    is_compressed: bool,
+    blocks: impl Iterator<Item = io::Result<Encoded>>,
+) -> io::Result<FileChecksum> {
     let mut out = Checksummed::new(file);
     out.write_all(&MAGIC)?;
     out.write_all(&FORMAT.to_be_bytes())?;
@@ -173,7 +192,16 @@ pub(super) fn write(
         level: version.catalog.clock().level,
     };
     write_block(&mut out, &rmp_serde::to_vec_named(&header).map_err(io::Error::other)?)?;
-    let records = write_records(&mut out, version.catalog.records(), is_compressed)?;
+    let mut compressor = is_compressed.then(|| Compressor::new(COMPRESSION_LEVEL)).transpose()?;
+    let mut records = 0_u64;
+    for block in blocks {
+        let block = block?;
+        records += block.records;
+        match &mut compressor {
+            Some(compressor) => write_block(&mut out, &compressor.compress(&block.bytes)?)?,
+            None => write_block(&mut out, &block.bytes)?,
+        }
+    }
     out.write_all(&0_u32.to_be_bytes())?;
     out.write_all(&records.to_be_bytes())?;
     let checksum = out.sum().checksum;
@@ -182,35 +210,34 @@ pub(super) fn write(
     Ok(out.sum())
 }
 
-fn write_records(
-    out: &mut impl Write,
-    records: impl Iterator<Item = Record>,
-    is_compressed: bool,
-) -> io::Result<u64> {
-    let mut compressor = is_compressed.then(|| Compressor::new(COMPRESSION_LEVEL)).transpose()?;
-    let mut write = |block: &[u8]| match &mut compressor {
-        Some(compressor) => write_block(out, &compressor.compress(block)?),
-        None => write_block(out, block),
-    };
-    let mut block = Vec::with_capacity(BLOCK_BYTES);
-    let mut count = 0;
-    for record in records {
-        let written = match record {
-            // There may be millions of these, and field names would be a quarter of their bytes.
-            Record::Session { .. } | Record::Instance { .. } => msgpack::write(&mut block, &record),
-            _ => msgpack::write_named(&mut block, &record),
-        };
-        written.map_err(io::Error::other)?;
-        count += 1;
-        if block.len() >= BLOCK_BYTES {
-            write(&block)?;
-            block.clear();
+/// The records of one block.
+struct Encoded {
+    bytes: Vec<u8>,
+    records: u64,
+}
+
+/// Encodes all records, block by block.
+fn encode(catalog: &Catalog) -> impl Iterator<Item = io::Result<Encoded>> {
+    let mut records = catalog.records();
+    let mut next = move || {
+        // The last record of a block exceeds its size.
+        let mut block = Encoded { bytes: Vec::with_capacity(2 * BLOCK_BYTES), records: 0 };
+        while block.bytes.len() < BLOCK_BYTES
+            && let Some(record) = records.next()
+        {
+            let written = match record {
+                // There may be millions of these, and field names would be a quarter of their bytes.
+                Record::Session { .. } | Record::Instance { .. } => {
+                    msgpack::write(&mut block.bytes, &record)
+                }
+                _ => msgpack::write_named(&mut block.bytes, &record),
+            };
+            written.map_err(io::Error::other)?;
+            block.records += 1;
         }
-    }
-    if !block.is_empty() {
-        write(&block)?;
-    }
-    Ok(count)
+        Ok((block.records > 0).then_some(block))
+    };
+    std::iter::from_fn(move || next().transpose())
 }
 
 fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {

@@ -16,7 +16,9 @@ use openraft::storage::{
     ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot,
 };
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 
 use super::decoding::Decoder;
 use super::measures::{ApplyMeasures, SnapshotMeasures, Stopwatch};
@@ -91,11 +93,10 @@ impl SnapshotStore {
         Spare::remove(&self.folder)
     }
 
-    fn install(&self, received: SnapshotFile) -> Result<(), DiskError> {
+    fn install(&self, received: SnapshotFile) -> Result<SnapshotFile, DiskError> {
         let installed = received.install(&self.folder)?;
-        self.keep_newer(installed);
         self.measures.installed_one();
-        Ok(())
+        Ok(self.keep_newer(installed))
     }
 
     /// Makes a snapshot the newest one, unless a newer one was installed while it was written.
@@ -115,6 +116,8 @@ pub struct StateMachine {
     observer: Arc<dyn Observer>,
     snapshots: SnapshotStore,
     applying: Arc<ApplyMeasures>,
+    /// Loads the snapshot that was installed last, and publishes its state.
+    loading: Option<Background<()>>,
 }
 
 impl StateMachine {
@@ -143,7 +146,7 @@ impl StateMachine {
             retired: Arc::new(Mutex::new(Spare::left_behind(folder))),
             measures: Arc::default(),
         };
-        Self { published, observer, snapshots, applying: Arc::default() }
+        Self { published, observer, snapshots, applying: Arc::default(), loading: None }
     }
 
     pub fn published(&self) -> Published {
@@ -157,6 +160,14 @@ impl StateMachine {
     /// Measurements of applying entries.
     pub fn applying(&self) -> Arc<ApplyMeasures> {
         self.applying.clone()
+    }
+
+    /// Waits until the published state includes the snapshot that was installed last.
+    async fn wait_until_loaded(&mut self) -> io::Result<()> {
+        let Some(loading) = &mut self.loading else { return Ok(()) };
+        let loaded = loading.await;
+        self.loading = None;
+        Ok(loaded.map_err(io::Error::other)??)
     }
 
     /// Returns the published version with these entries applied, which follow it.
@@ -253,6 +264,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        self.wait_until_loaded().await?;
         let version = self.published.load();
         Ok((version.applied, version.membership.clone()))
     }
@@ -261,6 +273,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
+        self.wait_until_loaded().await?;
         let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
         while let Some(batch) = batches.next().await {
             self.apply_batch(batch)?;
@@ -270,12 +283,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            version: Some(self.published.load()),
+            version: Some(self.wait_until_loaded().await.map(|()| self.published.load())),
             snapshots: self.snapshots(),
             observer: self.observer.clone(),
         }
     }
 
+    /// Returns once the file is durable, which is all that the leader needs to count this node
+    /// towards a majority. Loading the state takes seconds more; only the next calls wait for that.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
@@ -287,17 +302,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 snapshot.meta
             )));
         }
+        self.wait_until_loaded().await?;
         let snapshots = self.snapshots();
-        let version = in_background(INSTALLING_NICE, move || {
-            let version = snapshot.read()?;
-            snapshots.install(snapshot)?;
-            Ok(Arc::new(version))
-        })
-        .await?;
-        let before = self.published.swap(version.clone());
-        self.observer.replaced(&version);
-        // Dropping a million records takes a while; do not wait for it.
-        drop(tokio::task::spawn_blocking(move || drop(before)));
+        let installed = spawn_blocking(move || snapshots.install(snapshot)).await??;
+        let (published, observer) = (self.published(), self.observer.clone());
+        let runtime = Handle::current();
+        self.loading = Some(in_background(INSTALLING_NICE, move || {
+            let version = Arc::new(installed.read()?);
+            let before = published.swap(version.clone());
+            observer.replaced(&version);
+            // Dropping a million records takes a while; do not wait for it.
+            drop(runtime.spawn_blocking(move || drop(before)));
+            Ok(())
+        })?);
         Ok(())
     }
 
@@ -309,7 +326,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// Writes one version to disk, once, while further entries are applied.
 pub struct SnapshotBuilder {
     /// Moved to the writing thread, since dropping the last reference may drop a million records.
-    version: Option<Arc<Version>>,
+    version: Option<io::Result<Arc<Version>>>,
     snapshots: SnapshotStore,
     observer: Arc<dyn Observer>,
 }
@@ -320,14 +337,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
         let version = self.version.take();
         let version =
-            version.ok_or_else(|| io::Error::other("this snapshot was already written"))?;
+            version.ok_or_else(|| io::Error::other("this snapshot was already written"))??;
         let (snapshots, observer) = (self.snapshots.clone(), self.observer.clone());
-        in_background(WRITING_NICE, move || {
+        let writing = in_background(WRITING_NICE, move || {
             observer.before_snapshot(version.revision());
             snapshots.write(&version)
-        })
-        .await
-        .map(snapshot)
+        })?;
+        Ok(snapshot(writing.await.map_err(io::Error::other)??))
     }
 }
 
@@ -335,12 +351,15 @@ fn snapshot(snapshot: SnapshotFile) -> RaftSnapshot {
     Snapshot { meta: snapshot.meta.clone(), snapshot }
 }
 
-/// Runs long CPU and disk work on a separate thread with a lower priority than the rest of the
+/// The result of work on another thread.
+type Background<T> = oneshot::Receiver<Result<T, DiskError>>;
+
+/// Starts long CPU and disk work on a separate thread with a lower priority than the rest of the
 /// node.
-async fn in_background<T: Send + 'static>(
+fn in_background<T: Send + 'static>(
     nice: i32,
     work: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
-) -> io::Result<T> {
+) -> io::Result<Background<T>> {
     let (done, result) = oneshot::channel();
     thread::Builder::new().name("snapshot".into()).spawn(move || {
         // On Linux this lowers the priority of this thread and those that it starts. If that fails,
@@ -349,5 +368,5 @@ async fn in_background<T: Send + 'static>(
         // The receiver is gone if the node is stopping.
         drop(done.send(work()));
     })?;
-    Ok(result.await.map_err(io::Error::other)??)
+    Ok(result)
 }

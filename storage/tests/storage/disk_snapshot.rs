@@ -462,12 +462,16 @@ async fn a_received_snapshot_is_installed_published_and_survives_a_restart() {
     let received = send(&sent, there.path()).finish(sent.bytes, sent.checksum).expect("all came");
     assert!(received.path.extension().is_some_and(|e| e == "tmp"), "not before it is installed");
     receiver.install_snapshot(&sent.meta, received).await.expect("it is installed");
+    // The state may still be loading, but the next entry is applied to it.
+    for machine in [&mut sender, &mut receiver] {
+        apply(machine, vec![register(51)]).await;
+    }
     assert_same(&sender.published().load(), &receiver.published().load());
     assert_eq!(files(there.path()), ["snapshot-00000000000000000050.roster", SPARE]);
     let current = receiver.get_current_snapshot().await.expect("it can tell").expect("one");
     assert_eq!(current.snapshot.read().expect("it is whole").revision().0, 50);
     let again = StateMachine::open(there.path(), Arc::new(())).expect("it opens");
-    assert_same(&sender.published().load(), &again.published().load());
+    assert_same(&sent.read().expect("it is whole"), &again.published().load());
 }
 
 #[tokio::test]
