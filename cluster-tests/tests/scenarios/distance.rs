@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::client::Client;
 use cluster_tests::cluster::{Plan, READY_WITHIN};
+use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
@@ -27,6 +28,36 @@ async fn three_regions_are_served_with_the_default_settings() {
 async fn three_continents_are_served_with_a_longer_election_timeout() {
     let plan = three_nodes().apart(CONTINENTS).set("--election-timeout", "500ms");
     serves_and_replaces_its_leader(plan).await;
+}
+
+/// The leader waits for the others before each turn of its evictions. If it took that for a stall of
+/// its own, its clock for leases would run at a fraction of the right speed.
+#[tokio::test]
+async fn distance_does_not_lengthen_ttls() {
+    let plan = three_nodes().apart(CONTINENTS).set("--election-timeout", "1s");
+    let cluster = plan.set("--lease-reads", false).start().await;
+    let (client, leader) = (cluster.client(), cluster.leader().await);
+    let at = client.at(leader);
+    let paused = async || {
+        let metrics = Metrics::of(&at).await.expect("metrics");
+        metrics.value("roster_lease_clock_paused_seconds_total", &[])
+    };
+    // On a busy machine, there are real stalls now and then.
+    until("a TTL passes without a pause of the clock", READY_WITHIN, async || {
+        let before = paused().await;
+        at.register("pay", "a", "1s").await.expect("registered");
+        until("it is evicted", READY_WITHIN, async || {
+            at.get("/v1/apps/pay/instances/a")
+                .await
+                .err()
+                .filter(|e| e.status() == Some(404))
+                .ok_or("it is there")
+        })
+        .await;
+        let seconds = paused().await - before;
+        if seconds == 0.0 { Ok(()) } else { Err(format!("it paused for {seconds} s")) }
+    })
+    .await;
 }
 
 async fn serves_and_replaces_its_leader(plan: Plan) {

@@ -208,6 +208,21 @@ async fn a_drained_node_does_not_lead_until_it_is_resumed() {
     assert_eq!(cluster.leader().await, leader);
 }
 
+/// After a transfer that nobody completes, Raft accepts no writes until another node is elected.
+#[tokio::test]
+async fn the_leadership_is_not_transferred_to_a_frozen_node() {
+    let cluster = three_nodes().set("--election-timeout", "2s").start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let term = client.at(leader).node().await.expect("its status").term;
+    cluster.pause(followers[0]);
+    let lead = format!("/v1/cluster/nodes/{}/lead", followers[0]);
+    let refused = change(&client, leader, Method::POST, &lead).await.expect_err("it is frozen");
+    assert!(refused.problem().detail.contains("does not answer"), "{refused}");
+    client.at(leader).register("pay", "a", "10m").await.expect("writes go on");
+    assert_eq!(client.at(leader).node().await.expect("its status").term, term);
+}
+
 /// A node with an emptied disk first receives old log entries. In some of them, its id was a voter,
 /// perhaps the only one. It must not vote because of them (invariant S14).
 #[tokio::test]

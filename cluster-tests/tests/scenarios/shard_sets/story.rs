@@ -77,6 +77,24 @@ async fn every_shard_has_exactly_one_worker_despite_failures() {
     assert!(checked.spans > TRANSPORTS && checked.pieces > 1_000, "too little work: {checked:?}");
 }
 
+#[test]
+fn lock_files_reveal_two_workers_on_a_shard_unless_the_former_one_is_frozen() {
+    let folder = TempDir::new().expect("a folder");
+    let locks = LockFiles::in_folder(folder.path());
+    let former = LockEntry { pid: std::process::id(), fencing_token: 1 };
+    let next = LockEntry { pid: std::os::unix::process::parent_id(), fencing_token: 2 };
+    for shard in ["a", "b"] {
+        locks.take(shard, former).expect("it is free");
+    }
+    locks.take("a", next).expect_err("the former worker runs");
+    assert!(locks.violations().is_some());
+
+    locks.will_be_frozen(former.pid);
+    locks.take("b", next).expect("the former worker is frozen");
+    locks.unlock("b", former);
+    assert_eq!(locks.all()["b"], next);
+}
+
 fn shuffled(turns: &[Step], seed: &mut Seed) -> Vec<Step> {
     let mut turns = turns.to_vec();
     for at in (1..turns.len()).rev() {
