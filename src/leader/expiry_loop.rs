@@ -61,9 +61,7 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
             Ok(_) => return,
             Err(_) => continue,
         }
-        // If the other nodes are far away, each confirmation takes one or two round trips. That time
-        // is no delay, since heartbeats are accepted meanwhile.
-        let confirmation_ms = (asked.elapsed() * 2).min(leader.lease).as_millis() as u64;
+        let confirmed_in = asked.elapsed();
         // Nodes without disk space report that they are not ready, so clients may find no node for
         // their heartbeats. The clock does not tick then either: sessions get the rest of their TTL
         // once the cluster accepts writes again.
@@ -73,6 +71,9 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         evictor.turn(&mut clock).await;
         let_time_pass(leader, term).await;
         let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());
+        // If the other nodes are far away, each confirmation takes one or two round trips. So the
+        // next tick is still punctual if its confirmation takes twice as long as the last one.
+        let confirmation_ms = (confirmed_in * 2).min(leader.lease).as_millis() as u64;
         clock.tick_before_pause(pause_ms.unwrap_or(SLOT_MS) + confirmation_ms);
         if let Some(pause_ms) = pause_ms {
             drop(timeout(Duration::from_millis(pause_ms), changes.next()).await);

@@ -161,6 +161,12 @@ impl Leader {
         metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
     }
 
+    /// Returns whether this node leads and has applied all entries of earlier leaders. Until then its
+    /// state may be outdated, or even empty while it loads a snapshot.
+    pub fn has_newest_state(&self) -> bool {
+        self.leases.table().is_some_and(|table| Some(table.term()) == self.term())
+    }
+
     /// Returns the index of the last applied entry, which is this node's revision.
     pub fn applied(&self) -> u64 {
         self.published.load().revision().0

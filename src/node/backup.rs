@@ -75,7 +75,9 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, StartError> {
 /// Returns the state with which a new cluster begins, and logs which data was restored. See
 /// [`Restorer`].
 pub fn begin_with(backup: &Backup, restorer: Restorer) -> Result<Catalog, ConfigError> {
-    let catalog = backup.restore(restorer).map_err(refused)?;
+    let catalog = backup
+        .restore(restorer)
+        .map_err(|e| refused(format!("{e}, after emptying the data folders of all nodes")))?;
     let (apps, instances) = (catalog.app_count(), catalog.instance_count());
     tracing::info!(apps, instances, "restored the backup");
     let tokens: Vec<_> = catalog.access().tokens.keys().map(ToString::to_string).collect();

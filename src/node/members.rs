@@ -143,6 +143,9 @@ impl RaftNode {
         if cluster_id != own {
             return Err(format!("this node belongs to cluster {own}, not {cluster_id}"));
         }
+        if !self.leader.has_newest_state() {
+            return Err("this node is not the leader, or has only just become it".into());
+        }
         let needed = self.published.load().catalog.clock().level;
         if level < needed {
             return Err(format!(
@@ -298,7 +301,7 @@ impl RaftNode {
                     if seen.members.voters().len() == 1 && next.is_disjoint(&able_to_lead) =>
                 {
                     Ok(Err(NodeRefusal::QuorumAtRisk(format!(
-                        "{} would vote alone, but cannot lead: it is drained or stopping",
+                        "{} would vote alone, but cannot lead: it is drained, stopping or catching up",
                         named(&next)
                     ))))
                 }
@@ -453,6 +456,9 @@ impl RaftNode {
         }
         if seen.is_joint {
             return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
+        }
+        if !self.leader.has_newest_state() {
+            return None;
         }
         let wanted = self.wanted_voters(seen.members.all.len());
         let next = seen.members.next_voters(wanted, self.voter_limits())?;

@@ -29,6 +29,9 @@ const PIECES_AHEAD: usize = 16;
 /// With a low priority instead, it would hardly progress on a busy node.
 const SLOWDOWN: u32 = 5;
 
+/// A backup that was held up, such as by a slow reader, shortens its pauses by at most this time.
+const CATCH_UP_MAX: Duration = Duration::from_millis(500);
+
 /// Returns a backup: the whole state as one file, from which `roster serve --restore` creates a new
 /// cluster. It contains digests of the tokens, but no secrets.
 ///
@@ -60,7 +63,7 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
     let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
     // Ends early if the client closes the connection.
     let write = move || {
-        let out = BufWriter::with_capacity(PIECE_BYTES, Pieces { sender, begun: Instant::now() });
+        let out = BufWriter::with_capacity(PIECE_BYTES, Pieces::new(sender));
         if write_backup(out, &version).is_ok() {
             traffic.served_backup();
         }
@@ -78,15 +81,25 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
 /// A writer whose output is received in pieces. It pauses before each, see [`SLOWDOWN`].
 struct Pieces {
     sender: mpsc::Sender<Bytes>,
-    /// The start of the writing thread.
-    begun: Instant,
+    /// The CPU time of the writing thread until the last piece.
+    used: Duration,
+    /// The time at which the pause before the last piece was to end.
+    due: Instant,
+}
+
+impl Pieces {
+    fn new(sender: mpsc::Sender<Bytes>) -> Self {
+        Self { sender, used: Duration::ZERO, due: Instant::now() }
+    }
 }
 
 impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let used = clock_gettime(ClockId::ThreadCPUTime);
         let used = Duration::try_from(used).map_err(io::Error::other)?;
-        thread::sleep((used * SLOWDOWN).saturating_sub(self.begun.elapsed()));
+        self.due += self.due.elapsed().saturating_sub(CATCH_UP_MAX) + (used - self.used) * SLOWDOWN;
+        self.used = used;
+        thread::sleep(self.due.saturating_duration_since(Instant::now()));
         let sent = self.sender.blocking_send(Bytes::copy_from_slice(bytes));
         sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

@@ -54,7 +54,7 @@ pub struct SnapshotFile {
     pub file: Arc<File>,
     /// Deletes the file if the snapshot is dropped before it is installed.
     unfinished: Option<Arc<TempFile>>,
-    /// Set once [`Self::send`] has found that the file no longer has the bytes that were written.
+    /// Set once [`Self::read`] or [`Self::send`] has failed.
     is_damaged: Arc<AtomicBool>,
 }
 
@@ -129,11 +129,13 @@ impl SnapshotFile {
 
     /// Reads and verifies the state in the file.
     pub fn read(&self) -> Result<Version, DiskError> {
-        let (version, sum) = format::read(&self.path, &self.file, &|_| {})?;
+        let read = format::read(&self.path, &self.file, &|_| {});
+        let (version, sum) = read.map_err(|e| self.mark_damaged(e))?;
         if sum != (FileChecksum { bytes: self.bytes, checksum: self.checksum })
             || version.snapshot_meta() != self.meta
         {
-            return Err(DiskError::damaged(&self.path, 0, "it has changed since it was opened"));
+            let changed = DiskError::damaged(&self.path, 0, "it has changed since it was opened");
+            return Err(self.mark_damaged(changed));
         }
         Ok(version)
     }
@@ -156,13 +158,9 @@ impl SnapshotFile {
         length: usize,
         mut take: impl FnMut(Vec<u8>) -> bool,
     ) -> Result<(), DiskError> {
-        let mark_damaged = |e| {
-            self.is_damaged.store(true, Ordering::Relaxed);
-            e
-        };
         let mut sent = Checksummed::new(());
         while sent.sum().bytes < self.bytes {
-            let piece = self.read_at(sent.sum().bytes, length).map_err(mark_damaged)?;
+            let piece = self.read_at(sent.sum().bytes, length).map_err(|e| self.mark_damaged(e))?;
             sent.count(&piece);
             if !take(piece) {
                 return Ok(());
@@ -170,12 +168,18 @@ impl SnapshotFile {
         }
         if sent.sum().checksum != self.checksum {
             let changed = io::Error::other("it has changed since it was written");
-            return Err(mark_damaged(DiskError::io("read", &self.path)(changed)));
+            return Err(self.mark_damaged(DiskError::io("read", &self.path)(changed)));
         }
         Ok(())
     }
 
-    /// Returns whether [`Self::send`] has found damage.
+    fn mark_damaged(&self, e: DiskError) -> DiskError {
+        self.is_damaged.store(true, Ordering::Relaxed);
+        e
+    }
+
+    /// Returns whether reading or sending the file has failed. The node should then write a new
+    /// snapshot. If it has no state to write, that fails with the reason, which stops the node.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }

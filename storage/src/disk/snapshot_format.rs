@@ -67,8 +67,9 @@ struct Header {
     /// they are written and loaded often.
     #[serde(default)]
     is_compressed: bool,
+    /// Only backups need it.
     #[serde(default)]
-    summary: Summary,
+    summary: Option<Summary>,
     /// The cluster's level, which says whether this binary can read the records.
     #[serde(default)]
     level: u32,
@@ -188,7 +189,7 @@ fn write_encoded(
         membership: version.membership.clone(),
         state_hash: version.catalog.state_hash(),
         is_compressed,
-        summary: Summary::of(version),
+        summary: Some(Summary::of(version)),
         level: version.catalog.clock().level,
     };
     write_block(&mut out, &rmp_serde::to_vec_named(&header).map_err(io::Error::other)?)?;
@@ -320,7 +321,8 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
     while let Some(block) = input.block()? {
         block.verify(path)?;
     }
-    input.footer().map(|_| header.summary)
+    input.footer()?;
+    header.summary.ok_or_else(|| DiskError::damaged(path, 0, "its header has no summary"))
 }
 
 /// Reads all records. One thread reads the file, others verify and decode a block each, and the

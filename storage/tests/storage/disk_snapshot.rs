@@ -475,6 +475,20 @@ async fn a_received_snapshot_is_installed_published_and_survives_a_restart() {
 }
 
 #[tokio::test]
+async fn a_received_snapshot_that_cannot_be_loaded_fails_the_next_snapshot() {
+    let (here, there) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
+    let sent = snapshot(&mut filled(here.path(), 50).await).await;
+    let mut receiver = filled(there.path(), 3).await;
+    let received = send(&sent, there.path()).finish(sent.bytes, sent.checksum).expect("all came");
+    received.file.set_len(sent.bytes / 2).expect("it is cut");
+    receiver.install_snapshot(&sent.meta, received).await.expect("it is durable");
+    let failed = receiver.get_snapshot_builder().await.build_snapshot().await;
+    let why = failed.expect_err("the state is outdated").to_string();
+    assert!(why.contains("it ends too early") && why.contains("--replace-disk"), "{why}");
+    assert!(receiver.snapshots().newest().expect("the received one").is_damaged());
+}
+
+#[tokio::test]
 async fn a_damaged_or_aborted_transfer_leaves_no_files() {
     let (here, there) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
     let sent = snapshot(&mut filled(here.path(), 20).await).await;

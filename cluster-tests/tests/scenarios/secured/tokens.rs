@@ -6,7 +6,7 @@ use std::path::Path;
 use cluster_tests::client::{CallError, Client, Credentials, NodeClient, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::files_in;
-use cluster_tests::watch::{Form, Stream};
+use cluster_tests::watch::{Form, Line, Stream};
 use futures::future::join_all;
 use reqwest::Method;
 use roster::node::process::raise_file_limit;
@@ -110,13 +110,16 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     let folder = TempDir::new().expect("a folder");
     let (cluster, client) = secured_node(folder.path(), "info").await;
     let admin = cluster.client();
+    admin.at(1).register("pay", "first", "10m").await.expect("registered");
     let mut watches = Vec::new();
     // An HTTP/2 connection carries a limited number of requests at once.
     for _ in 0..WATCHES / 100 {
         let client = client.reconnected();
         for _ in 0..100 {
             let watch = Stream::open(&client.at(1), "app=pay&kind=instance", Form::Lines).await;
-            watches.push(last_revision(watch.expect("it begins")));
+            let mut watch = watch.expect("it begins");
+            while !matches!(watch.next().await.expect("a line"), Line::Event(_)) {}
+            watches.push(last_revision(watch));
         }
     }
     let write = async |ids: std::ops::Range<u32>| {
@@ -138,16 +141,15 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     assert!(last <= revoked, "a watch got revision {last}, the token was revoked at {revoked}");
 }
 
-/// Reads a watch until it is forbidden. Returns the revision of its last change.
+/// Reads a watch until it is forbidden. Returns the revision of its last line before.
 async fn last_revision(mut watch: Stream) -> u64 {
     let mut last = 0;
     loop {
         let line = watch.text().await.expect("it ends with a reason");
         let line: Value = serde_json::from_str(&line).expect("JSON");
-        match line["event"].as_str() {
-            Some("forbidden") => return last,
-            Some("put") => last = line["revision"].as_u64().expect("a revision"),
-            _ => {}
+        if line["event"] == "forbidden" {
+            return last;
         }
+        last = line["revision"].as_u64().expect("a revision");
     }
 }
