@@ -119,7 +119,7 @@ codes! {
     LockHeld LOCK_HELD = "lock-held", CONFLICT;
     /// With this change, the cluster would stop now or when one more node fails; see `detail`.
     QuorumAtRisk QUORUM_AT_RISK = "quorum-at-risk", CONFLICT;
-    /// The node is a standby, drained or stopping, or its disk is full.
+    /// The node is a standby, drained, stopping or catching up, or its disk is full.
     CannotLead CANNOT_LEAD = "cannot-lead", CONFLICT;
     /// The request needs this version on all nodes, and then `roster cluster upgrade`.
     NeedsUpgrade NEEDS_UPGRADE = "needs-upgrade", CONFLICT;

@@ -512,7 +512,7 @@ pub enum NodeRefusal {
     /// With this change, the cluster would stop at once or when one more node fails.
     #[error("{0}")]
     QuorumAtRisk(String),
-    /// The node is a standby, drained or stopping, or its disk is full.
+    /// The node is a standby, drained, stopping or catching up, or its disk is full.
     #[error("{0}")]
     CannotLead(String),
     /// The change is not possible now, but may succeed later.
