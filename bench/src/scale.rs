@@ -290,8 +290,8 @@ async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     loads(plan, &mut servers, sink).await;
     evictions(plan, &mut servers, sink).await;
     evictions_under_load(plan, &mut servers, sink).await;
-    transfers(plan, &mut servers, sink).await;
     new_leader(plan, &mut servers, sink).await;
+    transfers(plan, &mut servers, sink).await;
     if plan.wants(&[Figure::NewVoter]) {
         let replaced = operations::replace_disk(&mut servers).await;
         sink.put(&[Figure::NewVoter], replaced, |took, all| all.set(Figure::NewVoter, took));

@@ -39,7 +39,10 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     let leases = &leader.leases;
     let mut clock = leases.clock.ticks();
     let lease_ms = leader.lease.as_millis() as u64;
-    let table = leases.open(term, &leader.published, lease_ms).await;
+    let still_leads = || leader.term() == Some(term);
+    let Some(table) = leases.open(term, &leader.published, lease_ms, still_leads).await else {
+        return;
+    };
     let applied = leader.applied();
     tracing::info!(
         term,
@@ -51,7 +54,7 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     let mut ticks = interval(Duration::from_millis(SLOT_MS));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut changes = leader.changes();
-    while leader.term() == Some(term) {
+    while still_leads() {
         ticks.tick().await;
         // The lease clock does not tick while the leadership is unconfirmed. So that time counts as
         // the leader's own delay, not as missing heartbeats (rule 5 in `leases`).

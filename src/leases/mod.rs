@@ -116,16 +116,26 @@ impl Leases {
     /// from now on (rule 2), since the old leader may have acknowledged heartbeats for up to one
     /// lease.
     ///
-    /// Heartbeats and apply use the table while it is being filled: a million sessions take a few
-    /// hundred milliseconds, and neither may wait that long.
-    pub async fn open(&self, term: u64, published: &Published, lease_ms: u64) -> Arc<LeaseTable> {
+    /// Heartbeats and apply use the table while it is being filled: a million sessions take up to
+    /// two seconds, and neither may wait that long. Returns `None` if the leadership ends meanwhile,
+    /// so that the node's next leadership does not wait for a table that nobody needs.
+    pub async fn open(
+        &self,
+        term: u64,
+        published: &Published,
+        lease_ms: u64,
+        still_leads: impl Fn() -> bool,
+    ) -> Option<Arc<LeaseTable>> {
         let (table, version) = self.begin_table(term, published, lease_ms);
         let mut sessions = version.catalog.sessions();
-        while fill(&table, sessions.by_ref().take(SESSIONS_PER_FILL)) == SESSIONS_PER_FILL {
+        while still_leads() {
+            if fill(&table, sessions.by_ref().take(SESSIONS_PER_FILL)) < SESSIONS_PER_FILL {
+                table.opened();
+                return Some(table);
+            }
             yield_now().await;
         }
-        table.opened();
-        table
+        None
     }
 
     /// Installs a new lease table, and returns it with the present state. Apply updates the table
@@ -366,6 +376,13 @@ mod tests {
             outcome.result.expect("not refused");
         }
         (catalog, session, Revision(commands.len() as u64))
+    }
+
+    #[tokio::test]
+    async fn a_lease_table_is_filled_only_while_its_leadership_lasts() {
+        let (leases, published) = (Leases::new(), Published::default());
+        assert!(leases.open(1, &published, 0, || false).await.is_none());
+        assert!(leases.open(2, &published, 0, || true).await.is_some());
     }
 
     #[test]

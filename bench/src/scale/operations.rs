@@ -33,7 +33,14 @@ pub struct Backup {
 
 /// Runs `roster backup` while [`MANY`] clients write. They also write for `duration` before and after
 /// it.
+///
+/// The nodes restart without periodic snapshots first. A snapshot slows writes more than a backup
+/// does, and would fall into one of the three periods by chance.
 pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup, String> {
+    for node in 0..NODES {
+        servers.kill(node).await?;
+        servers.start_node(node, &["--snapshot-every".into(), "10000000".into()])?;
+    }
     servers.ensure_up().await?;
     wait_until_idle(servers).await;
     let ((), before) = write_during(servers, sleep(duration)).await?;
