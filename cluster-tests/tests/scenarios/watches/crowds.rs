@@ -78,7 +78,9 @@ async fn has_room(client: &Client) {
 
 #[tokio::test]
 async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
-    let cluster = three_nodes().set("--watch-queue", 1).start().await;
+    // A debug build on a busy machine takes seconds for the removal, which must not cause an election.
+    let plan = three_nodes().set("--election-timeout", "2500ms");
+    let cluster = plan.set("--watch-queue", 1).start().await;
     let client = cluster.client();
     let (writer, _) = cluster.leader_and_followers().await;
     let at = client.at(writer);
