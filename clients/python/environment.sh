@@ -25,9 +25,8 @@ python=$work/venv/bin/python
 # Builds from copies in the same folder structure, so that no build files are left in the repository.
 mkdir "$work/clients"
 cp -R "$here/../python" "$here/../openstack" "$work/clients"
-"$python" -m pip install --quiet --no-compile --disable-pip-version-check "$work/clients/$(basename "$here")[test]"
-# Python compiles only the modules that are used, and leaves nothing in the repository.
-export PYTHONPYCACHEPREFIX=$work/bytecode
+"$python" -m pip install --quiet --disable-pip-version-check "$work/clients/$(basename "$here")[test]"
+export PYTHONDONTWRITEBYTECODE=1
 
 if [[ -n $roster ]]; then
     "$roster" dev --api-port 0 --peer-port 0 --data-dir "$work/data" --log warn >"$work/roster.log" 2>&1 &

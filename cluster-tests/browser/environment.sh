@@ -41,12 +41,12 @@ trap 'exit 130' HUP INT TERM
 
 "${PYTHON:-python3}" -m venv "$work/venv"
 python=$work/venv/bin/python
-"$python" -m pip install --quiet --no-compile --disable-pip-version-check -r "$here/requirements.txt"
+"$python" -m pip install --quiet --disable-pip-version-check -r "$here/requirements.txt"
 
 # Runs Python in the background, so that the shell can handle signals.
 run_python() {
     local status=0
-    PYTHONPYCACHEPREFIX=$work/bytecode ROSTER=$roster TMPDIR=$work "$python" "$@" &
+    PYTHONDONTWRITEBYTECODE=1 ROSTER=$roster TMPDIR=$work "$python" "$@" &
     child=$!
     wait "$child" || status=$?
     child=
