@@ -17,6 +17,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
 /**
@@ -92,13 +93,14 @@ final class DashboardProcess implements AutoCloseable {
         return machines == null ? List.of() : machines;
     }
 
-    /** Returns the number of calls in each second, passed and blocked ones together. */
-    List<Long> chart(SampleProcess service, long from, long to) throws Exception {
+    /** Returns the number of calls in each second, passed and blocked ones together, by time in ms. */
+    Map<Long, Long> chart(SampleProcess service, long from, long to) throws Exception {
         String query = "?app=" + service.app + "&identity=" + SampleProcess.RESOURCE + "&startTime=" + from
             + "&endTime=" + to;
         JSONArray seconds = call("GET", "/metric/queryByAppAndResource.json" + query, null).getJSONArray("data");
-        return seconds.stream().map(second -> ((JSONObject) second).getLong("passQps")
-            + ((JSONObject) second).getLong("blockQps")).toList();
+        return seconds.stream().map(JSONObject.class::cast).collect(Collectors.toMap(
+            second -> second.getDate("timestamp").getTime(),
+            second -> second.getLong("passQps") + second.getLong("blockQps")));
     }
 
     JSONArray authorityRules(SampleProcess machine) throws Exception {

@@ -13,6 +13,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
+import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -33,6 +34,8 @@ class DashboardTest {
     private static Proxy proxy;
     private static DashboardProcess first;
     private static DashboardProcess second;
+    /** Time in ms of the first whole second after test 5 killed a service. */
+    private static long twoMachinesSince;
     /** Completes when a dashboard shows the killed service of test 5 as unhealthy. Other tests run meanwhile. */
     private static CompletableFuture<Void> newcomerIsUnhealthy;
 
@@ -143,6 +146,7 @@ class DashboardTest {
     void another_app_at_the_address_of_a_dead_machine_does_not_get_its_rules() throws Exception {
         SampleProcess dead = services.get(2);
         dead.kill();
+        twoMachinesSince = System.currentTimeMillis() / 1000 * 1000 + 1000;
         try (SampleProcess newcomer = dead.successor("it/other", cluster.addresses.get(2))) {
             assertEquals(0, first.call("POST", "/authority/rule", authorityRule(services.get(0), "d", "x"))
                 .getIntValue("code"));
@@ -182,11 +186,26 @@ class DashboardTest {
     void charts_stay_complete_when_a_dashboard_reaches_no_node() throws Exception {
         long lost = System.currentTimeMillis() / 1000 * 1000;
         proxy.close();
+        // The chart includes the time before test 6 moved machines to a new dashboard.
+        long from = twoMachinesSince;
+        long to = lost + 19_000;
+        Map<Long, Long> logged = new TreeMap<>();
+        for (SampleProcess service : services.subList(0, 2)) {
+            Thread.sleep(Math.max(0, to + 2_000 - System.currentTimeMillis()));
+            eventually("the machine logs the last second", Duration.ofSeconds(30),
+                () -> !service.calls(to, to + 30_000).isEmpty());
+            Map<Long, Long> seconds = service.calls(from, to);
+            assertTrue(seconds.size() > 30, seconds.toString());
+            seconds.forEach((second, calls) -> logged.merge(second, calls, Long::sum));
+        }
         for (DashboardProcess dashboard : List.of(second, first)) {
-            // 50 calls per second on each of two machines; one alone has at most 50.
-            eventually("20 seconds before and after with both machines", Duration.ofSeconds(60), () -> {
-                List<Long> seconds = dashboard.chart(services.get(0), lost - 20_000, lost + 19_000);
-                return seconds.size() == 40 && seconds.stream().allMatch(calls -> calls > 60 && calls <= 100);
+            eventually("the chart shows the calls of both machines", Duration.ofSeconds(60), () -> {
+                Map<Long, Long> chart = new TreeMap<>(dashboard.chart(services.get(0), from, to));
+                // A busy machine may log a second after its window was fetched. A lost window has 6 seconds.
+                if (logged.entrySet().stream().filter(second -> !chart.entrySet().contains(second)).count() > 3) {
+                    throw new IllegalStateException("logged: " + logged + ", shown: " + chart);
+                }
+                return true;
             });
         }
         first.close();

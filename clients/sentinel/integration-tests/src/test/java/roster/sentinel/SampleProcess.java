@@ -2,6 +2,7 @@ package roster.sentinel;
 
 import static roster.sentinel.TestCluster.eventually;
 
+import com.alibaba.csp.sentinel.node.metric.MetricNode;
 import java.io.File;
 import java.io.IOException;
 import java.net.ServerSocket;
@@ -14,6 +15,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
@@ -107,6 +109,14 @@ final class SampleProcess implements AutoCloseable {
         URI uri = URI.create("http://" + id() + "/" + command);
         HttpRequest request = HttpRequest.newBuilder(uri).timeout(Duration.ofSeconds(3)).build();
         return HttpClient.newHttpClient().send(request, HttpResponse.BodyHandlers.ofString()).body();
+    }
+
+    /** Returns the number of calls in each second as the service has logged them, by time in ms. */
+    Map<Long, Long> calls(long from, long to) throws Exception {
+        return command("metric?startTime=" + from + "&endTime=" + to + "&identity=" + RESOURCE).lines()
+            .filter(line -> line.contains("|")).map(MetricNode::fromThinString)
+            .collect(Collectors.toMap(
+                MetricNode::getTimestamp, second -> second.getPassQps() + second.getBlockQps(), Long::sum));
     }
 
     /** Stops the process with SIGTERM. */

@@ -2,6 +2,9 @@ package roster.sentinel.dashboard;
 
 import com.alibaba.csp.sentinel.node.metric.MetricNode;
 import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.TreeMap;
 
 /**
  * The part of a machine's metric log that the dashboards have read. Its last line proves that the machine still has its
@@ -9,8 +12,13 @@ import java.util.List;
  * dashboards exchange these logs, so that each one recognizes all machines.
  */
 final class MetricLog {
-    /** End in ms of the last window that was read. 0 if this dashboard should read all metrics again. */
+    /** End in ms of the last window that was read. */
     public volatile long until;
+    /**
+     * Incarnation of the dashboard that stores each part of the metrics, by the time in ms at which the part begins. A
+     * dashboard keeps its part when it hands the machine over.
+     */
+    public volatile TreeMap<Long, Long> storedBy = new TreeMap<>();
     /** The last line, or null if the machine has logged too little. */
     public volatile String line;
     /** Time in ms from which on a heartbeat proves that the machine itself answers, or 0 if that is proved. */
@@ -19,21 +27,37 @@ final class MetricLog {
     MetricLog() {
     }
 
-    /**
-     * Returns the log for a dashboard that has to read all metrics again, because they were lost with the dashboard
-     * that had read them. Only the proof of the machine's identity remains. The parameter may be null.
-     */
-    static MetricLog withoutMetrics(MetricLog read) {
-        MetricLog log = new MetricLog();
-        if (read != null) {
-            log.line = read.line;
-            log.unprovenSince = read.unprovenSince;
-        }
-        return log;
+    /** Returns the log that was read further. Either may be null. */
+    static MetricLog later(MetricLog one, MetricLog other) {
+        return other == null || one != null && one.until > other.until ? one : other;
     }
 
-    static MetricLog later(MetricLog one, MetricLog other) {
-        return one.until > other.until ? one : other;
+    /**
+     * Returns the time in ms of the first metrics that no dashboard stores.
+     *
+     * @param alive incarnations of the registered dashboards
+     */
+    long missingFrom(Set<Long> alive) {
+        return storedBy.entrySet().stream().filter(part -> !alive.contains(part.getValue()))
+            .mapToLong(Map.Entry::getKey).min().orElse(until);
+    }
+
+    /** Returns whether no dashboard stores the metrics of a time: none has read them, or that one has left. */
+    boolean isMissing(long time, Set<Long> alive) {
+        Map.Entry<Long, Long> part = storedBy.floorEntry(time);
+        return time >= until || part != null && !alive.contains(part.getValue());
+    }
+
+    /** Records that a dashboard has stored all missing metrics before {@code end}. */
+    void stored(long dashboard, long end, Set<Long> alive) {
+        TreeMap<Long, Long> parts = new TreeMap<>(storedBy);
+        parts.replaceAll((from, former) -> alive.contains(former) ? former : dashboard);
+        if (parts.isEmpty() || parts.lastEntry().getValue() != dashboard) {
+            parts.put(until, dashboard);
+        }
+        Long oldest = parts.floorKey(end - Metrics.KEPT_MS);
+        storedBy = oldest == null ? parts : new TreeMap<>(parts.tailMap(oldest));
+        until = end;
     }
 
     /**

@@ -6,7 +6,6 @@ import com.alibaba.fastjson.JSONObject;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.Arrays;
-import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
@@ -16,6 +15,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Predicate;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import roster.sentinel.Nodes;
@@ -186,13 +186,16 @@ final class Poller {
      */
     private void noticeTakeover(long now) {
         long confirmed = worker.confirmedAt();
-        if (now - confirmed < WINDOW_MS || now - takeoverCheckedAt < WINDOW_MS || assigned.isEmpty()) {
+        if (now - confirmed < WINDOW_MS || now - takeoverCheckedAt < WINDOW_MS) {
             return;
         }
         takeoverCheckedAt = now;
         Map<String, MetricLog> present = others.progress();
         present.values().removeIf(log -> log.until <= confirmed);
-        if (!Collections.disjoint(present.keySet(), assigned.keySet())) {
+        // Of a machine that was handed over before, the others read this dashboard's part again.
+        Predicate<String> isReadAgain =
+            key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(worker.incarnation());
+        if (present.keySet().stream().anyMatch(isReadAgain.or(assigned::containsKey))) {
             LOG.warn("The other dashboards took over this one's machines, because it reaches no Roster node");
             worker.suspend();
             evicted();
@@ -232,9 +235,8 @@ final class Poller {
         if (!added.isEmpty()) {
             Map<String, MetricLog> present = others.progress();
             for (String key : added) {
-                MetricLog own = progress.getOrDefault(key, MetricLog.withoutMetrics(theirs.get(key)));
-                MetricLog log = MetricLog.later(present.getOrDefault(key, own), own);
-                assigned.put(key, new Assigned(key, records.get(key), log, now));
+                MetricLog log = MetricLog.later(MetricLog.later(theirs.get(key), present.get(key)), progress.get(key));
+                assigned.put(key, new Assigned(key, records.get(key), log == null ? new MetricLog() : log, now));
             }
         }
     }
@@ -247,12 +249,13 @@ final class Poller {
         return owners;
     }
 
-    /** Fetches all complete windows that no dashboard has fetched yet, for up to 5 minutes. */
+    /** Fetches all complete windows that no dashboard stores, for up to 5 minutes. */
     private void fetch(Assigned machine, long window) {
-        long oldest = window - Metrics.KEPT_MS;
-        long from = Math.max(machine.log.until, oldest);
+        long self = worker.incarnation();
+        Set<Long> alive = worker.incarnations();
+        long from = Math.max(machine.log.missingFrom(alive), window - Metrics.KEPT_MS);
         machine.asked = window;
-        if (from >= window) {
+        if (machine.log.until >= window) {
             return;
         }
         machine.isBusy = true;
@@ -275,9 +278,9 @@ final class Poller {
                 machine.applied.clear();
                 return;
             }
-            machine.log.until = window;
+            found.removeIf(node -> node.getTimestamp() < from || !machine.log.isMissing(node.getTimestamp(), alive));
+            machine.log.stored(self, window, alive);
             progress.put(machine.key, machine.log);
-            found.removeIf(node -> node.getTimestamp() < from);
             metrics.add(machine.app(), found);
             vouch(machine);
             delivery.check(machine);

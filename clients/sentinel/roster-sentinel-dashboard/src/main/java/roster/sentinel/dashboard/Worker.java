@@ -7,8 +7,10 @@ import com.alibaba.fastjson.serializer.SerializerFeature;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.Collections;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.UUID;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
@@ -35,7 +37,8 @@ final class Worker {
     private final Runnable evicted;
     private final Watch assignments;
     private final Watch dashboards;
-    private Long incarnation;
+    /** 0 while this dashboard is not registered. */
+    private volatile long incarnation;
     private volatile boolean replaced;
     /** True if the other dashboards have taken over this one's machines, because it reaches no node. */
     private volatile boolean suspended;
@@ -84,6 +87,18 @@ final class Worker {
         return others;
     }
 
+    long incarnation() {
+        return incarnation;
+    }
+
+    /** Returns the incarnations of all dashboards, including this one. */
+    Set<Long> incarnations() {
+        Set<Long> all = new HashSet<>();
+        others().forEach(record -> all.add(record.getLong("incarnation")));
+        all.add(incarnation);
+        return all;
+    }
+
     /** Hands machines over to their next worker. A failed release is repeated, because the assignment stays. */
     void release(List<JSONObject> revoked) {
         JSONArray shards = new JSONArray();
@@ -106,7 +121,7 @@ final class Worker {
         while (!replaced) {
             long now = System.currentTimeMillis();
             try {
-                if (incarnation == null) {
+                if (incarnation == 0) {
                     register();
                 } else {
                     heartbeat();
@@ -200,7 +215,7 @@ final class Worker {
             replaced = true;
         } else if (response.status == 404 || response.status == 409) {
             LOG.warn("The other dashboards took over this one's machines; it registers again");
-            incarnation = null;
+            incarnation = 0;
             evicted.run();
             register();
         } else if (response.status >= 400) {

@@ -7,6 +7,8 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import com.alibaba.csp.sentinel.node.metric.MetricNode;
 import com.alibaba.fastjson.JSON;
 import java.util.List;
+import java.util.Map;
+import java.util.Set;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
@@ -40,7 +42,7 @@ class MetricLogTest {
     @Test
     void another_dashboard_recognizes_a_machine_whose_heartbeats_reach_no_node() {
         readProvedLog();
-        MetricLog told = MetricLog.withoutMetrics(JSON.parseObject(JSON.toJSONString(log), MetricLog.class));
+        MetricLog told = asSent();
         assertEquals(15_000, told.overlap(60_000));
         told.fail(70_000);
         assertTrue(told.read(lines(15, 75), 12_000, 76_000));
@@ -66,6 +68,38 @@ class MetricLogTest {
     void the_last_line_is_in_the_first_file_if_processes_share_a_folder() {
         log.read(Stream.concat(lines(1, 2).stream(), lines(1, 3).stream()).toList(), 500, 4_000);
         assertEquals(2_000, log.second());
+    }
+
+    @Test
+    void the_part_of_a_dashboard_that_left_after_a_handover_is_read_again_and_no_other() {
+        Set<Long> all = Set.of(1L, 2L, 3L);
+        log.stored(1, 6_000, all);
+        log.stored(2, 12_000, all);
+        log.stored(3, 18_000, all);
+        MetricLog told = asSent();
+        assertEquals(18_000, told.missingFrom(all));
+
+        Set<Long> alive = Set.of(1L, 3L);
+        assertEquals(6_000, told.missingFrom(alive));
+        assertEquals(List.of(6_000, 11_000, 18_000),
+            Stream.of(5_000, 6_000, 11_000, 12_000, 17_000, 18_000).filter(at -> told.isMissing(at, alive)).toList());
+        told.stored(3, 24_000, alive);
+        assertEquals(24_000, told.missingFrom(alive));
+    }
+
+    @Test
+    void parts_that_charts_no_longer_show_are_forgotten() {
+        Set<Long> all = Set.of(1L, 2L);
+        log.stored(1, 6_000, all);
+        log.stored(2, Metrics.KEPT_MS, all);
+        assertEquals(Map.of(0L, 1L, 6_000L, 2L), log.storedBy);
+        log.stored(2, Metrics.KEPT_MS + 6_000, all);
+        assertEquals(Map.of(6_000L, 2L), log.storedBy);
+    }
+
+    /** Returns the log as another dashboard receives it. */
+    private MetricLog asSent() {
+        return JSON.parseObject(JSON.toJSONString(log), MetricLog.class);
     }
 
     /** Returns one line for each second. */
