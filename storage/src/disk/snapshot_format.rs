@@ -20,12 +20,12 @@ use std::hash::Hasher;
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::sync::mpsc::{self, SyncSender};
 use std::thread;
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
-use zstd::bulk::{Compressor, decompress};
+use zstd::bulk::{compress, decompress};
 use zstd::zstd_safe::get_frame_content_size;
 
 use super::DiskError;
@@ -51,10 +51,11 @@ const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The level of Zstandard. Higher ones take longer and save little.
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// The maximum number of decoding threads. More would wait for the thread that inserts the records.
-const DECODERS_MAX: usize = 8;
+/// The maximum number of threads that decode or compress blocks. More would wait for the thread that
+/// inserts or encodes the records.
+const WORKERS_MAX: usize = 8;
 
-/// The number of blocks that can wait before and after each decoding thread.
+/// The number of blocks that can wait before and after each of these threads.
 const BLOCKS_AHEAD: usize = 2;
 
 /// The metadata of a snapshot.
@@ -162,16 +163,23 @@ pub(super) fn write(
     version: &Version,
     is_compressed: bool,
 ) -> io::Result<FileChecksum> {
-    write_encoded(file, version, is_compressed, encode(&version.catalog))
+    let blocks = encode(&version.catalog);
+    match is_compressed {
+        true => write_encoded(file, version, true, blocks.map(compressed)),
+        false => write_encoded(file, version, false, blocks),
+    }
 }
 
-/// Writes a compressed snapshot in about half the time, with a second thread that encodes it.
+/// Writes a compressed snapshot with all cores: one thread encodes the blocks, others compress them.
 pub(super) fn write_in_parallel(file: impl Write, version: &Version) -> io::Result<FileChecksum> {
     thread::scope(|scope| {
-        let (send, blocks) = mpsc::sync_channel(BLOCKS_AHEAD);
-        // Sending fails after an error in writing.
-        scope.spawn(move || encode(&version.catalog).all(|block| send.send(block).is_ok()));
-        write_encoded(file, version, true, blocks.into_iter())
+        let (compressors, blocks) = workers(scope, compressed);
+        scope.spawn(move || {
+            let mut turns = encode(&version.catalog).zip(compressors.iter().cycle());
+            // Sending fails after an error in writing.
+            turns.all(|(block, compressor)| compressor.send(block).is_ok())
+        });
+        write_encoded(file, version, true, blocks)
     })
 }
 
@@ -193,15 +201,11 @@ fn write_encoded(
         level: version.catalog.clock().level,
     };
     write_block(&mut out, &rmp_serde::to_vec_named(&header).map_err(io::Error::other)?)?;
-    let mut compressor = is_compressed.then(|| Compressor::new(COMPRESSION_LEVEL)).transpose()?;
     let mut records = 0_u64;
     for block in blocks {
         let block = block?;
         records += block.records;
-        match &mut compressor {
-            Some(compressor) => write_block(&mut out, &compressor.compress(&block.bytes)?)?,
-            None => write_block(&mut out, &block.bytes)?,
-        }
+        write_block(&mut out, &block.bytes)?;
     }
     out.write_all(&0_u32.to_be_bytes())?;
     out.write_all(&records.to_be_bytes())?;
@@ -239,6 +243,11 @@ fn encode(catalog: &Catalog) -> impl Iterator<Item = io::Result<Encoded>> {
         Ok((block.records > 0).then_some(block))
     };
     std::iter::from_fn(move || next().transpose())
+}
+
+fn compressed(block: io::Result<Encoded>) -> io::Result<Encoded> {
+    let Encoded { bytes, records } = block?;
+    Ok(Encoded { bytes: compress(&bytes, COMPRESSION_LEVEL)?, records })
 }
 
 fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {
@@ -322,7 +331,7 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
         block.verify(path)?;
     }
     input.footer()?;
-    header.summary.ok_or_else(|| DiskError::damaged(path, 0, "its header has no summary"))
+    header.summary.ok_or_else(|| DiskError::EarlyBackup { path: path.to_owned() })
 }
 
 /// Reads all records. One thread reads the file, others verify and decode a block each, and the
@@ -338,17 +347,15 @@ fn read_records(
     let of = expected_records(file);
     let mut records = 0;
     let ended = thread::scope(|scope| {
-        let (distribute, decoded) = decoders(scope, path, header.is_compressed);
-        let reader = scope.spawn(move || input.distribute(&distribute));
-        // The decoders take turns, so blocks arrive in the order of the file.
-        for decoder in decoded.iter().cycle() {
-            let Ok(block) = decoder.recv() else { break };
+        let decode = |block: Block| block.decode(path, header.is_compressed);
+        let (decoders, decoded) = workers(scope, decode);
+        let reader = scope.spawn(move || input.distribute(&decoders));
+        for block in decoded {
             let Decoded { at, counted } = block?;
             records += counted.len() as u64;
             add(counted).map_err(|e| DiskError::damaged(path, at, e))?;
             on_progress(LoadProgress { records, of });
         }
-        drop(decoded);
         reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
     if ended.records != records {
@@ -382,29 +389,22 @@ struct Decoded {
     counted: HashedRecords,
 }
 
-type DecodedOrNot = Result<Decoded, DiskError>;
-
-/// Starts the decoding threads, one per core. Blocks must be sent to them in turn and received in
-/// the same order. The threads end when the channels are closed.
-fn decoders<'scope>(
+/// Starts one thread per core, which applies `work` to blocks. Blocks must be sent to the threads
+/// in turn; the iterator then returns the results in the same order. The threads end when the
+/// senders or the iterator are dropped.
+fn workers<'scope, In: Send + 'scope, Out: Send + 'scope>(
     scope: &'scope thread::Scope<'scope, '_>,
-    path: &'scope Path,
-    is_compressed: bool,
-) -> (Vec<SyncSender<Block>>, Vec<Receiver<DecodedOrNot>>) {
-    let count = thread::available_parallelism().map_or(1, usize::from).min(DECODERS_MAX);
-    let decoder = |_| {
-        let (distribute, blocks) = mpsc::sync_channel::<Block>(BLOCKS_AHEAD);
-        let (send, decoded) = mpsc::sync_channel(BLOCKS_AHEAD);
-        scope.spawn(move || {
-            for block in blocks {
-                if send.send(block.decode(path, is_compressed)).is_err() {
-                    break;
-                }
-            }
-        });
-        (distribute, decoded)
+    work: impl Fn(In) -> Out + Copy + Send + 'scope,
+) -> (Vec<SyncSender<In>>, impl Iterator<Item = Out>) {
+    let count = thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
+    let start = |_| {
+        let (send_block, blocks) = mpsc::sync_channel(BLOCKS_AHEAD);
+        let (send_result, results) = mpsc::sync_channel(BLOCKS_AHEAD);
+        scope.spawn(move || blocks.iter().all(|block| send_result.send(work(block)).is_ok()));
+        (send_block, results)
     };
-    (0..count).map(decoder).unzip()
+    let (senders, results): (_, Vec<_>) = (0..count).map(start).unzip();
+    (senders, (0..count).cycle().map_while(move |turn| results[turn].recv().ok()))
 }
 
 impl Block {
@@ -416,7 +416,7 @@ impl Block {
         }
     }
 
-    fn decode(self, path: &Path, is_compressed: bool) -> DecodedOrNot {
+    fn decode(self, path: &Path, is_compressed: bool) -> Result<Decoded, DiskError> {
         self.verify(path)?;
         let Self { at, mut bytes, .. } = self;
         let damaged = |what: &dyn std::fmt::Display| DiskError::damaged(path, at, what);
