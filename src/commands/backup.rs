@@ -190,11 +190,14 @@ fn delete_older(folder: &Path, keep: usize) -> Result<(), CommandError> {
 
 fn described(summary: Summary) -> String {
     let Summary { revision, changed_at_ms, apps, instances, shard_sets, tokens, .. } = summary;
-    let last_change = UNIX_EPOCH + Duration::from_millis(changed_at_ms);
+    let changed_at = UNIX_EPOCH + Duration::from_millis(changed_at_ms);
+    let last_change = match changed_at_ms {
+        0 => "never changed".to_owned(),
+        _ => format!("last change {}", humantime::format_rfc3339_seconds(changed_at)),
+    };
     format!(
-        "revision {revision}, last change {}\n\
-         {apps} apps, {instances} instances, {shard_sets} shard sets, {tokens} tokens",
-        humantime::format_rfc3339_seconds(last_change),
+        "revision {revision}, {last_change}\n\
+         {apps} apps, {instances} instances, {shard_sets} shard sets, {tokens} tokens"
     )
 }
 
