@@ -85,9 +85,7 @@ impl Conventions {
 
     /// Wraps all routes in the common layer.
     pub fn wrap(self: Arc<Self>, routes: Router) -> Router {
-        routes
-            .method_not_allowed_fallback(async || ApiError::method_not_allowed())
-            .layer(CommonHeadersLayer(self))
+        routes.layer(CommonHeadersLayer(self))
     }
 }
 

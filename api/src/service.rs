@@ -27,7 +27,7 @@ use crate::conventions::{Conventions, ResponseFuture, RouteContext};
 use crate::openapi;
 use crate::options::ApiOptions;
 use crate::registry::{Heartbeat, HeartbeatTarget, Registry};
-use crate::routes::{eureka, heartbeats, unknown};
+use crate::routes::{eureka, heartbeats, unknown, unknown_method};
 use crate::state::ApiState;
 
 /// The service for the whole API. Clones share its state.
@@ -45,8 +45,10 @@ impl ApiService {
     pub(crate) fn new(registry: Arc<dyn Registry>, options: ApiOptions) -> Self {
         let conventions = Arc::new(Conventions::new(registry.clone(), options.traffic.clone()));
         let state = Arc::new(ApiState::new(registry, options));
-        let routes =
-            Router::from(openapi::all_routes()).fallback(unknown).with_state(state.clone());
+        let routes = Router::from(openapi::all_routes())
+            .fallback(unknown)
+            .method_not_allowed_fallback(unknown_method)
+            .with_state(state.clone());
         Self {
             of_instances: RouteContext::new(conventions.clone()),
             of_sessions: RouteContext::new(conventions.clone()),

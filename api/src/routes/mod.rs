@@ -37,7 +37,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
 use crate::error::ApiError;
-use crate::state::ApiState;
+use crate::state::{Api, ApiState};
 
 /// Routes requests with any method to a handler. The OpenAPI document only describes the methods
 /// that clients use.
@@ -52,17 +52,22 @@ where
     (schemas, paths, methods.fallback(handler))
 }
 
-/// Answers requests for a path that no route matches.
+/// Answers requests for a path that no route matches. Callers without a valid token get 401, as on
+/// all other paths.
 pub(crate) async fn unknown(State(state): State<Arc<ApiState>>, mut request: Request) -> Response {
-    let Some(refusal) = consul::refusal(request.uri().path()) else {
-        return ApiError::unknown_route().into_response();
-    };
-    // The refusal has the status 500, which callers without a token must not be able to cause.
-    request.extensions_mut().insert(consul::UnservedPath);
+    let of_consul = consul::refusal(request.uri().path());
+    if of_consul.is_some() {
+        request.extensions_mut().insert(consul::UnservedPath);
+    }
     match state.on_behalf_of(request.headers(), request.extensions()) {
-        Ok(_) => refusal,
+        Ok(_) => of_consul.unwrap_or_else(|| ApiError::unknown_route().into_response()),
         Err(why) => why.into_response(),
     }
+}
+
+/// Answers requests with a method that their path does not have, once the token is checked.
+pub(crate) async fn unknown_method(_: Api) -> ApiError {
+    ApiError::method_not_allowed()
 }
 
 /// Returns the router of all paths. Each route is registered together with its description.

@@ -126,7 +126,9 @@ async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
             other_paths.map(|other| format!("{method} {other}")).iter().chain(&other_methods)
         {
             let reply = server.plain(line).await;
-            assert!([401, 404, 405].contains(&reply.status.as_u16()), "{line}: {}", reply.status);
+            // The dashboard's files are public, and none has such a name.
+            let is_missing_file = line.contains(" /ui/") && reply.status == 404;
+            assert!(reply.status == 401 || is_missing_file, "{line}: {}", reply.status);
         }
     }
 }
