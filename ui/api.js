@@ -194,8 +194,12 @@ async function call(method, to, { body, signal, timeout = TIMEOUT, ...request } 
     revisions.set(answer, Number(response.headers.get('Roster-Revision')));
     texts.set(answer, text);
   }
-  if (!response.ok) throw new ApiError(answer ?? { code: 'malformed', detail: response.statusText, status: response.status });
+  if (!response.ok) throw errorOf(response, answer);
   return answer;
+}
+
+function errorOf(response, answer) {
+  return new ApiError(answer ?? { code: 'malformed', detail: response.statusText, status: response.status });
 }
 
 function parseJson(text) {
@@ -271,6 +275,13 @@ export function probe(signal) {
  *  milliseconds. */
 export function getLocal(to, signal, timeout) {
   return call('GET', to, { signal, timeout });
+}
+
+/** Reads a file of any size as a `Blob`, without a timeout. Returns it with its revision. */
+export async function getFile(to, signal) {
+  const response = await send(to, { signal });
+  if (!response.ok) throw errorOf(response, parseJson(await response.text()));
+  return { file: await response.blob(), revision: response.headers.get('Roster-Revision') };
 }
 
 export function post(to, body, signal) {

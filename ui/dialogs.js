@@ -1,7 +1,7 @@
 // Dialogs for changes by operators. Each first shows which keys and shards would move, asks for a reason, and reports
 // errors. They use the same calls as the command line.
 
-import { caller, dryRun, get, may, path, post, put, remove, signIn } from './api.js';
+import { caller, dryRun, get, getFile, may, path, post, put, remove, signIn } from './api.js';
 import { button, el, escaped, fill, name, number, percent, plural } from './dom.js';
 
 /** Shows a dialog, and resolves to whether the change was made. `fields`: see `input`; `preview()` returns DOM nodes
@@ -337,6 +337,23 @@ export function clearEvictionOverride(override) {
     fields: [],
     verb: 'Remove override',
     act: () => remove('v1/cluster/evictions', override.scope === 'all' ? { scope: 'all' } : { app: override.app }),
+  });
+}
+
+/** Saves a backup as a download of the browser, under the name that `roster backup` would give it. */
+export function downloadBackup() {
+  return confirm({
+    title: 'Download a backup',
+    text: ['A backup has no secrets, but all names, addresses, documents and grants. ', el('code', null, 'roster backup check FILE'), ' verifies it, and ', el('code', null, 'roster serve --restore FILE'), ' restores it.'],
+    fields: [],
+    verb: 'Download',
+    act: async (_, signal) => {
+      const { file, revision } = await getFile('v1/backup', signal);
+      const time = new Date().toISOString().replace(/[-:]|\.\d+/g, '');
+      const href = URL.createObjectURL(file);
+      el('a', { href, download: `roster-${time}-${revision}.backup` }).click();
+      URL.revokeObjectURL(href);
+    },
   });
 }
 

@@ -210,6 +210,15 @@ export function throttled(act, pause, signal) {
   };
 }
 
+/** Returns a function that calls `read`, and opens the page again if its object was deleted, which the error `code`
+ *  means. The page then says that the object does not exist, and waits for it. */
+export function untilDeleted(code, read, signal) {
+  return () => read().catch((error) => {
+    if (error.code === code && !signal.aborted) reconsider();
+    throw error;
+  });
+}
+
 /** Calls `act` periodically while the page is visible. */
 export function every(milliseconds, act, signal) {
   const timer = setInterval(() => { if (!document.hidden) act(); }, milliseconds);

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+from pathlib import Path
+
 import pytest
 
 from browser import Browser
@@ -63,11 +67,16 @@ def test_charts_have_a_past_when_the_page_opens(cluster: Cluster, browser: Brows
     assert browser.find("[aria-label='Charts of the last 24 h']").get_attribute("aria-pressed") == "true"
 
 
-def test_the_cluster_page_shows_the_last_backup(cluster: Cluster, browser: Browser) -> None:
-    browser.open(cluster.base("1"), "cluster")
+def test_the_cluster_page_downloads_a_backup_and_shows_the_last_one(cluster: Cluster, browser: Browser, tmp_path: Path) -> None:
+    browser.driver.execute_cdp_cmd("Browser.setDownloadBehavior", {"behavior": "allow", "downloadPath": str(tmp_path)})
+    browser.open(cluster.base("2"), "cluster")
     browser.until("there is none", lambda: browser.figures().get("Last backup", "").startswith("none"))
-    assert cluster.fetch("/v1/backup", node="2")
-    browser.until("it is shown with its node", lambda: browser.figures()["Last backup"].endswith("by node 2"))
+    browser.run("document.querySelector('[aria-label=\"Download a backup\"]').click()")
+    browser.find("dialog [type=submit]").click()
+    [file] = wait_until("the file is saved", lambda: list(tmp_path.glob("roster-????????T??????Z-*.backup")))
+    check = subprocess.run([os.environ["ROSTER"], "backup", "check", file], capture_output=True, text=True, check=True)
+    assert f"revision {file.stem.split('-')[-1]}," in check.stdout
+    browser.until("it is shown with its node", lambda: "by node 2" in browser.figures()["Last backup"])
 
 
 def test_the_apps_page_lists_each_app_with_its_counts(cluster: Cluster, browser: Browser) -> None:
@@ -250,6 +259,17 @@ def test_the_page_of_an_unknown_app_updates_when_the_app_appears(cluster: Cluste
     cluster.register("late", "late-1", ttl=LONG)
     browser.until("the app is shown", lambda: browser.row("Instances of late", "late-1"))
     assert browser.was_never_reloaded()
+
+
+def test_the_open_pages_of_a_shard_set_and_an_app_say_when_they_are_deleted(cluster: Cluster, browser: Browser) -> None:
+    browser.allow(r"/v1/(apps|shard-sets)/brief.* status of 404")
+    cluster.call("PUT", to("apps", "brief"), {})
+    cluster.call("PUT", to("shard-sets", "brief"), {"workers": "brief", "apps": ["cart"]})
+    for page, path in (("shards", "shard-sets"), ("apps", "apps")):
+        browser.open(cluster.base("1"), page, "brief")
+        assert "opens automatically" not in browser.text()
+        cluster.call("DELETE", to(path, "brief"))
+        browser.until("the page waits for it", lambda: "opens automatically" in browser.text())
 
 
 def test_the_history_of_an_instance_shows_that_it_started_draining(cluster: Cluster, browser: Browser) -> None:

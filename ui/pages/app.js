@@ -3,7 +3,7 @@
 import { get, may, path, revisionOf } from '../api.js';
 import { actionMenu, actions } from '../dialogs.js';
 import { STATES, addressOf, ago, button, el, escaped, figure, fillIfChanged, link, name, number, route, state, time } from '../dom.js';
-import { every, throttled, watch } from '../live.js';
+import { every, throttled, untilDeleted, watch } from '../live.js';
 import { sortedTable } from '../table.js';
 
 /** Time between two refreshes of the heartbeat column, milliseconds. The watch does not report heartbeats. */
@@ -169,7 +169,7 @@ export async function open({ parts: [app], query, root, signal }) {
     await readInstances(true);
     return revision;
   };
-  const refresh = throttled(read, 700, signal);
+  const refresh = throttled(untilDeleted('unknown-app', read, signal), 700, signal);
   const restart = throttled(() => readInstances(false), 300, signal);
   // A new search cancels the current one.
   const onFilter = () => { newestSearch += 1; restart(); };

@@ -2,7 +2,7 @@
 
 import { get, getLocal, may } from '../api.js';
 import { alarms, cluster, compareStates, health, lastBackup, leader, onCluster, role, roleMark, voters, whyNeeded } from '../cluster.js';
-import { EVICTIONS, changeButton, changeVoters, clearEvictionOverride, nodeMenu, onlyWith, overrideEvictions, upgradeCluster } from '../dialogs.js';
+import { EVICTIONS, changeButton, changeVoters, clearEvictionOverride, downloadBackup, nodeMenu, onlyWith, overrideEvictions, upgradeCluster } from '../dialogs.js';
 import { ago, card, el, empty, escaped, figure, fillIfChanged, name, number, plural, showRevision, time } from '../dom.js';
 import { every, throttled } from '../live.js';
 import { rowTable } from '../table.js';
@@ -79,7 +79,7 @@ function showCluster(status) {
       figure('State hashes', states ? (states.equal ? 'equal' : 'different') : 'not compared yet', states ? [`${states.nodes} nodes at revision `, showRevision(states.revision)] : null),
       figure('Heartbeats', number(status.heartbeats_per_second), 'per second'),
       figure('TTL scale', `${advertised} %`, advertised > 100 ? 'TTLs and heartbeat intervals are lengthened' : 'normal TTLs'),
-      figure('Last backup', backup ? ago(backup.last_backup) : 'none', backup ? `by node ${backup.id}` : 'since the nodes started'),
+      figure('Last backup', backup ? ago(backup.last_backup) : 'none', [backup ? `by node ${backup.id} ` : 'since the nodes started ', changeButton(['admin'], 'Download', downloadBackup, { 'aria-label': 'Download a backup' })]),
       figure('Level', status.level, status.can_upgrade ? changeButton(['admin'], 'Upgrade', upgradeCluster) : null),
       figure('Cluster id', el('code', null, escaped(status.cluster_id ?? '–')))),
   ];

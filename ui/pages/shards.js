@@ -4,7 +4,7 @@ import { dryRun, get, path } from '../api.js';
 import { colourVars, palette, swatch } from '../colour.js';
 import { changeButton, forceRelease, hasNoTaker } from '../dialogs.js';
 import { button, card, el, empty, escaped, figure, fill, fillIfChanged, link, name, number, plural, route, showRevision, state } from '../dom.js';
-import { every, throttled, watch } from '../live.js';
+import { every, throttled, untilDeleted, watch } from '../live.js';
 import { scalingCard } from '../scaling.js';
 import { rowTable, sortedTable } from '../table.js';
 
@@ -205,7 +205,7 @@ async function showSet({ parts: [set], query, root, signal }) {
   });
   appFilter.addEventListener('input', throttled(() => openPage([]), 300, signal));
   workerFilter.addEventListener('change', () => { wantedHolder = workerFilter.value; openPage([]); });
-  const refresh = throttled(read, 1_000, signal);
+  const refresh = throttled(untilDeleted('unknown-shard-set', read, signal), 1_000, signal);
   const from = await read();
   select(-1);
   root.replaceChildren(
