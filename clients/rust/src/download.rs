@@ -6,7 +6,7 @@ use bytes::Bytes;
 use reqwest::Response;
 use tokio::time::timeout;
 
-use crate::error::{Error, Outcome};
+use crate::error::{Error, Outcome, broken_connection};
 use crate::{Call, Client};
 
 /// The body of a response.
@@ -42,7 +42,7 @@ impl Download {
             outcome: Outcome::Nothing,
         };
         match timeout(self.idle_timeout, self.response.chunk()).await {
-            Ok(piece) => piece.map_err(|e| broken(format!("the connection broke: {e}"))),
+            Ok(piece) => piece.map_err(|e| broken(broken_connection(&e))),
             Err(_) => {
                 let span = humantime::format_duration(self.idle_timeout);
                 Err(broken(format!("the node sent nothing for {span}")))

@@ -174,6 +174,14 @@ impl Error {
 /// does either of these, depending on the moment, so both have the same text.
 pub(super) const NO_CONNECTION: &str = "connection refused or closed";
 
+/// Describes an error in the middle of an answer's body.
+pub(super) fn broken_connection(e: &reqwest::Error) -> String {
+    match has_no_connection(e) {
+        true => "the connection broke".into(),
+        false => format!("the connection broke: {}", root_cause(e)),
+    }
+}
+
 fn has_no_connection(e: &reqwest::Error) -> bool {
     let cause = innermost(e);
     match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
@@ -182,6 +190,8 @@ fn has_no_connection(e: &reqwest::Error) -> bool {
             ErrorKind::ConnectionReset,
             ErrorKind::ConnectionAborted,
             ErrorKind::BrokenPipe,
+            // A node that dies does not announce the end of its TLS connections.
+            ErrorKind::UnexpectedEof,
         ]
         .contains(&kind),
         // hyper has no type for this error, so it is recognized by its text.
@@ -229,7 +239,7 @@ fn innermost(e: &reqwest::Error) -> &(dyn std::error::Error + 'static) {
 }
 
 /// Returns the innermost cause as text, without the system's error number.
-pub(super) fn root_cause(e: &reqwest::Error) -> String {
+fn root_cause(e: &reqwest::Error) -> String {
     let text = innermost(e).to_string();
     match text.split_once(" (os error ") {
         Some((words, _)) => words.to_owned(),

@@ -6,7 +6,7 @@ use bytes::{Buf, BytesMut};
 use reqwest::Response;
 use tokio::time::timeout;
 
-use crate::error::root_cause;
+use crate::error::broken_connection;
 
 /// Maximum length of a line. The longest ones are of rings, with all their slots: about 5 MB with
 /// 10,000 workers.
@@ -48,7 +48,7 @@ impl LineStream {
             match self.response.chunk().await {
                 Ok(Some(chunk)) => self.buffer.extend_from_slice(&chunk),
                 Ok(None) => return Err("the node ended the stream".into()),
-                Err(e) => return Err(format!("the connection broke: {}", root_cause(&e))),
+                Err(e) => return Err(broken_connection(&e)),
             }
         }
     }
