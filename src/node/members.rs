@@ -356,7 +356,7 @@ impl RaftNode {
         if next.len() < FAULT_TOLERANT && next.len() < voters.len() && !shrink {
             return Err(NodeRefusal::QuorumAtRisk(format!(
                 "without node {id}, only {} would be left to vote, and the loss of one more stops the \
-                 cluster. Add a node first, or allow this with shrink",
+                 cluster. Add a node first, or allow this with --shrink (shrink=true in the API)",
                 named(&next)
             )));
         }

@@ -40,7 +40,8 @@ pub(super) async fn set_voters(api: Api, mut params: Params, content: Content) -
         return Err(Invalid::new("count", why).into());
     }
     if count == 1 && !may_shrink && api.registry.cluster().await.voters > 1 {
-        let why = "with one voter, the cluster stops when that node fails; allow this with shrink";
+        let why = "with one voter, the cluster stops when that node fails; allow this with \
+                   --shrink (shrink=true in the API)";
         return Err(NodeRefusal::QuorumAtRisk(why.into()).into());
     }
     let (revision, reply) = api.propose(Command::SetVoters(SetVoters { count })).await?;
@@ -90,7 +91,7 @@ pub(super) async fn drain(
     if !is_forced && !api.registry.cluster().await.may_stop(node) {
         return Err(NodeRefusal::QuorumAtRisk(format!(
             "without node {node}, no majority of the nodes that vote is available; start or resume the \
-             others first, or force it"
+             others first, or use --force (force=true in the API)"
         ))
         .into());
     }
