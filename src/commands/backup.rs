@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Seek, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -47,8 +48,8 @@ enum BackupCommand {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// Existing folder for the file, whose name has the time and the revision. Each cluster needs a
-    /// folder of its own
+    /// Folder for the file, whose name has the time and the revision; it is created if its parent
+    /// exists. Each cluster needs a folder of its own
     #[arg(value_name = "DIR", required = true)]
     folder: Option<PathBuf>,
     /// Backups to keep in the folder, including the new one; older ones are deleted [default: all]
@@ -77,6 +78,10 @@ impl Create {
     async fn run(self) -> Result<(), CommandError> {
         // Always given here: the parser requires the folder unless there is a subcommand.
         let folder = self.folder.as_deref().unwrap_or(Path::new("."));
+        if !folder.exists() {
+            create_folder(folder)
+                .map_err(|e| format!("cannot create {}: {e}", folder.display()))?;
+        }
         let mut file = tempfile::Builder::new()
             .prefix(PREFIX)
             .suffix(UNFINISHED)
@@ -127,6 +132,13 @@ async fn fetch_from(node: &Connection, file: &mut File) -> Result<(), CommandErr
         file.write_all(&piece).map_err(unwritable)?;
     }
     Ok(())
+}
+
+/// Creates a private folder, durably. A missing parent is an error: it may be a volume that is not
+/// mounted.
+fn create_folder(folder: &Path) -> std::io::Result<()> {
+    fs::DirBuilder::new().mode(0o700).create(folder)?;
+    File::open(folder.join(".."))?.sync_all()
 }
 
 /// Renames a complete file to its final name, durably.

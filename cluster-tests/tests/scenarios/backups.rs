@@ -316,15 +316,16 @@ async fn the_last_disk_of_a_cluster_is_backed_up_and_restored() {
     client.at(1).register("pay", "a", "10m").await.expect("registered");
     cluster.converged().await;
     let data = cluster.data_dir(3).to_owned();
-    let arguments = ["backup", text(folder.path()), "--data-dir", text(&data)];
+    let new_folder = folder.path().join("backups");
+    let arguments = ["backup", text(&new_folder), "--data-dir", text(&data)];
     let why = failed(cluster.run(&arguments).await, 1);
     assert!(why.contains("another roster process uses this folder"), "{why}");
-    assert!(files_in(folder.path()).is_empty(), "nothing is left behind");
+    assert!(files_in(&new_folder).is_empty(), "no file is left behind");
 
     cluster.kill_all();
     let printed = succeeded(cluster.run(&arguments).await);
     assert!(printed.contains("1 instances"), "{printed}");
-    let backup = files_in(folder.path()).pop().expect("a backup");
+    let backup = files_in(&new_folder).pop().expect("a backup");
     cluster.start_all();
     cluster.ready().await;
     // Even if a backup is restored twice, the clusters have different revisions.
