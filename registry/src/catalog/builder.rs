@@ -172,13 +172,16 @@ impl CatalogBuilder {
 
     /// Instances must be consecutive and sorted, and follow their app and its ring.
     fn place_instance(&mut self, key: InstanceKey, value: Arc<Instance>) -> bool {
-        let app = self.catalog.apps.get(&key.app);
-        let app = app.filter(|_| self.app.as_deref() == Some(&key.app));
-        let follows = self.instances.last().is_none_or(|(last, _)| *last < key.id);
-        let Some(app) = app.filter(|app| follows && app.instances.is_empty()) else { return false };
-        self.held.push((value.session, app.name.clone(), key.id.clone()));
-        self.instances.push((key.id, value));
-        true
+        let Some(app) = self.app.as_ref().filter(|app| ***app == key.app) else { return false };
+        let is_next = match self.instances.last() {
+            Some((last, _)) => *last < key.id,
+            None => self.catalog.apps.get(&key.app).is_some_and(|app| app.instances.is_empty()),
+        };
+        if is_next {
+            self.held.push((value.session, app.clone(), key.id.clone()));
+            self.instances.push((key.id, value));
+        }
+        is_next
     }
 
     /// Inserts the collected sessions and instances.
