@@ -25,9 +25,9 @@ const PIECE_BYTES: usize = 64 * 1024;
 /// The maximum number of pieces buffered for a slow reader.
 const PIECES_AHEAD: usize = 16;
 
-/// A backup pauses, so that it takes this many times its CPU time. It thus uses a fifth of one core.
+/// A backup pauses, so that it takes this many times its CPU time. It thus uses a sixth of one core.
 /// With a low priority instead, it would hardly progress on a busy node.
-const SLOWDOWN: u32 = 5;
+const SLOWDOWN: u32 = 6;
 
 /// A backup that was held up, such as by a slow reader, shortens its pauses by at most this time.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);

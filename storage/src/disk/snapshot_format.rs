@@ -15,6 +15,7 @@
 //! the checksum of the whole file, that no data follows, and that the state has the same hash as
 //! when it was written.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::hash::Hasher;
 use std::io::{self, BufReader, Read, Write};
@@ -25,8 +26,8 @@ use std::thread;
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
-use zstd::bulk::{compress, decompress};
-use zstd::zstd_safe::get_frame_content_size;
+use zstd::bulk::{Compressor, decompress};
+use zstd::zstd_safe::{CParameter, get_frame_content_size};
 
 use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
@@ -48,8 +49,9 @@ const BLOCK_BYTES: usize = 256 * 1024;
 /// smaller than this. A longer one is damage and must not cause a large allocation.
 const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The level of Zstandard. Higher ones take longer and save little.
-const COMPRESSION_LEVEL: i32 = 1;
+/// The settings of Zstandard. Higher levels take longer and save little. Records resemble their
+/// neighbours most, so a table of 2^12 positions finds as much as a larger one, in less time.
+const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(1), CParameter::HashLog(12)];
 
 /// The maximum number of threads that decode or compress blocks. More would wait for the thread that
 /// inserts or encodes the records.
@@ -246,8 +248,15 @@ fn encode(catalog: &Catalog) -> impl Iterator<Item = io::Result<Encoded>> {
 }
 
 fn compressed(block: io::Result<Encoded>) -> io::Result<Encoded> {
+    thread_local! {
+        /// A new compressor for each block would take a third more time.
+        static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
+    }
     let Encoded { bytes, records } = block?;
-    Ok(Encoded { bytes: compress(&bytes, COMPRESSION_LEVEL)?, records })
+    COMPRESSOR.with_borrow_mut(|compressor| {
+        COMPRESSION.into_iter().try_for_each(|setting| compressor.set_parameter(setting))?;
+        Ok(Encoded { bytes: compressor.compress(&bytes)?, records })
+    })
 }
 
 fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {
