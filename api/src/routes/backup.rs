@@ -26,8 +26,11 @@ const PIECE_BYTES: usize = 64 * 1024;
 const PIECES_AHEAD: usize = 16;
 
 /// A backup pauses, so that it takes this many times its CPU time. It thus uses a sixth of one core.
-/// With a low priority instead, it would hardly progress on a busy node.
 const SLOWDOWN: u32 = 6;
+
+/// The niceness of the thread that writes a backup, so that requests do not wait until it pauses. It
+/// gets about a tenth of a contended core.
+const NICE: i32 = 10;
 
 /// A backup that was held up, such as by a slow reader, shortens its pauses by at most this time.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
@@ -63,6 +66,8 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
     let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
     // Ends early if the client closes the connection.
     let write = move || {
+        // On Linux this affects only this thread. If it fails, the priority stays normal.
+        let _ = rustix::process::nice(NICE);
         let out = BufWriter::with_capacity(PIECE_BYTES, Pieces::new(sender));
         if write_backup(out, &version).is_ok() {
             traffic.served_backup();

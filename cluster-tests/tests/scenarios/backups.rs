@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
-use cluster_tests::client::{CallError, Client, Credentials, instance};
+use cluster_tests::client::{Client, Credentials, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::{files_in, flip_a_bit};
 use cluster_tests::history::History;
@@ -396,13 +396,13 @@ async fn a_node_sends_one_backup_at_a_time() {
     let second = at.get("/v1/backup").await.expect_err("it is refused");
     assert_eq!((second.status(), second.code()), (Some(429), "rate-limited"));
     drop(first);
-    until("the slot is free again", READY_WITHIN, async || {
-        let backup = at.begin(at.request(Method::GET, "/v1/backup")).await?;
-        let bytes = backup.bytes().await.expect("all of it").len();
-        assert!(bytes > 12 << 20, "{bytes} bytes may fit into the buffers");
-        Ok::<_, CallError>(())
+    let backup = until("the slot is free again", READY_WITHIN, async || {
+        // A backup has a low priority, and a busy machine leaves it little time.
+        at.begin(at.request(Method::GET, "/v1/backup").timeout(Duration::from_mins(5))).await
     })
     .await;
+    let bytes = backup.bytes().await.expect("all of it").len();
+    assert!(bytes > 12 << 20, "{bytes} bytes may fit into the buffers");
     // The node sets this metric only when it knows that the client has received the whole backup.
     until("the metrics have the time of the backup", READY_WITHIN, async || {
         let metrics = Metrics::of(&at).await.map_err(|e| e.to_string())?;
