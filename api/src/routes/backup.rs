@@ -25,8 +25,8 @@ const PIECE_BYTES: usize = 64 * 1024;
 /// The maximum number of pieces buffered for a slow reader.
 const PIECES_AHEAD: usize = 16;
 
-/// A backup pauses, so that it takes this many times its CPU time. It thus uses a sixth of one core.
-const SLOWDOWN: u32 = 6;
+/// A backup pauses, so that it takes this many times its CPU time. It thus uses 18 % of one core.
+const SLOWDOWN: f64 = 5.5;
 
 /// The niceness of the thread that writes a backup, so that requests do not wait until it pauses. It
 /// gets about a tenth of a contended core.
@@ -102,7 +102,8 @@ impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let used = clock_gettime(ClockId::ThreadCPUTime);
         let used = Duration::try_from(used).map_err(io::Error::other)?;
-        self.due += self.due.elapsed().saturating_sub(CATCH_UP_MAX) + (used - self.used) * SLOWDOWN;
+        self.due += self.due.elapsed().saturating_sub(CATCH_UP_MAX);
+        self.due += (used - self.used).mul_f64(SLOWDOWN);
         self.used = used;
         thread::sleep(self.due.saturating_duration_since(Instant::now()));
         let sent = self.sender.blocking_send(Bytes::copy_from_slice(bytes));
