@@ -190,19 +190,18 @@ class DashboardTest {
         long from = twoMachinesSince;
         long to = lost + 19_000;
         Map<Long, Long> logged = new TreeMap<>();
+        Thread.sleep(Math.max(0, to + 2_000 - System.currentTimeMillis()));
         for (SampleProcess service : services.subList(0, 2)) {
-            Thread.sleep(Math.max(0, to + 2_000 - System.currentTimeMillis()));
             eventually("the machine logs the last second", Duration.ofSeconds(30),
                 () -> !service.calls(to, to + 30_000).isEmpty());
             Map<Long, Long> seconds = service.calls(from, to);
-            assertTrue(seconds.size() > 30, seconds.toString());
+            assertTrue(seconds.size() >= 40, seconds.toString());
             seconds.forEach((second, calls) -> logged.merge(second, calls, Long::sum));
         }
         for (DashboardProcess dashboard : List.of(second, first)) {
             eventually("the chart shows the calls of both machines", Duration.ofSeconds(60), () -> {
                 Map<Long, Long> chart = new TreeMap<>(dashboard.chart(services.get(0), from, to));
-                // A busy machine may log a second after its window was fetched. A lost window has 6 seconds.
-                if (logged.entrySet().stream().filter(second -> !chart.entrySet().contains(second)).count() > 3) {
+                if (!chart.equals(logged)) {
                     throw new IllegalStateException("logged: " + logged + ", shown: " + chart);
                 }
                 return true;
