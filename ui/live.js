@@ -210,8 +210,8 @@ export function throttled(act, pause, signal) {
   };
 }
 
-/** Returns a function that calls `read`, and opens the page again if its object was deleted, which the error `code`
- *  means. The page then says that the object does not exist, and waits for it. */
+/** Wraps `read`, so that the page opens again when its object is deleted. `code` is the error code for the missing
+ *  object. The page then says that the object does not exist, and waits for it. */
 export function untilDeleted(code, read, signal) {
   return () => read().catch((error) => {
     if (error.code === code && !signal.aborted) reconsider();

@@ -169,10 +169,6 @@ class Cluster:
     def get(self, path: str, node: str | None = None) -> Any:
         return self.call("GET", path, node=node)
 
-    def fetch(self, path: str, node: str) -> bytes:
-        """Returns the bytes of an answer that is not JSON."""
-        return self._send(node, "GET", path)[1]
-
     def register(self, app: str, instance: str, **fields: Any) -> Json:
         body = {"ip": "10.0.0.1", "port": 8080, "ttl": LONG, **fields}
         return self.call("PUT", to("apps", app, "instances", instance), body)

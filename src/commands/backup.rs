@@ -11,7 +11,7 @@ use roster_cli::connection::{Connection, ConnectionOptions};
 use roster_cli::event_lines::escaped;
 use roster_cli::nodes::{asking_once, find_followers};
 use roster_cli::output::{CommandError, note, print};
-use roster_storage::disk::{self, BackupError, Summary, write_backup};
+use roster_storage::disk::{self, BackupError, Summary, fsync_dir, write_backup};
 use tempfile::NamedTempFile;
 
 /// Begin and end of a backup's file name. The time and the revision are between them.
@@ -79,8 +79,7 @@ impl Create {
         // Always given here: the parser requires the folder unless there is a subcommand.
         let folder = self.folder.as_deref().unwrap_or(Path::new("."));
         if !folder.exists() {
-            create_folder(folder)
-                .map_err(|e| format!("cannot create {}: {e}", folder.display()))?;
+            create_folder(folder)?;
         }
         let mut file = tempfile::Builder::new()
             .prefix(PREFIX)
@@ -136,16 +135,17 @@ async fn fetch_from(node: &Connection, file: &mut File) -> Result<(), CommandErr
 
 /// Creates a private folder, durably. A missing parent is an error: it may be a volume that is not
 /// mounted.
-fn create_folder(folder: &Path) -> std::io::Result<()> {
-    fs::DirBuilder::new().mode(0o700).create(folder)?;
-    File::open(folder.join(".."))?.sync_all()
+fn create_folder(folder: &Path) -> Result<(), CommandError> {
+    let created = fs::DirBuilder::new().mode(0o700).create(folder);
+    created.map_err(|e| format!("cannot create {}: {e}", folder.display()))?;
+    Ok(fsync_dir(&folder.join("..")).map_err(|e| e.to_string())?)
 }
 
 /// Renames a complete file to its final name, durably.
 fn persist(file: NamedTempFile, path: &Path) -> Result<(), CommandError> {
     file.persist(path).map_err(|e| problem(path, &e.error))?;
     let folder = path.parent().unwrap_or(Path::new("."));
-    Ok(File::open(folder).and_then(|folder| folder.sync_all()).map_err(|e| problem(folder, &e))?)
+    Ok(fsync_dir(folder).map_err(|e| e.to_string())?)
 }
 
 fn problem(path: &Path, e: &std::io::Error) -> String {

@@ -194,7 +194,7 @@ fn ensure_no_gap(
 }
 
 /// Makes changes to a folder durable: files that were created, renamed or removed.
-pub(crate) fn fsync_dir(folder: &Path) -> Result<(), DiskError> {
+pub fn fsync_dir(folder: &Path) -> Result<(), DiskError> {
     File::open(folder).and_then(|f| f.sync_all()).map_err(DiskError::io("sync the folder", folder))
 }
 

@@ -28,8 +28,8 @@ const PIECES_AHEAD: usize = 16;
 /// A backup pauses, so that it takes this many times its CPU time. It thus uses 18 % of one core.
 const SLOWDOWN: f64 = 5.5;
 
-/// The niceness of the thread that writes a backup, so that requests do not wait until it pauses. It
-/// gets about a tenth of a contended core.
+/// The niceness of the thread that writes a backup. Requests get the CPU first, and the backup gets
+/// about a tenth of a contended core.
 const NICE: i32 = 10;
 
 /// A backup that was held up, such as by a slow reader, shortens its pauses by at most this time.

@@ -55,9 +55,9 @@ const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(1), CParamete
 
 /// The maximum number of threads that decode or compress blocks. More would wait for the thread that
 /// inserts or encodes the records.
-const WORKERS_MAX: usize = 8;
+const THREADS_MAX: usize = 8;
 
-/// The number of blocks that can wait before and after each of these threads.
+/// The number of blocks that can wait before and after each thread of a [`thread_pool`].
 const BLOCKS_AHEAD: usize = 2;
 
 /// The metadata of a snapshot.
@@ -175,7 +175,7 @@ pub(super) fn write(
 /// Writes a compressed snapshot with all cores: one thread encodes the blocks, others compress them.
 pub(super) fn write_in_parallel(file: impl Write, version: &Version) -> io::Result<FileChecksum> {
     thread::scope(|scope| {
-        let (compressors, blocks) = workers(scope, compressed);
+        let (compressors, blocks) = thread_pool(scope, compressed);
         scope.spawn(move || {
             let mut turns = encode(&version.catalog).zip(compressors.iter().cycle());
             // Sending fails after an error in writing.
@@ -357,7 +357,7 @@ fn read_records(
     let mut records = 0;
     let ended = thread::scope(|scope| {
         let decode = |block: Block| block.decode(path, header.is_compressed);
-        let (decoders, decoded) = workers(scope, decode);
+        let (decoders, decoded) = thread_pool(scope, decode);
         let reader = scope.spawn(move || input.distribute(&decoders));
         for block in decoded {
             let Decoded { at, counted } = block?;
@@ -401,11 +401,11 @@ struct Decoded {
 /// Starts one thread per core, which applies `work` to blocks. Blocks must be sent to the threads
 /// in turn; the iterator then returns the results in the same order. The threads end when the
 /// senders or the iterator are dropped.
-fn workers<'scope, In: Send + 'scope, Out: Send + 'scope>(
+fn thread_pool<'scope, In: Send + 'scope, Out: Send + 'scope>(
     scope: &'scope thread::Scope<'scope, '_>,
     work: impl Fn(In) -> Out + Copy + Send + 'scope,
 ) -> (Vec<SyncSender<In>>, impl Iterator<Item = Out>) {
-    let count = thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
+    let count = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     let start = |_| {
         let (send_block, blocks) = mpsc::sync_channel(BLOCKS_AHEAD);
         let (send_result, results) = mpsc::sync_channel(BLOCKS_AHEAD);

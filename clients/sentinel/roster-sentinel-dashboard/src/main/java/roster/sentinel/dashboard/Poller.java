@@ -142,12 +142,13 @@ final class Poller {
         theirs.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
         noticeTakeover(now);
         followAssignments(now);
+        Set<Long> alive = worker.incarnations();
         for (Assigned machine : assigned.values()) {
             delivery.deliver(machine, now);
             long spread = Math.floorMod(machine.key.hashCode(), (int) SPREAD_MS);
             long window = (now - WRITE_DELAY_MS - spread) / WINDOW_MS * WINDOW_MS;
             if (!machine.isBusy && machine.asked < window) {
-                fetch(machine, window);
+                fetch(machine, window, alive);
             }
         }
         askForHeartbeats(now);
@@ -192,7 +193,7 @@ final class Poller {
         takeoverCheckedAt = now;
         Map<String, MetricLog> present = others.progress();
         present.values().removeIf(log -> log.until <= confirmed);
-        // Of a machine that was handed over before, the others read this dashboard's part again.
+        // The other dashboards also read this one's metrics again for machines that it handed over earlier.
         Predicate<String> isReadAgain =
             key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(worker.incarnation());
         if (present.keySet().stream().anyMatch(isReadAgain.or(assigned::containsKey))) {
@@ -250,9 +251,8 @@ final class Poller {
     }
 
     /** Fetches all complete windows that no dashboard stores, for up to 5 minutes. */
-    private void fetch(Assigned machine, long window) {
+    private void fetch(Assigned machine, long window, Set<Long> alive) {
         long self = worker.incarnation();
-        Set<Long> alive = worker.incarnations();
         long from = Math.max(machine.log.missingFrom(alive), window - Metrics.KEPT_MS);
         machine.asked = window;
         if (machine.log.until >= window) {
