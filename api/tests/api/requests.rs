@@ -8,7 +8,7 @@ use roster_api::ApiOptions;
 use roster_api::traffic::{RequestOutcome, Traffic};
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Metadata, Subscriber};
+use tracing::{Dispatch, Event, Metadata, Subscriber};
 
 /// A subscriber that counts spans and log lines up to a level.
 #[derive(Clone)]
@@ -61,17 +61,11 @@ const HEARTBEATS: [(&str, &str); 4] = [
 #[tokio::test]
 async fn heartbeats_have_no_span_unless_the_access_log_is_enabled() {
     let server = Server::new();
-    // The first request also loads the OpenAPI document, which must not be counted. Several
-    // requests may be needed: if another test registers the same log line at this moment, tracing
-    // may cache that no subscriber wants the line.
-    let warm = Counting::at(LevelFilter::DEBUG);
-    {
-        let _here = tracing::subscriber::set_default(warm.clone());
-        while warm.seen().1 < 10 {
-            tracing::callsite::rebuild_interest_cache();
-            server.get("/livez").await;
-        }
-    }
+    // The first request also loads the OpenAPI document, which must not be counted.
+    server.get("/livez").await;
+    // A second subscriber makes tracing ask all subscribers whether they want a span or log line.
+    // With only one, it asks that of the calling thread, and caches the "no" of another test's thread.
+    let _second = Dispatch::new(Counting::at(LevelFilter::OFF));
     for (level, of_heartbeats, of_others) in
         [(LevelFilter::INFO, (0, 0), (1, 0)), (LevelFilter::DEBUG, (4, 4), (1, 1))]
     {
