@@ -70,6 +70,25 @@ def test_an_interrupted_wait_continues_at_the_next_node_with_the_remaining_time(
     assert 0 < waits[1] < waits[0]
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_silent_wait_stays_at_its_node_unless_that_hangs(
+    hangs: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("roster_client.transport._SILENCE_SECONDS_MAX", 0.0)
+    with ScriptedServer(unexpected) as first, ScriptedServer(lambda _: Reply(ACQUIRED)) as second:
+
+        def script(request: Request) -> Reply:
+            if hangs or request is first.requests[0]:
+                first.wait_until_closed()
+            return Reply(ACQUIRED)
+
+        first.script = script
+        client = client_of(first, second, timeout=4)
+        assert client.acquire_lock("l", "17", wait=60).fencing_token == 813
+    asked = [len(node.received("POST")) for node in (first, second)]
+    assert asked == ([1, 1] if hangs else [2, 0])
+
+
 def test_a_wait_that_fails_at_every_node_has_an_unknown_outcome() -> None:
     with ScriptedServer(drops) as first, ScriptedServer(drops) as second:
         with pytest.raises(Unavailable) as raised:

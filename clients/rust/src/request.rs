@@ -283,7 +283,7 @@ impl Client {
     /// idempotent, because it is sent again when the connection breaks, and after
     /// [`LONG_POLL_WAIT`] in any case. If a node was working on it until then, the time limit for
     /// retries starts again. With `checks_node`, the client meanwhile asks the node for `/livez`,
-    /// and moves on to the next node if that is not answered.
+    /// and stays with the node for as long as that is answered.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -326,6 +326,11 @@ impl Client {
             }
             if served && asked < until {
                 failover.start_anew();
+                if checks_node && matches!(error, Error::NoAnswer { .. }) {
+                    // This node keeps the waiter's place for 2 s only, and the next node may hang.
+                    failover.unknown = true;
+                    continue;
+                }
             }
             failover.failed(&call, error).await?;
         }

@@ -69,6 +69,9 @@ _SILENCE_SECONDS_MAX = 10.0
 # limit for retries then start again.
 SERVED_SECONDS = 1.0
 
+# Time for a node to show that it runs, after a lock request to it has got no answer.
+_LIVENESS_SECONDS = 1.0
+
 # Idle connections are probed after this time, so that firewalls do not drop them.
 _TCP_KEEP_ALIVE_SECONDS = 15
 
@@ -599,14 +602,16 @@ class Transport:
             except RosterError as error:
                 unknown = unknown or error.outcome is Outcome.UNKNOWN
                 untrusted = untrusted and isinstance(error, Untrusted)
+                served = call.wait > 0 and time.monotonic() > asked_at + SERVED_SECONDS
                 if error.retryable:
-                    # Prefer another node from now on, even if this call gives up: the next call may
-                    # succeed there.
-                    node = self.leave(node)
                     if error.status is None:
                         self._drop_idle_connections()
                         node_timeout *= 2 if len(self.nodes) == 1 else 1
-                if call.wait > 0 and time.monotonic() > asked_at + SERVED_SECONDS:
+                    # Prefer another node from now on, even if this call gives up: the next call may
+                    # succeed there.
+                    if not (served and self._keeps_waiter(node, call, error)):
+                        node = self.leave(node)
+                if served:
                     until, node_timeout = time.monotonic() + timeout, first_timeout
                     backoff.reset()
                 may_repeat = error.outcome is Outcome.NONE or call.repeatable
@@ -629,6 +634,17 @@ class Transport:
             seconds = min(node_timeout, max(until - asked_at, _LATE_ATTEMPT_SECONDS_MIN))
             if call.wait > 0:
                 call = call.with_wait(max(wait_until - asked_at, 0.0))
+
+    def _keeps_waiter(self, node: Node, call: Call, error: RosterError) -> bool:
+        """Returns whether an interrupted wait for a lock is resumed at the same node. A node that
+        runs keeps the waiter's place for 2 s only, and the next node may hang."""
+        if call.method != "POST" or error.status is not None or len(self.nodes) == 1:
+            return False
+        try:
+            node.send(Call("GET", "/livez"), _LIVENESS_SECONDS)
+        except RosterError:
+            return False
+        return True
 
     def _drop_idle_connections(self) -> None:
         """Drops all idle connections after one broke or gave no answer, since the others may be

@@ -90,13 +90,7 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
             true => cluster.kill(goes),
             false => cluster.stop(goes).await,
         }
-        until("the waiter has reconnected to another node", LONG, async || {
-            match touched(&at, second).await {
-                Some(now) if now != before => Ok(()),
-                now => Err(format!("{now:?}")),
-            }
-        })
-        .await;
+        wait_for_new_request(&at, second, &before).await;
         wait_for_queue_length(&at, PATH, 2).await;
         release(&at, LOCK, fencing_token).await.expect("released");
         let second = tokio::select! {
@@ -142,6 +136,37 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
     let won = wins.await.expect("no panic").expect("it wins");
     assert!(won.fencing_token.0 > fencing_token);
     all_nodes_agree(&cluster, &client, "lock=db").await;
+}
+
+/// The client repeats a request that is silent for long. At a hanging node, the repetition would come
+/// too late to keep the waiter's place.
+#[tokio::test]
+async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let at = client.at(leader);
+    let holder = session(&at, "holder", "10m").await;
+    let waiter = session(&at, "waiter", "10m").await;
+    let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
+    let nodes = [leader, followers[0], followers[1]].map(|node| cluster.api(node).to_string());
+    let waiting = Waiting::new(&nodes.join(",")).expect("a client");
+    let wins = tokio::spawn(asks(waiting, waiter.clone()));
+    wait_for_queue_length(&at, PATH, 1).await;
+    let before = touched(&at, &waiter).await.expect("it is there");
+    cluster.pause(followers[0]);
+    wait_for_new_request(&at, &waiter, &before).await;
+    wait_for_queue_length(&at, PATH, 1).await;
+    release(&at, LOCK, fencing_token).await.expect("released");
+    wins.await.expect("no panic").expect("it wins");
+
+    let is_of_waiter = |one: &&QueueEvent| one.session == session_number(&waiter);
+    let events = queue_events(&at, "lock=db", |events| {
+        events.iter().filter(is_of_waiter).any(|one| one.fencing_token.is_some())
+    })
+    .await;
+    let has_left = events.iter().filter(is_of_waiter).any(|one| one.what != "put");
+    assert!(!has_left, "the waiter has lost its place: {events:?}");
 }
 
 /// The waiter leaves the queue as soon as there is a leader again, so that it never blocks others.
@@ -265,4 +290,13 @@ fn asking_first(cluster: &Cluster, node: u64) -> Waiting {
 /// Returns the `ETag` of a session, which changes with each of its lock requests.
 async fn touched(at: &NodeClient<'_>, session: &str) -> Option<String> {
     at.get(&format!("/v1/sessions/{session}")).await.ok()?.etag
+}
+
+/// Waits until the session has another `ETag` than `before`.
+async fn wait_for_new_request(at: &NodeClient<'_>, session: &str, before: &str) {
+    until("the waiter has repeated its request", LONG, async || match touched(at, session).await {
+        Some(now) if now != before => Ok(()),
+        now => Err(format!("{now:?}")),
+    })
+    .await;
 }
