@@ -100,7 +100,7 @@ fn report(item: &Item) {
     match item {
         Item::Compacted { detail, .. } => {
             note(&format!(
-                "some changes are no longer stored ({detail}); restarting from the current state"
+                "some changes are skipped ({detail}); restarting from the current state"
             ));
         }
         Item::Interrupted { endpoint, why } => {

@@ -8,7 +8,7 @@ from typing import Any, Dict, List, Optional, Tuple
 
 import pytest
 
-from roster_client import Client, Compacted, Event, InvalidRequest, Unavailable
+from roster_client import Client, Compacted, Event, InvalidRequest, TooLarge, Unavailable
 from roster_client.watch import CompactedByNode, OutOfOrder, StreamEnded, WatchState
 
 from .scripted_server import Request, ScriptedServer, Stream, closed_endpoint, problem, unexpected
@@ -113,6 +113,24 @@ def test_changes_compacted_by_every_node_end_or_restart_the_watch() -> None:
         assert raised.value.restart_from == 7
         events = take(client, 4, from_revision=3)
     assert seen(events)[:2] == [("compacted", 7, ""), ("initial-state-begin", 4, "")]
+
+
+def test_a_revision_too_large_to_buffer_ends_or_restarts_the_watch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("roster_client.watch.BUFFERED_BYTES_MAX", 1_000)
+    with ScriptedServer(unexpected) as node:
+
+        def script(request: Request) -> Any:
+            if request.one("from") is None:
+                return open_stream(node, *INITIAL_STATE)
+            return open_stream(node, *[put(4, "a", more=True)] * 20)
+
+        node.script = script
+        with pytest.raises(TooLarge, match="revision 4"):
+            take(Client(node.endpoint), 1, from_revision=3, restart=False)
+        events = take(Client(node.endpoint), 4, from_revision=3)
+    assert seen(events)[:2] == [("compacted", 4, ""), ("initial-state-begin", 4, "")]
 
 
 def test_an_invalid_request_ends_the_watch_at_once() -> None:

@@ -47,9 +47,9 @@ pub struct WatchRequest {
     pub from: Option<Revision>,
     /// Time for a node to catch up with the revision to start from; default 5 s.
     pub wait: Option<Duration>,
-    /// Start over with the initial state if the next changes have been compacted. Without this
-    /// option, the watch then ends with an error, if it started with `from` or if its initial state
-    /// was complete.
+    /// Start over with the initial state if the next changes have been compacted, or if one revision
+    /// has more than 64 MiB of them. Without this option, the watch then ends with an error, if it
+    /// started with `from` or if its initial state was complete.
     pub restart: bool,
     /// Accept the initial state that the node has, without asking the leader.
     pub stale: bool,
@@ -84,12 +84,12 @@ pub enum Item {
         /// The line as the node sent it.
         line: Box<str>,
     },
-    /// Some changes have been compacted. The initial state follows, because `restart` was
-    /// requested.
+    /// Some changes have been compacted, or are too large to buffer. The initial state follows,
+    /// because `restart` was requested.
     Compacted {
         /// The initial state will have this revision or a later one.
         restart_from: Revision,
-        /// The explanation from the node.
+        /// The explanation.
         detail: String,
         /// The line as the node sent it, if it was part of the stream.
         line: Option<Box<str>>,
@@ -395,6 +395,10 @@ impl WatchConnection {
             }
             Ok(Next::Forbidden(detail)) => self.forbidden(&detail),
             Err(Rejected::OutOfOrder(why)) => self.broke(why),
+            Err(Rejected::TooLarge { revision, .. }) if self.request.restart => {
+                self.stream = None;
+                self.compacted(revision, format!("revision {revision} has too many changes"), None)
+            }
             Err(Rejected::TooLarge { revision, bytes_max }) => {
                 Err(Error::TooLarge { revision, bytes_max })
             }

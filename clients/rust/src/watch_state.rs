@@ -39,8 +39,8 @@ pub(super) enum Next {
 pub(super) enum Rejected {
     /// The message is out of order, so the stream cannot be trusted any more.
     OutOfOrder(String),
-    /// The revision is too large to buffer. Every node would send it again, so the watch cannot go
-    /// on.
+    /// The revision is too large to buffer. Every node would send it again, so the watch can go on
+    /// only with the initial state.
     TooLarge { revision: Revision, bytes_max: usize },
 }
 

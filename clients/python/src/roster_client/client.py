@@ -555,8 +555,9 @@ class Client:
         - ``apps``, ``kinds``: only events of these; all if empty
         - ``filter``: only instances that match this CEL expression
         - ``from_revision``: changes after this revision; without it, the initial state comes first
-        - ``restart``: starts over with the initial state if the next changes have been compacted;
-          otherwise the watch ends with :class:`Compacted`
+        - ``restart``: starts over with the initial state if the next changes have been compacted or
+          are too large to buffer; otherwise the watch ends with :class:`Compacted` or
+          :class:`TooLarge`
         """
         query: List[Tuple[str, Union[str, bytes, int]]] = [
             ("app", app) for app in _strings("apps", apps)

@@ -54,7 +54,8 @@ class Event:
     - ``initial-state-begin``: the initial state follows; drop everything known from before
     - ``initial-state-end``: the initial state is complete, and changes follow
     - ``bookmark``: everything up to this revision has been delivered
-    - ``compacted``: some changes have been compacted, and the initial state follows
+    - ``compacted``: some changes have been compacted or are too large to buffer, and the initial
+      state follows
     """
 
     event: str
@@ -93,6 +94,17 @@ class CompactedByNode(Exception):
         self.detail = detail
 
 
+class RevisionTooLarge(Exception):
+    """The changes of one revision are too large to buffer. Every node would send them again."""
+
+    def __init__(self, revision: int) -> None:
+        super().__init__(
+            f"the changes of revision {revision} exceed the {BUFFERED_BYTES_MAX} bytes that a watch "
+            "can buffer"
+        )
+        self.revision = revision
+
+
 class ForbiddenByNode(Exception):
     """The token has been revoked, or no longer has the grants for the watch."""
 
@@ -120,9 +132,8 @@ class WatchState:
     def take(self, line: bytes) -> List[Event]:
         """Processes a line of the stream and returns the events that are ready for delivery.
 
-        Raises :class:`StreamEnded`, :class:`CompactedByNode`, :class:`ForbiddenByNode` and
-        :class:`OutOfOrder`; and :class:`TooLarge` for a revision that is too large to buffer, which
-        every node would send again."""
+        Raises :class:`StreamEnded`, :class:`CompactedByNode`, :class:`ForbiddenByNode`,
+        :class:`OutOfOrder` and :class:`RevisionTooLarge`."""
         message = _parse_message(line)
         word = message["event"]
         if word in ("put", "delete"):
@@ -169,11 +180,7 @@ class WatchState:
             ready = self._flush()
         self._buffered_bytes += len(line)
         if self._buffered_bytes > BUFFERED_BYTES_MAX:
-            raise TooLarge(
-                f"the changes of revision {event.revision} exceed the {BUFFERED_BYTES_MAX} bytes "
-                "that a watch can buffer; watch fewer apps or kinds, or list again and watch from "
-                "a later revision"
-            )
+            raise RevisionTooLarge(event.revision)
         self._buffered.append(event)
         return ready if event.more else ready + self._flush()
 
@@ -251,8 +258,9 @@ class Watch:
 
     Iterating raises errors that the watch cannot recover from: a refusal, such as an unknown kind;
     :class:`Forbidden` if the client's token has lost its access and ``token_file`` has no other
-    one; :class:`Compacted` after every node was asked, unless the watch may restart; and the last
-    failure if the watch could not start within the client's timeout.
+    one; :class:`Compacted` after every node was asked and :class:`TooLarge` for a revision with more
+    than 64 MiB of changes, unless the watch may restart; and the last failure if the watch could not
+    start within the client's timeout.
     """
 
     def __init__(
@@ -303,6 +311,8 @@ class Watch:
                 self._reconnect(Unavailable(f"the stream broke: {why}", retryable=True))
             except CompactedByNode as why:
                 self._handle_compaction(why)
+            except RevisionTooLarge as why:
+                self._handle_large_revision(why)
             except ForbiddenByNode as why:
                 self._handle_loss_of_access(why)
             except RosterError:
@@ -420,6 +430,16 @@ class Watch:
             raise Compacted(detail, code="compacted", status=410, restart_from=restart_from)
         self._state.start_over()
         self._ready.append(Event("compacted", restart_from or 0, detail=why.detail))
+
+    def _handle_large_revision(self, why: RevisionTooLarge) -> None:
+        """Restarts or ends the watch."""
+        self._disconnect()
+        if not self._restart:
+            self.close()
+            advice = "watch fewer apps or kinds, or list again and watch from a later revision"
+            raise TooLarge(f"{why}; {advice}")
+        self._state.start_over()
+        self._ready.append(Event("compacted", why.revision, detail=str(why)))
 
     def _handle_loss_of_access(self, why: ForbiddenByNode) -> None:
         """Resumes on the same node with the token that the file has now. If that fails as well,

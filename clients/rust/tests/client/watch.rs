@@ -248,14 +248,30 @@ async fn a_watch_starts_and_resumes_despite_a_hanging_node() {
     assert_eq!(items, ["5 a", "resumed 5", "6 b"]);
 }
 
-#[tokio::test]
-async fn a_revision_too_large_to_buffer_ends_the_watch() {
+/// Builds a stream with revision 5, and a revision 6 that is too large to buffer.
+fn too_large() -> Act {
     let pad = "x".repeat(3 * 1024 * 1024);
     let large = put_and_more(6, "b").replace('}', &format!(r#","pad":"{pad}"}}"#));
     let mut lines = vec![large.as_str(); 22];
     let before = put(5, "a");
     lines.insert(0, &before);
-    let first = Scripted::start([stream(&lines, Then::Stay)]).await;
+    stream(&lines, Then::Stay)
+}
+
+#[tokio::test]
+async fn a_revision_too_large_to_buffer_restarts_a_watch_that_may_restart() {
+    let (begin, end) = (BEGIN.replace('4', "6"), END.replace('4', "6"));
+    let state = stream(&[&begin, &put(6, "b"), &end], Then::Stay);
+    let node = Scripted::start([too_large(), state]).await;
+    let mut watch = client(&[&node]).watch(WatchRequest { restart: true, ..from(4) });
+    let items = items_until(&mut watch, "end 6").await;
+    assert_eq!(items, ["5 a", "compacted 6", "begin 6", "listed b", "end 6"]);
+    assert_eq!(node.lines()[1], "GET /v1/watch?restart=initial-state");
+}
+
+#[tokio::test]
+async fn a_revision_too_large_to_buffer_ends_other_watches() {
+    let first = Scripted::start([too_large()]).await;
     let second = Scripted::start([]).await;
     let mut watch = client(&[&first, &second]).watch(from(4));
     items_until(&mut watch, "5 a").await;
