@@ -435,7 +435,7 @@ fn plan_text(target: &Target, plan: &Value) -> String {
     let list = |name: &str| plan[name].as_array().cloned().unwrap_or_default();
     let (moves, left_off) = (list("moves"), plan["moves_left_off"].as_u64().unwrap_or(0));
     let mut text = format!(
-        "epoch {}: {} shards would move, {} of them from workers that stay (the minimum is {})\n\n",
+        "epoch {}: {} of the shards would move, {} of them from workers that stay (the minimum is {})\n\n",
         plan["epoch"],
         moves.len() as u64 + left_off,
         plan["voluntary"],

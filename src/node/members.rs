@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
 use roster_api::registry::{NodeChange, NodeRefusal, Unavailable};
 use roster_registry::names::NodeId;
-use roster_storage::raft_types::{LogId, PeerNode};
+use roster_storage::raft_types::{LogId, PeerNode, TypeConfig};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::raft_node::RaftNode;
@@ -132,7 +133,7 @@ impl RaftNode {
         let changing = tokio::spawn(async move {
             raft.change_membership_if(change, retain, [unchanged]).await.map(drop)
         });
-        changing.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+        changing.await.map_err(|e| e.to_string())?.map_err(why_unchanged)
     }
 
     /// Adds a node as a standby. If the node is already a member with another disk, the new disk
@@ -463,6 +464,25 @@ impl RaftNode {
         let wanted = self.wanted_voters(seen.members.all.len());
         let next = seen.members.next_voters(wanted, self.voter_limits())?;
         Some(ChangeMembers::ReplaceAllVoters(next))
+    }
+}
+
+/// Returns the reason for a failed change of the members, as a text for operators.
+fn why_unchanged(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String {
+    use ClientWriteError as Error;
+    match error {
+        RaftError::APIError(Error::ForwardToLeader(to)) if to.reason == ForwardReason::LeaseExpired => {
+            "no majority acknowledges the leader; a majority of the nodes must run and reach each other"
+                .into()
+        }
+        RaftError::APIError(Error::ForwardToLeader(_) | Error::LogEntryDiscarded(_)) => {
+            "the leader has changed meanwhile".into()
+        }
+        RaftError::APIError(
+            Error::PreconditionFailed(_)
+            | Error::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
+        ) => "another change of the members came first".into(),
+        other => other.to_string(),
     }
 }
 

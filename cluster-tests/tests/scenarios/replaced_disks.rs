@@ -161,3 +161,25 @@ async fn a_node_with_a_new_disk_waits_for_a_leader_and_says_so_once() {
     cluster.ready().await;
     wait_until_voter(&client, followers[1], leader).await;
 }
+
+#[tokio::test]
+async fn a_node_with_a_new_disk_says_that_the_leader_lacks_a_majority() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    followers.iter().for_each(|follower| cluster.kill(*follower));
+    until("the leader has lost its majority", READY_WITHIN, async || {
+        client.at(leader).ready().await.err().ok_or("it is ready")
+    })
+    .await;
+    cluster.wipe(followers[0]);
+    cluster.start(followers[0], &["--replace-disk"]);
+    until("the node names the remedy", READY_WITHIN, async || {
+        match client.at(followers[0]).ready().await {
+            Ok(()) => Err("it is ready".to_owned()),
+            Err(e) if e.problem().detail.contains("must run and reach each other") => Ok(()),
+            Err(e) => Err(e.to_string()),
+        }
+    })
+    .await;
+}
