@@ -25,8 +25,8 @@ const PIECE_BYTES: usize = 64 * 1024;
 /// The maximum number of pieces buffered for a slow reader.
 const PIECES_AHEAD: usize = 16;
 
-/// A backup pauses, so that it takes this many times its CPU time. It thus uses 18 % of one core.
-const SLOWDOWN: f64 = 5.5;
+/// A backup pauses, so that it takes this many times its CPU time. It thus uses 17 % of one core.
+const SLOWDOWN: u32 = 6;
 
 /// The niceness of the thread that writes a backup. Requests get the CPU first, and the backup gets
 /// about a tenth of a contended core.
@@ -103,7 +103,7 @@ impl Write for Pieces {
         let used = clock_gettime(ClockId::ThreadCPUTime);
         let used = Duration::try_from(used).map_err(io::Error::other)?;
         self.due += self.due.elapsed().saturating_sub(CATCH_UP_MAX);
-        self.due += (used - self.used).mul_f64(SLOWDOWN);
+        self.due += (used - self.used) * SLOWDOWN;
         self.used = used;
         thread::sleep(self.due.saturating_duration_since(Instant::now()));
         let sent = self.sender.blocking_send(Bytes::copy_from_slice(bytes));

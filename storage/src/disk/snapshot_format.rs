@@ -49,9 +49,10 @@ const BLOCK_BYTES: usize = 256 * 1024;
 /// smaller than this. A longer one is damage and must not cause a large allocation.
 const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The settings of Zstandard. Higher levels take longer and save little. Records resemble their
-/// neighbours most, so a table of 2^12 positions finds as much as a larger one, in less time.
-const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(1), CParameter::HashLog(12)];
+/// The settings of Zstandard. They favour speed, since backups compete with requests for the CPU.
+/// Records resemble their neighbours most, so a table of 2^11 positions finds as much as a larger
+/// one, in less time.
+const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(-2), CParameter::HashLog(11)];
 
 /// The maximum number of threads that decode or compress blocks. More would wait for the thread that
 /// inserts or encodes the records.
