@@ -326,7 +326,8 @@ impl Client {
             }
             if served && asked < until {
                 failover.start_anew();
-                if checks_node && matches!(error, Error::NoAnswer { .. }) {
+                let was_sent = matches!(error, Error::NoAnswer { outcome: Outcome::Unknown, .. });
+                if checks_node && was_sent {
                     // This node keeps the waiter's place for 2 s only, and the next node may hang.
                     failover.unknown = true;
                     continue;

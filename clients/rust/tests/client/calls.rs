@@ -6,11 +6,12 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::Response;
 use roster_client::{
-    Call, Client, Error, Incarnation, Options, Outcome, Registration, Revision, WatchRequest,
+    Call, Client, Error, Incarnation, LockMode, Options, Outcome, Registration, Revision,
+    WatchRequest,
 };
 use serde_json::json;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::scripted::{
     Act, HungServer, Scripted, client, endpoints, fast_options, problem, unused_address, within,
@@ -34,6 +35,22 @@ async fn a_put_of_unknown_outcome_is_sent_to_the_next_node() {
         assert_eq!(node.lines(), ["PUT /v1/apps/pay"]);
         assert_eq!(node.received()[0].body, r#"{"kind":1}"#);
     }
+}
+
+#[tokio::test]
+async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect() {
+    // Linux ignores attempts to connect while a listener's queue is full, like a dead host.
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let listener = socket.listen(0).expect("it listens");
+    let dead = listener.local_addr().expect("its address");
+    let _queued = TcpStream::connect(dead).await.expect("one connection fits");
+    let acquired = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
+    let node = Scripted::start([Act::Answer(200, acquired)]).await;
+    let client = Client::new(&format!("{dead},{}", node.address)).expect("a client");
+    let wait = Duration::from_secs(600);
+    let acquiring = client.acquire_lock("db", "4", "", LockMode::Exclusive, wait);
+    within("the other node", acquiring).await.expect("acquired");
 }
 
 #[tokio::test]
