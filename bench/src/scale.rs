@@ -136,7 +136,7 @@ fn plan(options: &Options, duration: Duration, only: Option<&str>) -> Result<Pla
         .collect();
     if figures.is_empty() {
         let all: Vec<_> = Figure::value_variants().iter().map(|figure| figure.what()).collect();
-        return Err(format!("--only: no benchmark matches; choose from\n{}", all.join("\n")));
+        return Err(format!("--only: no benchmark matches; choose from: {}", all.join("; ")));
     }
     let folder = options.data_dir.clone().unwrap_or_else(std::env::temp_dir);
     if !folder.is_dir() {
