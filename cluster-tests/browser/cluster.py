@@ -129,6 +129,13 @@ class Cluster:
         for node in list(self._running):
             self.kill(node)
 
+    def begin_anew(self) -> None:
+        """Empties all disks, and starts a new cluster at the same addresses."""
+        self.stop()
+        for node in NODES:
+            shutil.rmtree(self._folder / f"node-{node}")
+        self.start()
+
     def log(self, node: str) -> Path:
         return self._folder / f"node-{node}.log"
 

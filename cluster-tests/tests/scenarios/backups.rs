@@ -373,6 +373,26 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
 }
 
 #[tokio::test]
+async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_kept() {
+    let cluster = three_nodes().set("--election-timeout", "2s").start().await;
+    let client = cluster.client();
+    let leader = cluster.leader().await;
+    let folder = TempDir::new().expect("a folder");
+    let mut backups = Vec::new();
+    for id in ["a", "b", "c"] {
+        client.at(leader).register("pay", id, "10m").await.expect("registered");
+        let printed = succeeded(cluster.run(&["backup", text(folder.path()), "--keep", "2"]).await);
+        backups.push(PathBuf::from(printed.lines().next().expect("the path")));
+    }
+    assert_eq!(backups.iter().map(|file| file.exists()).collect::<Vec<_>>(), [false, true, true]);
+    let view = client.at(leader).get("/v1/cluster").await.expect("an answer").json();
+    let nodes = view["nodes"].as_array().expect("a list").iter();
+    let served = nodes.filter(|node| !node["last_backup"].is_null());
+    let roles: Vec<_> = served.map(|node| node["role"].as_str()).collect();
+    assert!(!roles.is_empty() && roles.iter().all(|role| *role == Some("follower")), "{view}");
+}
+
+#[tokio::test]
 async fn a_node_sends_one_backup_at_a_time() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

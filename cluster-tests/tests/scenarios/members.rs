@@ -5,7 +5,7 @@ mod failures;
 use std::time::Duration;
 
 use cluster_tests::client::{CallError, Client};
-use cluster_tests::cluster::READY_WITHIN;
+use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::until;
 use reqwest::Method;
@@ -184,6 +184,35 @@ async fn no_change_of_the_nodes_costs_the_majority() {
     let mut voters = vec![leader, up];
     voters.sort_unstable();
     wait_for_voters(&client, up, &voters).await;
+}
+
+#[tokio::test]
+async fn an_operator_drains_chooses_and_removes_nodes_by_commands() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    prints(&cluster, "node drain 2", "node 2 is drained").await;
+    prints(&cluster, "node list", ", drained").await;
+    prints(&cluster, "node resume 2", "node 2 is no longer drained").await;
+    prints(&cluster, "node lead 2", "node 2 is the leader").await;
+    prints(&cluster, "node voters 1", "--shrink").await;
+    prints(&cluster, "node voters 3", "3 nodes will vote").await;
+    prints(&cluster, "node remove 3 --yes", "--shrink").await;
+    cluster.kill(3);
+    prints(&cluster, "node drain 1", "--force").await;
+    prints(&cluster, "node remove 3 --yes --shrink", "node 3 is removed").await;
+    wait_for_voters(&client, 1, &[1, 2]).await;
+}
+
+/// Runs a command until its output or its error has this text. Changes of the nodes fail during
+/// elections.
+async fn prints(cluster: &Cluster, command: &str, text: &str) {
+    until(&format!("`roster {command}` prints {text:?}"), READY_WITHIN, async || {
+        let output = cluster.run(&command.split(' ').collect::<Vec<_>>()).await;
+        let printed =
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if printed.contains(text) { Ok(()) } else { Err(printed) }
+    })
+    .await;
 }
 
 #[tokio::test]

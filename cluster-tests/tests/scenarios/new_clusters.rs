@@ -2,6 +2,7 @@
 //! still run. Revisions, ids and tokens that clients have from the earlier cluster must not be
 //! valid in the new one.
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use cluster_tests::client::{Client, NodeClient, instance};
@@ -14,6 +15,8 @@ use roster_client::{
     Status, Watch, WatchRequest,
 };
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::three_nodes;
@@ -175,6 +178,28 @@ async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
     let next = living.lock("db", &exclusive).await.expect("it is free");
     let tokens: [Revision; 2] = [held.fencing_token(), next.fencing_token()];
     assert!(tokens[0] < tokens[1], "{tokens:?}");
+}
+
+#[tokio::test]
+async fn the_command_that_watches_goes_on_with_the_new_cluster() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    register_many(&client).await;
+    let mut watch = Command::new(env!("CARGO_BIN_EXE_roster-under-test"))
+        .args(["watch", "--endpoint", &cluster.endpoints(0)])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .expect("it starts");
+    let mut lines = BufReader::new(watch.stdout.take().expect("its output")).lines();
+    let mut prints = async |text: &str| {
+        while !lines.next_line().await.expect("a text").expect("it goes on").contains(text) {}
+    };
+    timeout(RECOVERS_WITHIN, prints("# changes after")).await.expect("the initial state");
+    begins_anew(&mut cluster).await;
+    client.at(1).register("pay", "new", "1m").await.expect("registered");
+    timeout(RECOVERS_WITHIN, prints("pay/new")).await.expect("the new instance");
 }
 
 /// Reads a watch until it shows this incarnation.

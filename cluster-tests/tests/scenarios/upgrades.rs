@@ -1,8 +1,8 @@
-//! Nodes of two versions in one cluster. Run this before each release, with the program of the last
-//! one:
+//! Nodes of two versions in one cluster. Run this before each release, with a build of the last
+//! one's tag or commit:
 //!
 //! ```text
-//! git worktree add /tmp/last-release v1.0.0 && cargo build --manifest-path /tmp/last-release/Cargo.toml
+//! git worktree add /tmp/last-release TAG && cargo build --manifest-path /tmp/last-release/Cargo.toml
 //! ROSTER_OLD_BINARY=/tmp/last-release/target/debug/roster \
 //!     cargo test --workspace --test scenarios -- --ignored --nocapture upgraded
 //! ```
