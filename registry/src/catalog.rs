@@ -28,7 +28,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet, Vector};
 
 pub use builder::{CatalogBuilder, HashedRecords};
-pub use restore::Restorer;
+pub use restore::{Restore, Restorer};
 pub use store::Inconsistent;
 
 use crate::access::{Access, Author, SessionKey};

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use roster_registry::access::SessionKey;
 use roster_registry::catalog::{
-    At, Catalog, CatalogBuilder, HashedRecords, Inconsistent, Restorer,
+    At, Catalog, CatalogBuilder, HashedRecords, Inconsistent, Restore, Restorer,
 };
 use roster_registry::command::{Command, Stamp};
 use roster_registry::names::Revision;
@@ -95,7 +95,9 @@ impl World {
             Act::Term(term) => self.term = term,
             Act::Restore(began_after) => {
                 let backup = HashedRecords::new(self.catalog.for_backup().records().collect());
-                let mut restorer = Restorer::new(began_after, SessionKey::new([0; 16]), true);
+                let session_key = SessionKey::new([0; 16]);
+                let mut restorer =
+                    Restorer::new(Restore { began_after, session_key, keeps_tokens: true });
                 let restored = restorer.add_all(backup).and_then(|()| restorer.finish());
                 self.catalog = restored.map_err(|e| e.to_string())?;
                 self.at.revision = began_after;

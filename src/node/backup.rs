@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use roster_registry::catalog::{Catalog, Restorer};
+use roster_registry::catalog::{Catalog, Restore};
 use roster_storage::disk::{self, Backup};
 use roster_storage::version::Version;
 
@@ -72,11 +72,10 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, StartError> {
     Ok(disk::read_stopped_node(folder)?)
 }
 
-/// Returns the state with which a new cluster begins, and logs which data was restored. See
-/// [`Restorer`].
-pub fn begin_with(backup: &Backup, restorer: Restorer) -> Result<Catalog, ConfigError> {
+/// Returns the state with which a new cluster begins, and logs which data was restored.
+pub fn begin_with(backup: &Backup, restore: Restore) -> Result<Catalog, ConfigError> {
     let catalog = backup
-        .restore(restorer)
+        .restore(restore)
         .map_err(|e| refused(format!("{e}, after emptying the data folders of all nodes")))?;
     let (apps, instances) = (catalog.app_count(), catalog.instance_count());
     tracing::info!(apps, instances, "restored the backup");

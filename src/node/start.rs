@@ -11,7 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use roster_api::Authentication;
 use roster_registry::access::SessionKey;
-use roster_registry::catalog::{Catalog, Restorer};
+use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
 use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
@@ -321,19 +321,18 @@ async fn create_state_if_new(
     let NewCluster { members, began_after, level } = form_cluster(node, summary).await?;
     let session_key = SessionKey::new(random_bytes()?);
     let node = node.clone();
+    let restore = Restore { began_after, session_key, keeps_tokens: node.config.restore_tokens };
     let create = move || {
-        let catalog = match backup {
+        let catalog = match &backup {
             None => Catalog::of_new_cluster(began_after, level, session_key),
             Some(backup) => {
                 node.report_waiting("restoring the backup".into());
-                let restorer = Restorer::new(began_after, session_key, node.config.restore_tokens);
-                backup::begin_with(&backup, restorer)?
+                backup::begin_with(backup, restore)?
             }
         };
-        Ok::<_, StartError>(Disk::create(
-            node.data.path(),
-            Version::of_new_cluster(catalog, members),
-        )?)
+        let version = Version::of_new_cluster(catalog, members);
+        let source = backup.as_ref().map(|backup| (backup, restore));
+        Ok::<_, StartError>(Disk::create(node.data.path(), version, source)?)
     };
     let created = tokio::task::spawn_blocking(create);
     created.await.map_err(|e| StartError::Raft(e.to_string()))?.map(Some)

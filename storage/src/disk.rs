@@ -52,6 +52,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use roster_registry::catalog::Restore;
+
 pub use backup::{Backup, BackupError, read_stopped_node, write_backup};
 pub use log_store::{LogOptions, LogStore};
 pub use measures::{ApplyMeasures, SnapshotMeasures};
@@ -138,8 +140,13 @@ pub struct FirstState(SnapshotFile, Version);
 impl Disk {
     /// Writes the state with which a new cluster begins, as a snapshot, and returns both for
     /// [`Disk::open`]. openraft begins the log after it. An earlier start may have crashed after it
-    /// wrote its snapshot. That snapshot is replaced.
-    pub fn create(folder: &Path, version: Version) -> Result<FirstState, DiskError> {
+    /// wrote its snapshot. That snapshot is replaced. `source` is set if the state is the result of
+    /// [`Backup::restore`].
+    pub fn create(
+        folder: &Path,
+        version: Version,
+        source: Option<(&Backup, Restore)>,
+    ) -> Result<FirstState, DiskError> {
         let snapshots = folder.join(SNAPSHOTS_DIR);
         match std::fs::remove_dir_all(&snapshots) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
@@ -148,7 +155,11 @@ impl Disk {
             Ok(()) | Err(_) => {}
         }
         ensure_dir(&snapshots)?;
-        Ok(FirstState(SnapshotFile::write_first(&snapshots, &version)?, version))
+        let snapshot = match source {
+            Some(source) => SnapshotFile::write_restored(&snapshots, &version, source)?,
+            None => SnapshotFile::write_into(&snapshots, &version, None)?,
+        };
+        Ok(FirstState(snapshot, version))
     }
 
     /// Opens both subfolders, creating them if they do not exist. `first` is the result of

@@ -8,6 +8,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::{
     AppRecord, Catalog, CatalogBuilder, Clock, Document, HashedRecords, Inconsistent, Instance,
     Override, Record, Session, ShardSetRecord, StateHash,
@@ -33,18 +35,28 @@ impl Catalog {
     }
 }
 
+/// The parameters of a restore. Together with the backup they determine the new cluster's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// The revision after which the new cluster begins. All records get it, and session ids are
+    /// counted up from it.
+    pub began_after: Revision,
+    pub session_key: SessionKey,
+    /// False drops the tokens of the backup.
+    pub keeps_tokens: bool,
+}
+
 /// Builds the state of a new cluster from the records of a backup.
 ///
 /// Instances stay until their processes register again or their TTL is over. Workers keep their
 /// shards, with new fencing tokens. Locks and elections are free. Sessions without instances, stored
 /// answers and self-preservation end.
+///
+/// Every node of the new cluster runs this when it loads the first snapshot. So, as with
+/// [`Catalog::apply`], later versions must make the same state of the same records.
 #[derive(Debug)]
 pub struct Restorer {
-    /// The revision after which the new cluster begins. All records get it, and session ids are
-    /// counted up from it.
-    revision: Revision,
-    session_key: SessionKey,
-    keeps_tokens: bool,
+    restore: Restore,
     builder: CatalogBuilder,
     /// The hash of the backup's records so far.
     backup_hash: StateHash,
@@ -55,11 +67,9 @@ pub struct Restorer {
 }
 
 impl Restorer {
-    /// Begins a cluster whose first entry follows the revision `began_after`.
-    pub fn new(began_after: Revision, session_key: SessionKey, keeps_tokens: bool) -> Self {
+    pub fn new(restore: Restore) -> Self {
         let (builder, backup_hash, clock, sessions) = Default::default();
-        let revision = began_after;
-        Self { revision, session_key, keeps_tokens, builder, backup_hash, clock, sessions }
+        Self { restore, builder, backup_hash, clock, sessions }
     }
 
     /// Adds the next records of the backup.
@@ -83,7 +93,7 @@ impl Restorer {
     /// # Errors
     /// The backup is of a higher level than this binary.
     pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
-        let began_after = self.revision;
+        let Restore { began_after, session_key, .. } = self.restore;
         let last_session = began_after.0 + self.sessions.len() as u64;
         for (id, (_, value)) in (began_after.0 + 1..).map(SessionId).zip(self.sessions) {
             if value.attachments > 0 {
@@ -92,7 +102,7 @@ impl Restorer {
         }
         self.builder.add(Record::Clock(Clock { last_session, began_after, ..self.clock }))?;
         if self.clock.level > 0 {
-            self.builder.add(Record::SessionKey(self.session_key))?;
+            self.builder.add(Record::SessionKey(session_key))?;
         }
         Ok(self.builder.finish())
     }
@@ -102,12 +112,12 @@ impl Restorer {
         let at = self.sessions.binary_search_by_key(&former, |(id, _)| *id).ok()?;
         let attachments = &mut self.sessions[at].1.attachments;
         *attachments = attachments.saturating_add(1);
-        Some(SessionId(self.revision.0 + 1 + at as u64))
+        Some(SessionId(self.restore.began_after.0 + 1 + at as u64))
     }
 
     /// Returns the record with new numbers, or `None` if it is added later or not at all.
     fn renumber(&mut self, record: Record) -> Option<Record> {
-        let revision = self.revision;
+        let revision = self.restore.began_after;
         Some(match record {
             Record::Clock(clock) => {
                 self.clock = clock;
@@ -159,7 +169,7 @@ impl Restorer {
             Record::EvictionOverride { scope, value } => {
                 Record::EvictionOverride { scope, value: Override { revision, ..value } }
             }
-            Record::Token { .. } if !self.keeps_tokens => return None,
+            Record::Token { .. } if !self.restore.keeps_tokens => return None,
             Record::Token { name, value } => {
                 let value = Token { revision, restricted_at: revision, ..Token::clone(&value) };
                 Record::Token { name, value: Arc::new(value) }

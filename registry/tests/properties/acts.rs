@@ -9,7 +9,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use roster_registry::access::{Digest, Grants, SessionKey};
-use roster_registry::catalog::{At, Catalog, HashedRecords, Restorer};
+use roster_registry::catalog::{At, Catalog, HashedRecords, Restore, Restorer};
 use roster_registry::command::{
     AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, ClearEvictionOverride, ClearOverride,
     CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp, DeleteDocument,
@@ -235,7 +235,8 @@ impl World {
     /// Returns a cluster that begins after this revision with a backup of this one.
     pub fn restored(&self, began_after: Revision) -> Self {
         let backup = self.catalog.for_backup();
-        let mut restorer = Restorer::new(began_after, SessionKey::new([7; 16]), true);
+        let session_key = SessionKey::new([7; 16]);
+        let mut restorer = Restorer::new(Restore { began_after, session_key, keeps_tokens: true });
         let added = restorer.add_all(HashedRecords::new(backup.records().collect()));
         assert_eq!(restorer.backup_hash(), backup.state_hash());
         let catalog = added.and_then(|()| restorer.finish());

@@ -7,9 +7,10 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use roster_registry::catalog::{Catalog, Restorer};
+use roster_registry::catalog::{Catalog, Restore};
 
-use super::{Disk, DiskError, LOG_DIR, LogOptions, Summary, snapshot_format as format};
+use super::snapshot_format::{self as format, FileChecksum};
+use super::{Disk, DiskError, LOG_DIR, LogOptions, Summary};
 use crate::version::Version;
 
 /// The reason why a file cannot be used as a backup.
@@ -57,8 +58,18 @@ impl Backup {
     }
 
     /// Like [`Self::read`], but returns the state of a new cluster.
-    pub fn restore(&self, restorer: Restorer) -> Result<Catalog, BackupError> {
-        Ok(format::restore(&self.path, &self.file, restorer)?)
+    pub fn restore(&self, restore: Restore) -> Result<Catalog, BackupError> {
+        Ok(format::restore(&self.path, &self.file, restore)?)
+    }
+
+    /// Writes a snapshot of `version`, which `restore` has made of this backup.
+    pub(super) fn write_snapshot(
+        &self,
+        out: impl Write,
+        version: &Version,
+        restore: Restore,
+    ) -> io::Result<FileChecksum> {
+        format::write_restored(out, version, (&self.path, &self.file), restore)
     }
 }
 

@@ -13,10 +13,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use roster_registry::catalog::Restore;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use super::snapshot_format::{self as format, Checksummed, FileChecksum};
-use super::{DiskError, fsync_dir};
+use super::{Backup, DiskError, fsync_dir};
 use crate::raft_types::SnapshotMeta;
 use crate::version::{LoadProgress, Version};
 
@@ -59,11 +60,15 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Writes the snapshot with which a cluster begins. The other nodes wait for it, so it is
-    /// compressed and stays in the page cache.
-    pub(super) fn write_first(folder: &Path, version: &Version) -> Result<Self, DiskError> {
+    /// Writes the snapshot with which a restored cluster begins. The other nodes wait for it, so it
+    /// stays in the page cache.
+    pub(super) fn write_restored(
+        folder: &Path,
+        version: &Version,
+        (backup, restore): (&Backup, Restore),
+    ) -> Result<Self, DiskError> {
         let temp_file = TempFile::create(folder)?;
-        let written = format::write_in_parallel(BufWriter::new(&*temp_file.file), version);
+        let written = backup.write_snapshot(BufWriter::new(&*temp_file.file), version, restore);
         Self::finish(folder, version, temp_file, written)
     }
 

@@ -14,8 +14,10 @@
 //! A reader verifies the checksum of each block before it decodes the block. At the end it verifies
 //! the checksum of the whole file, that no data follows, and that the state has the same hash as
 //! when it was written.
+//!
+//! The first snapshot of a restored cluster has the blocks of the backup, and the parameters of the
+//! restore in its header. Copying the blocks is much faster than encoding the new state.
 
-use std::cell::RefCell;
 use std::fs::File;
 use std::hash::Hasher;
 use std::io::{self, BufReader, Read, Write};
@@ -33,7 +35,7 @@ use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
 use crate::version::{LoadProgress, Version};
 use roster_registry::catalog::{
-    Catalog, CatalogBuilder, HashedRecords, Inconsistent, Record, Restorer,
+    Catalog, CatalogBuilder, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
 use roster_registry::command::LEVEL;
 use roster_registry::msgpack;
@@ -54,12 +56,14 @@ const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// one, in less time.
 const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(-2), CParameter::HashLog(11)];
 
-/// The maximum number of threads that decode or compress blocks. More would wait for the thread that
-/// inserts or encodes the records.
+/// The maximum number of threads that decode blocks. More would wait for the thread that inserts the
+/// records.
 const THREADS_MAX: usize = 8;
 
 /// The number of blocks that can wait before and after each thread of a [`thread_pool`].
 const BLOCKS_AHEAD: usize = 2;
+
+const WRONG_HASH: &str = "its records do not match its state hash";
 
 /// The metadata of a snapshot.
 #[derive(Serialize, Deserialize)]
@@ -67,16 +71,45 @@ struct Header {
     applied: Option<LogId>,
     membership: StoredMembership,
     state_hash: u64,
-    /// Backups and the first snapshot of a cluster are compressed. Later snapshots are not, since
-    /// they are written and loaded often.
+    /// Backups are compressed. Periodic snapshots are not, since they are written and loaded often.
     #[serde(default)]
     is_compressed: bool,
     /// Only backups need it.
     #[serde(default)]
     summary: Option<Summary>,
+    /// Set if the records are those of a backup, from which the reader has to restore the state.
+    #[serde(default)]
+    restored: Option<Restored>,
     /// The cluster's level, which says whether this binary can read the records.
     #[serde(default)]
     level: u32,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Restored {
+    restore: Restore,
+    /// The state hash of the backup.
+    backup_hash: u64,
+}
+
+impl Header {
+    /// Describes an uncompressed snapshot of a version.
+    fn of(version: &Version) -> Self {
+        Self {
+            applied: version.applied,
+            membership: version.membership.clone(),
+            state_hash: version.catalog.state_hash(),
+            is_compressed: false,
+            summary: Some(Summary::of(version)),
+            restored: None,
+            level: version.catalog.clock().level,
+        }
+    }
+
+    /// Returns the state hash of the records as they are in the file.
+    fn records_hash(&self) -> u64 {
+        self.restored.map_or(self.state_hash, |restored| restored.backup_hash)
+    }
 }
 
 /// The content of a backup, as far as it is known without decoding its records.
@@ -166,50 +199,59 @@ pub(super) fn write(
     version: &Version,
     is_compressed: bool,
 ) -> io::Result<FileChecksum> {
-    let blocks = encode(&version.catalog);
-    match is_compressed {
-        true => write_encoded(file, version, true, blocks.map(compressed)),
-        false => write_encoded(file, version, false, blocks),
+    let mut out = write_header(file, &Header { is_compressed, ..Header::of(version) })?;
+    let mut compressor = is_compressed.then(compressor).transpose()?;
+    let mut records = version.catalog.records();
+    let mut count = 0;
+    // The last record of a block exceeds its size.
+    let mut block = Vec::with_capacity(2 * BLOCK_BYTES);
+    loop {
+        block.clear();
+        while block.len() < BLOCK_BYTES
+            && let Some(record) = records.next()
+        {
+            encode(&mut block, &record)?;
+            count += 1;
+        }
+        match &mut compressor {
+            _ if block.is_empty() => return write_footer(out, count),
+            Some(compressor) => write_block(&mut out, &compressor.compress(&block)?)?,
+            None => write_block(&mut out, &block)?,
+        }
     }
 }
 
-/// Writes a compressed snapshot with all cores: one thread encodes the blocks, others compress them.
-pub(super) fn write_in_parallel(file: impl Write, version: &Version) -> io::Result<FileChecksum> {
-    thread::scope(|scope| {
-        let (compressors, blocks) = thread_pool(scope, compressed);
-        scope.spawn(move || {
-            let mut turns = encode(&version.catalog).zip(compressors.iter().cycle());
-            // Sending fails after an error in writing.
-            turns.all(|(block, compressor)| compressor.send(block).is_ok())
-        });
-        write_encoded(file, version, true, blocks)
-    })
-}
-
-fn write_encoded(
+/// Writes the first snapshot of a restored cluster. `version` is the state that `restore` makes of
+/// the backup at `path`.
+pub(super) fn write_restored(
     file: impl Write,
     version: &Version,
-    is_compressed: bool,
-    blocks: impl Iterator<Item = io::Result<Encoded>>,
+    (path, backup): (&Path, &File),
+    restore: Restore,
 ) -> io::Result<FileChecksum> {
+    let mut input = Checked::new(path, backup);
+    let source = input.header()?;
+    let header = Header {
+        is_compressed: source.is_compressed,
+        restored: Some(Restored { restore, backup_hash: source.records_hash() }),
+        ..Header::of(version)
+    };
+    let mut out = write_header(file, &header)?;
+    while let Some(block) = input.block()? {
+        write_block(&mut out, &block.bytes)?;
+    }
+    write_footer(out, input.footer()?.records)
+}
+
+fn write_header<W: Write>(file: W, header: &Header) -> io::Result<Checksummed<W>> {
     let mut out = Checksummed::new(file);
     out.write_all(&MAGIC)?;
     out.write_all(&FORMAT.to_be_bytes())?;
-    let header = Header {
-        applied: version.applied,
-        membership: version.membership.clone(),
-        state_hash: version.catalog.state_hash(),
-        is_compressed,
-        summary: Some(Summary::of(version)),
-        level: version.catalog.clock().level,
-    };
-    write_block(&mut out, &rmp_serde::to_vec_named(&header).map_err(io::Error::other)?)?;
-    let mut records = 0_u64;
-    for block in blocks {
-        let block = block?;
-        records += block.records;
-        write_block(&mut out, &block.bytes)?;
-    }
+    write_block(&mut out, &rmp_serde::to_vec_named(header).map_err(io::Error::other)?)?;
+    Ok(out)
+}
+
+fn write_footer(mut out: Checksummed<impl Write>, records: u64) -> io::Result<FileChecksum> {
     out.write_all(&0_u32.to_be_bytes())?;
     out.write_all(&records.to_be_bytes())?;
     let checksum = out.sum().checksum;
@@ -218,46 +260,19 @@ fn write_encoded(
     Ok(out.sum())
 }
 
-/// The records of one block.
-struct Encoded {
-    bytes: Vec<u8>,
-    records: u64,
-}
-
-/// Encodes all records, block by block.
-fn encode(catalog: &Catalog) -> impl Iterator<Item = io::Result<Encoded>> {
-    let mut records = catalog.records();
-    let mut next = move || {
-        // The last record of a block exceeds its size.
-        let mut block = Encoded { bytes: Vec::with_capacity(2 * BLOCK_BYTES), records: 0 };
-        while block.bytes.len() < BLOCK_BYTES
-            && let Some(record) = records.next()
-        {
-            let written = match record {
-                // There may be millions of these, and field names would be a quarter of their bytes.
-                Record::Session { .. } | Record::Instance { .. } => {
-                    msgpack::write(&mut block.bytes, &record)
-                }
-                _ => msgpack::write_named(&mut block.bytes, &record),
-            };
-            written.map_err(io::Error::other)?;
-            block.records += 1;
-        }
-        Ok((block.records > 0).then_some(block))
-    };
-    std::iter::from_fn(move || next().transpose())
-}
-
-fn compressed(block: io::Result<Encoded>) -> io::Result<Encoded> {
-    thread_local! {
-        /// A new compressor for each block would take a third more time.
-        static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
+fn encode(block: &mut Vec<u8>, record: &Record) -> io::Result<()> {
+    match record {
+        // There may be millions of these, and field names would be a quarter of their bytes.
+        Record::Session { .. } | Record::Instance { .. } => msgpack::write(block, record),
+        _ => msgpack::write_named(block, record),
     }
-    let Encoded { bytes, records } = block?;
-    COMPRESSOR.with_borrow_mut(|compressor| {
-        COMPRESSION.into_iter().try_for_each(|setting| compressor.set_parameter(setting))?;
-        Ok(Encoded { bytes: compressor.compress(&bytes)?, records })
-    })
+    .map_err(io::Error::other)
+}
+
+fn compressor() -> io::Result<Compressor<'static>> {
+    let mut compressor = Compressor::default();
+    COMPRESSION.into_iter().try_for_each(|setting| compressor.set_parameter(setting))?;
+    Ok(compressor)
 }
 
 fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {
@@ -291,6 +306,7 @@ impl Read for FromStart<'_> {
 /// Reads a file and keeps track of the offset, for messages about damage.
 struct Checked<'a> {
     path: &'a Path,
+    file: &'a File,
     input: Checksummed<BufReader<FromStart<'a>>>,
 }
 
@@ -303,34 +319,56 @@ pub(super) fn read(
     file: &File,
     on_progress: OnProgress<'_>,
 ) -> Result<(Version, FileChecksum), DiskError> {
-    let mut builder = CatalogBuilder::default();
-    let (header, sum) = read_records(path, file, on_progress, |block| builder.add_all(block))?;
-    let catalog = builder.finish();
-    verify_state(&header, catalog.state_hash(), &catalog)
-        .map_err(|what| DiskError::damaged(path, sum.bytes, what))?;
+    let mut input = Checked::new(path, file);
+    let header = input.header()?;
+    let (catalog, sum) = match header.restored {
+        None => read_catalog(input, &header, on_progress)?,
+        Some(Restored { restore, .. }) => {
+            let (mut catalog, sum) = read_restored(input, &header, restore, on_progress)?;
+            catalog.set_voters(header.membership.voter_ids().count() as u32);
+            (catalog, sum)
+        }
+    };
+    if catalog.state_hash() != header.state_hash {
+        return Err(DiskError::damaged(path, sum.bytes, WRONG_HASH));
+    }
+    catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
     Ok((Version { catalog, applied: header.applied, membership: header.membership }, sum))
 }
 
-/// Reads and verifies a whole backup, and returns the state that `restorer` makes of it.
-pub(super) fn restore(
-    path: &Path,
-    file: &File,
-    mut restorer: Restorer,
-) -> Result<Catalog, DiskError> {
-    let (header, sum) = read_records(path, file, &|_| {}, |block| restorer.add_all(block))?;
-    let damaged = |what: String| DiskError::damaged(path, sum.bytes, what);
-    let state_hash = restorer.backup_hash();
-    let catalog = restorer.finish().map_err(|e| damaged(e.to_string()))?;
-    verify_state(&header, state_hash, &catalog).map_err(damaged)?;
+/// Reads and verifies a whole backup, and returns the state that `restore` makes of it.
+pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Catalog, DiskError> {
+    let mut input = Checked::new(path, file);
+    let header = input.header()?;
+    let (catalog, sum) = read_restored(input, &header, restore, &|_| {})?;
+    catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
     Ok(catalog)
 }
 
-/// Checks the hash of the records that were read, and the catalogue that was built of them.
-fn verify_state(header: &Header, state_hash: u64, catalog: &Catalog) -> Result<(), String> {
-    if state_hash != header.state_hash {
-        return Err("its records do not match its state hash".into());
+/// Builds the catalogue of the records that follow the header.
+fn read_catalog(
+    input: Checked<'_>,
+    header: &Header,
+    on_progress: OnProgress<'_>,
+) -> Result<(Catalog, FileChecksum), DiskError> {
+    let mut builder = CatalogBuilder::default();
+    let sum = read_records(input, header, on_progress, |block| builder.add_all(block))?;
+    Ok((builder.finish(), sum))
+}
+
+/// Like [`read_catalog`], but gives the records the numbers of a new cluster.
+fn read_restored(
+    input: Checked<'_>,
+    header: &Header,
+    restore: Restore,
+    on_progress: OnProgress<'_>,
+) -> Result<(Catalog, FileChecksum), DiskError> {
+    let (path, mut restorer) = (input.path, Restorer::new(restore));
+    let sum = read_records(input, header, on_progress, |block| restorer.add_all(block))?;
+    if restorer.backup_hash() != header.records_hash() {
+        return Err(DiskError::damaged(path, sum.bytes, WRONG_HASH));
     }
-    catalog.verify_records().map_err(|e| e.to_string())
+    Ok((restorer.finish().map_err(|e| DiskError::damaged(path, sum.bytes, e))?, sum))
 }
 
 /// Verifies every byte of a file by its checksums, without decoding the records.
@@ -347,14 +385,12 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
 /// Reads all records. One thread reads the file, others verify and decode a block each, and the
 /// calling thread passes the records to `add`.
 fn read_records(
-    path: &Path,
-    file: &File,
+    input: Checked<'_>,
+    header: &Header,
     on_progress: OnProgress<'_>,
     mut add: impl FnMut(HashedRecords) -> Result<(), Inconsistent>,
-) -> Result<(Header, FileChecksum), DiskError> {
-    let mut input = Checked::new(path, file);
-    let header = input.header()?;
-    let of = expected_records(file);
+) -> Result<FileChecksum, DiskError> {
+    let (path, of) = (input.path, expected_records(input.file));
     let mut records = 0;
     let ended = thread::scope(|scope| {
         let decode = |block: Block| block.decode(path, header.is_compressed);
@@ -372,7 +408,7 @@ fn read_records(
         let what = format!("it has {records} records, not {}", ended.records);
         return Err(DiskError::damaged(path, ended.sum.bytes, what));
     }
-    Ok((header, ended.sum))
+    Ok(ended.sum)
 }
 
 /// The number of records according to the end of the file, to show progress; 0 if unreadable.
@@ -467,8 +503,8 @@ pub(super) fn read_meta(path: &Path, file: &File) -> Result<SnapshotMeta, DiskEr
 
 impl<'a> Checked<'a> {
     fn new(path: &'a Path, file: &'a File) -> Self {
-        let file = FromStart { file, offset: 0 };
-        Self { path, input: Checksummed::new(BufReader::with_capacity(BLOCK_BYTES, file)) }
+        let reader = BufReader::with_capacity(BLOCK_BYTES, FromStart { file, offset: 0 });
+        Self { path, file, input: Checksummed::new(reader) }
     }
 
     fn damaged(&self, what: impl ToString) -> DiskError {
