@@ -18,7 +18,7 @@ use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Stream};
 use reqwest::Method;
 use roster_client::{Client as Living, LockSettings, Registration, SessionSettings, Status};
-use roster_storage::disk::Backup;
+use roster_storage::disk::{Backup, SNAPSHOTS_DIR};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -358,17 +358,24 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
     fs::write(&file, &backup).expect("written");
     let state = Backup::open(&file).and_then(|file| file.read()).expect("it is sound").catalog;
     assert!(state.access().tokens.len() == 1 && state.access().session_key.is_none());
-    for (keep, status) in [("true", 200), ("false", 401)] {
+    for (keep, status) in [("true", 200), ("false", 401), ("true", 401)] {
         cluster.kill(1);
         cluster.wipe(1);
         let restore = ["--restore", text(&file), "--restore-tokens", keep];
         cluster.start(1, &[&["--certs", text(&own)], &restore[..]].concat());
         cluster.ready().await;
+        let says = cluster.last_log(1).contains("including those revoked since: ops");
+        assert_eq!(says, status == 200);
+        cluster.kill(1);
+        cluster.start(1, &["--certs", text(&own)]);
+        cluster.ready().await;
         let answer = at.get("/v1/tokens").await;
         let found = answer.as_ref().map_or_else(|e| e.status(), |answer| Some(answer.status));
         assert_eq!(found, Some(status), "{answer:?}");
-        let says = cluster.last_log(1).contains("including those revoked since: ops");
-        assert_eq!(says, keep == "true");
+        // The next round restores the first snapshot, which has the records of the backup.
+        let mut snapshots =
+            fs::read_dir(cluster.data_dir(1).join(SNAPSHOTS_DIR)).expect("a folder");
+        fs::copy(snapshots.next().expect("one").expect("a file").path(), &file).expect("copied");
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! "ROSTSNAP" | format u32
-//! block: the header, msgpack with field names: log id, membership, state hash, level, a summary, and
-//!        whether the following blocks are compressed
+//! block: the header, msgpack with field names: log id, membership, state hash, level, a summary,
+//!        whether the following blocks are compressed, and the parameters of a restore
 //! block: records, msgpack, one after the other; sessions and instances have no field names
 //! ...
 //! 0 u32 | number of records u64 | XXH64 of all before u64
@@ -109,6 +109,13 @@ impl Header {
     /// Returns the state hash of the records as they are in the file.
     fn records_hash(&self) -> u64 {
         self.restored.map_or(self.state_hash, |restored| restored.backup_hash)
+    }
+
+    /// Returns the parameters for restoring this file. Tokens that an earlier restore has dropped
+    /// are still among the records, and must not return.
+    fn adjust(&self, restore: Restore) -> Restore {
+        let has_tokens = self.restored.is_none_or(|earlier| earlier.restore.keeps_tokens);
+        Restore { keeps_tokens: restore.keeps_tokens && has_tokens, ..restore }
     }
 }
 
@@ -233,7 +240,10 @@ pub(super) fn write_restored(
     let source = input.header()?;
     let header = Header {
         is_compressed: source.is_compressed,
-        restored: Some(Restored { restore, backup_hash: source.records_hash() }),
+        restored: Some(Restored {
+            restore: source.adjust(restore),
+            backup_hash: source.records_hash(),
+        }),
         ..Header::of(version)
     };
     let mut out = write_header(file, &header)?;
@@ -340,7 +350,7 @@ pub(super) fn read(
 pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Catalog, DiskError> {
     let mut input = Checked::new(path, file);
     let header = input.header()?;
-    let (catalog, sum) = read_restored(input, &header, restore, &|_| {})?;
+    let (catalog, sum) = read_restored(input, &header, header.adjust(restore), &|_| {})?;
     catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
     Ok(catalog)
 }
