@@ -101,6 +101,7 @@ impl World {
                 let restored = restorer.add_all(backup).and_then(|()| restorer.finish());
                 self.catalog = restored.map_err(|e| e.to_string())?;
                 self.at.revision = began_after;
+                let _ = writeln!(effects, "restored state_hash={:016x}", self.catalog.state_hash());
             }
             Act::Show => effects.push_str(&effects::shown(&self.catalog)),
             Act::ShowShardSets => effects.push_str(&effects::shown_sets(&self.catalog)),

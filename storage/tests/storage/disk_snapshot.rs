@@ -10,16 +10,18 @@ use openraft::Membership;
 use openraft::storage::RaftLogStorage;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
-use roster_registry::catalog::{Record, recomputed_hash};
+use roster_registry::access::SessionKey;
+use roster_registry::catalog::{Record, Restore, recomputed_hash};
 use roster_registry::command::{
-    Command, Condition, CoveredApps, Deregister, EncodedCommand, Profile, Proposal, PutRing,
-    PutShardSet, Rebalance, Register, ShardSetConfig, Stamp,
+    Command, Condition, CoveredApps, Deregister, EncodedCommand, LEVEL, Profile, Proposal, PutRing,
+    PutShardSet, RaiseLevel, Rebalance, Register, ShardSetConfig, Stamp,
 };
 use roster_registry::events::Change;
-use roster_registry::names::{AppName, InstanceId, InstanceKey, ShardSetName};
+use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, ShardSetName};
 use roster_registry::shards::scaling::ScalingPolicy;
 use roster_storage::disk::{
-    Backup, Disk, DiskError, Incoming, LogOptions, SnapshotFile, StateMachine,
+    Backup, Disk, DiskError, Incoming, LogOptions, SNAPSHOTS_DIR, SnapshotFile, StateMachine,
+    write_backup,
 };
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, PeerNode};
 use roster_storage::version::{Observer, Published, Version};
@@ -270,6 +272,39 @@ async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
     assert_refused(folder.path(), &path, &bytes, "a block is missing and not counted");
     fs::write(&path, joined(&head, &blocks, records)).expect("it is written");
     StateMachine::open(folder.path(), Arc::new(())).expect("the whole one opens");
+}
+
+/// Restores a backup into a data folder. Returns the first snapshot, after checking that it contains
+/// the restored state.
+fn restored(backup: &Path, folder: &Path, began_after: Revision) -> SnapshotFile {
+    let backup = Backup::open(backup).expect("it opens");
+    let restore =
+        Restore { began_after, session_key: SessionKey::new([7; 16]), keeps_tokens: true };
+    let members = [1, 2, 3].map(|id| (id, PeerNode::default())).into();
+    let version = Version::of_new_cluster(backup.restore(restore).expect("a state"), members);
+    Disk::create(folder, version.clone(), Some((&backup, restore))).expect("it is written");
+    let opened = SnapshotFile::open_newest(&folder.join(SNAPSHOTS_DIR), |_| {});
+    let (snapshot, loaded) = opened.expect("it is read").expect("a snapshot");
+    assert_same(&version, &loaded);
+    assert_eq!(loaded.revision(), began_after);
+    snapshot
+}
+
+#[tokio::test]
+async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_restored_too() {
+    let [earlier, first, second] = [(); 3].map(|()| tempfile::tempdir().expect("a folder"));
+    let mut machine = filled(earlier.path(), 1).await;
+    apply(&mut machine, (2..400).map(work).chain((400..3000).map(register)).collect()).await;
+    let upgrade = RaiseLevel { level: LEVEL, session_key: SessionKey::new([1; 16]) };
+    apply(&mut machine, vec![proposed(3000, &Command::RaiseLevel(upgrade))]).await;
+    let version = machine.published().load();
+    let backup = earlier.path().join("backup");
+    write_backup(fs::File::create(&backup).expect("a file"), &version).expect("it is written");
+
+    let snapshot = restored(&backup, first.path(), Revision(10_000));
+    let snapshot = restored(&snapshot.path, second.path(), Revision(20_000));
+    let instances = snapshot.read().expect("it is read").catalog.instance_count();
+    assert_eq!(instances, version.catalog.instance_count());
 }
 
 #[tokio::test]
