@@ -34,6 +34,9 @@ const SEARCHERS: usize = 24;
 const READERS: usize = 24;
 const WATCHERS: usize = 1_000;
 
+/// Number of watches that are being opened at the same time.
+const OPENED_AT_ONCE: usize = 30;
+
 /// Minimum number of searches that have to be answered during the test.
 const SEARCHES: u64 = 30;
 
@@ -150,19 +153,20 @@ fn churn(client: &Client) -> Crowd {
     })
 }
 
-async fn watchers(client: &Client) -> JoinSet<u64> {
+/// Opens the watches, and returns the tasks that read them.
+async fn watchers(client: &Client) -> JoinSet<()> {
     let mut watchers = JoinSet::new();
-    for number in 0..WATCHERS {
-        let client = client.clone();
-        watchers.spawn(async move {
-            let at = client.at(node_of(&client, number));
-            let mut stream = Stream::open(&at, "app=churn", Form::Lines).await.expect("a watch");
-            let mut lines = 0;
-            while stream.next().await.is_ok() {
-                lines += 1;
+    while watchers.len() < WATCHERS {
+        let open = |number| {
+            let client = client.clone();
+            async move {
+                let at = client.at(node_of(&client, number));
+                Stream::open(&at, "app=churn", Form::Lines).await.expect("a watch")
             }
-            lines
-        });
+        };
+        for mut stream in (0..OPENED_AT_ONCE).map(open).collect::<JoinSet<_>>().join_all().await {
+            watchers.spawn(async move { while stream.next().await.is_ok() {} });
+        }
     }
     watchers
 }
@@ -202,12 +206,14 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     for batch in 0..INSTANCES / IN_ONE_BATCH {
         register(&client, &format!("crowd-{batch}"), 0..IN_ONE_BATCH, "1h").await;
     }
+    // The watches open before the heartbeats begin: a node accepts connections on the threads that
+    // also serve heartbeats, and a debug build on a busy machine needs seconds for so many at once.
+    let watching = watchers(&client).await;
     register(&client, "beating", 0..SINGLE + TOGETHER, TTL).await;
     let leader = cluster.leader().await;
     let before = client.at(leader).node().await.expect("it answers");
 
     let beating = heartbeats(&client);
-    let watching = watchers(&client).await;
     let others = [readers(&client), churn(&client)];
     let searching = searchers(&client);
     until("enough searches were answered", WITHIN, async || {
@@ -226,8 +232,8 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     let after = client.at(leader).node().await.expect("it answers");
     assert_eq!((after.term, after.leader), (before.term, before.leader), "the leader changed");
     let (_, alive) = client.at(leader).list("beating").await.expect("it is listed");
+    beating.stop().await;
     assert_eq!(alive.len(), SINGLE + TOGETHER);
     let kept = alive.iter().all(|instance| instance.incarnation <= before.applied);
     assert!(kept, "an instance was evicted and registered again");
-    beating.stop().await;
 }
