@@ -59,6 +59,17 @@ def test_a_node_is_drained_and_resumed_and_the_others_say_why_they_may_not_stop(
     browser.until("all nodes may stop again", lambda: set(column(browser, "May stop").values()) == {"yes"})
 
 
+def test_a_follower_is_made_the_leader(cluster: Cluster, browser: Browser) -> None:
+    chosen = followers(cluster)[0]
+    browser.open(cluster.base(STANDBY), "cluster")
+    browser.until("it is a follower", lambda: column(browser, "Role").get(chosen) == "follower")
+    press(browser, f"Actions for node {chosen}", Keys.ENTER, Keys.ARROW_DOWN, Keys.ENTER)
+    browser.until("the dialog is open", lambda: browser.text("dialog h2") == f"Make node {chosen} the leader")
+    browser.press(Keys.TAB, Keys.ENTER)
+    browser.until("it is shown as the leader", lambda: column(browser, "Role")[chosen] == "leader")
+    browser.until("it leads", lambda: cluster.leader() == chosen)
+
+
 def test_the_number_of_voters_is_changed(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base(STANDBY), "cluster")
     browser.until("three nodes vote", lambda: "3 of 4 nodes vote" in browser.text("#voters"))

@@ -1,16 +1,18 @@
 //! Clients that know the cluster by a single address, that of a load balancer or of one node.
 
+use std::future::pending;
 use std::process::Stdio;
 use std::time::Duration;
 
 use cluster_tests::balancer::{Balancer, Silent};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::locks::{
-    QueueEvent, acquire, queue_events, release, session, session_number, wait_for_queue_length,
+    QueueEvent, acquire, queue_events, release, resign, session, session_number,
+    wait_for_queue_length,
 };
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
-use roster_client::{AcquiredLock, Call, Client, Error, LockMode, Registration};
+use roster_client::{AcquiredLock, Call, Client, Error, LockMode, Registration, SessionSettings};
 use serde_json::json;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
@@ -89,6 +91,37 @@ async fn waits_outlast_a_load_balancer_that_ends_silent_connections() {
         "a place was lost: {events:?}"
     );
     assert_eq!(queued, won);
+}
+
+#[tokio::test]
+async fn candidates_keep_their_places_behind_a_load_balancer_that_ends_silent_connections() {
+    let cluster = three_nodes().start().await;
+    let nodes = cluster.client();
+    let at = nodes.at(1);
+    let (balancer, client) = balancer(&cluster, Duration::from_secs(3), Silent::Closed).await;
+    let campaign = || {
+        let client = client.clone();
+        let session = SessionSettings { ttl: Some(WAIT), ..SessionSettings::default() };
+        let won = tokio::spawn(async move {
+            client.lead_unless("main", &session, "", pending::<Error>()).await
+        });
+        async { timeout(ENDS_WITHIN, won).await.expect("in time").expect("no panic") }
+    };
+    let mut leader = campaign().await.expect("it is elected");
+    let second = campaign();
+    wait_for_queue_length(&at, "/v1/elections/main", 1).await;
+    let third = campaign();
+    wait_for_queue_length(&at, "/v1/elections/main", 2).await;
+    wait_until_silenced(&balancer, balancer.silenced() + 9).await;
+    for next in [second, third] {
+        resign(&at, "main", leader.fencing_token().0).await.expect("resigned");
+        leader = next.await.expect("it is elected");
+    }
+    let last = Some(leader.fencing_token().0);
+    let is_complete = |events: &[QueueEvent]| events.iter().any(|one| one.fencing_token == last);
+    let events = queue_events(&at, "election=main", is_complete).await;
+    let queued = events.iter().filter(|one| one.what == "put" && one.fencing_token.is_none());
+    assert_eq!(queued.count(), 2, "a place was lost: {events:?}");
 }
 
 #[tokio::test]

@@ -12,13 +12,15 @@ import threading
 import time
 import uuid
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, List
 
 import pytest
+from load_balancer import LoadBalancer
 from roster_client import Call, Client, NotFound
 from roster_client.transport import json_body
 
-from .cluster import wait_until
+from .cluster import Cluster, wait_until
 from .conftest import Nova, row, service
 
 pytest.importorskip("nova", reason="nova is not installed")
@@ -344,6 +346,32 @@ def test_services_stay_up_after_a_crash_of_the_leader(nova_on_own_cluster: Nova)
 
     wait_until(has_reported_to_the_new_leader, "heartbeats to the new leader")
     assert samples.stop() == [True]
+
+
+def test_services_stay_up_behind_a_load_balancer_that_ends_silent_connections(
+    shared_cluster: Cluster, tmp_path: Path
+) -> None:
+    with LoadBalancer(",".join(shared_cluster.endpoints), silence=3) as balancer:
+        nova = Nova(SimpleNamespace(endpoints=[balancer.endpoint]), tmp_path, service_down_time=10)
+        try:
+            early, late = a_host(), a_host()
+            nova.start(early, "conductor")
+            wait_until(lambda: nova.is_up(early, "conductor"), "up")
+            samples = Sampling(nova, early, "conductor")
+            wait_until(lambda: balancer.silenced, "the end of a silent connection")
+            first = nova.api.get_updated_time(row(early, "conductor"))
+
+            def has_outlived_its_ttl() -> bool:
+                time.sleep(0.1)
+                last_heartbeat = nova.api.get_updated_time(row(early, "conductor"))
+                return bool(last_heartbeat - first > datetime.timedelta(seconds=10))
+
+            wait_until(has_outlived_its_ttl, "heartbeats for the service_down_time")
+            nova.start(late, "conductor")
+            wait_until(lambda: nova.is_up(late, "conductor"), "the later service")
+            assert samples.stop() == [True]
+        finally:
+            nova.close()
 
 
 def test_a_join_is_seen_although_the_node_of_the_watch_hangs(nova_on_own_cluster: Nova) -> None:

@@ -139,6 +139,31 @@ fn start_allowed_work(member: &RingMember, number: usize, keys: &[String], board
     }
 }
 
+#[tokio::test]
+async fn of_two_members_with_one_id_only_the_newer_one_has_a_fencing_token_and_it_is_larger() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    client.at(1).put(&format!("/v1/apps/{APP}"), &json!({})).await.expect("made");
+    switch_on(&client.at(1), APP).await;
+    let join = async || {
+        let client = Member::new(&cluster.endpoints(0)).expect("a client");
+        let ttl = Some(Duration::from_secs(10));
+        let registration = Registration { ttl, takeover: true, ..Registration::default() };
+        let work = Arc::new(Work { number: 0, board: Board::default() });
+        let member = client.join_ring(APP, &id_of(0), registration, work).await.expect("it joins");
+        let has_token = async || member.fencing_token().ok_or("none");
+        (until("it has a fencing token", READY_WITHIN, has_token).await, member)
+    };
+    let (old_token, old) = join().await;
+    let (new_token, new) = join().await;
+    assert!(new_token > old_token, "{new_token} after {old_token}");
+    until("the old member has no fencing token", READY_WITHIN, async || {
+        old.fencing_token().map_or(Ok(()), Err)
+    })
+    .await;
+    until("the new member has one", READY_WITHIN, async || new.fencing_token().ok_or("none")).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_key_has_one_owner_from_the_first_round_after_a_crash() {
     let mut seed = Seed::from_env("every_key_has_one_owner");
