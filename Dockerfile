@@ -13,13 +13,14 @@ COPY . .
 # only rebuilds the workspace's own crates. All builds on a machine share these caches, and cargo compares file times.
 # Without `touch`, cargo would reuse the crates of another checkout that was built after these files were changed.
 #
-# The debug information, four fifths of the binary, goes into a separate file, roster.debug. `docker build --target
+# The debug information, most of the binary, goes into a separate file, roster.debug. `docker build --target
 # symbols --output . .` writes this file to the current folder. If it is beside the binary, backtraces have file names
 # and line numbers. Without it, they have only the names of functions.
 RUN --mount=type=cache,id=roster-registry,target=/usr/local/cargo/registry \
     --mount=type=cache,id=roster-target,target=/build/target,sharing=locked \
     find src registry storage api clients cli bench cluster-tests -name '*.rs' -exec touch {} + \
-    && cargo build --profile dist --config 'profile.dist.strip="none"' --locked --bin roster \
+    && cargo build --profile dist --locked --bin roster \
+        --config 'profile.dist.debug="line-tables-only"' --config 'profile.dist.package."*".debug=false' \
     && mkdir -p /image/data /symbols \
     && objcopy --only-keep-debug --compress-debug-sections target/dist/roster /symbols/roster.debug \
     && objcopy --strip-debug --add-gnu-debuglink=/symbols/roster.debug target/dist/roster /image/roster

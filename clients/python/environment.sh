@@ -25,8 +25,10 @@ python=$work/venv/bin/python
 # Builds from copies in the same folder structure, so that no build files are left in the repository.
 mkdir "$work/clients"
 cp -R "$here/../python" "$here/../openstack" "$work/clients"
-"$python" -m pip install --quiet --disable-pip-version-check "$work/clients/$(basename "$here")[test]"
-export PYTHONDONTWRITEBYTECODE=1
+"$python" -m pip install --quiet --disable-pip-version-check --no-compile "$work/clients/$(basename "$here")[test]"
+# Python compiles only the modules that the tests import, a small part of OpenStack, and keeps them in this folder.
+export PYTHONPYCACHEPREFIX=$work/bytecode
+unset PYTHONDONTWRITEBYTECODE
 
 if [[ -n $roster ]]; then
     "$roster" dev --api-port 0 --peer-port 0 --data-dir "$work/data" --log warn >"$work/roster.log" 2>&1 &

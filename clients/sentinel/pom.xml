@@ -62,7 +62,7 @@
           <artifactId>maven-surefire-plugin</artifactId>
           <version>3.2.5</version>
           <configuration>
-            <argLine>-Xmx256m</argLine>
+            <argLine>-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1</argLine>
             <systemPropertyVariables>
               <csp.sentinel.log.dir>${project.build.directory}/sentinel</csp.sentinel.log.dir>
               <JM.LOG.PATH>${project.build.directory}/sentinel</JM.LOG.PATH>

@@ -28,8 +28,9 @@ TOO_WIDE = "return document.documentElement.scrollWidth - document.documentEleme
 # Returns texts whose contrast to their background is below WCAG 2 level AA, with their ratios. Colours are painted to
 # a canvas to get their RGB values, because CSS allows many notations.
 PALE = """
+const context = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
 const painted = colour => {
-    const context = Object.assign(document.createElement('canvas'), { width: 1, height: 1 }).getContext('2d');
+    context.reset();
     context.fillStyle = colour;
     context.fillRect(0, 0, 1, 1);
     return [...context.getImageData(0, 0, 1, 1).data];

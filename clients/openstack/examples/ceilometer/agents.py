@@ -127,7 +127,6 @@ class Agent:
             # ceilometer derives the group of static resources from their hash, which must be the
             # same in all agents.
             "PYTHONHASHSEED": "0",
-            "PYTHONDONTWRITEBYTECODE": "1",
             # stevedore caches entry points in this folder.
             "XDG_CACHE_HOME": str(folder / "cache"),
             "POLLED_FILE": str(self._polled),
