@@ -29,7 +29,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Connection, Request, send};
-use crate::load::{Job, Load, Measured, run_load};
+use crate::load::{Job, Load, Measured, connect, run_load};
 
 /// Connections used by loads with many clients.
 const MANY: usize = 64;
@@ -140,8 +140,10 @@ impl Runner<'_> {
                 continue;
             }
             let measured = async {
+                // The CPU time of TLS handshakes is not part of a load.
+                let connections = connect(self.nodes, &load).await?;
                 let before = cpu_seconds(self.nodes).await?;
-                let running = run_load(self.nodes, &load, self.duration, &self.stop);
+                let running = run_load(connections, &load, self.duration, &self.stop);
                 let measured = during(&load.name, self.duration, running).await?;
                 Ok::<_, String>((measured, cpu_seconds(self.nodes).await? - before))
             };

@@ -56,18 +56,23 @@ impl Measured {
     }
 }
 
-/// Runs a load, with its connections distributed over the nodes. When `stop` is cancelled, each
-/// connection completes its round, so that nothing is created afterwards.
-pub async fn run_load(
-    nodes: &[String],
-    load: &Load,
-    duration: Duration,
-    stop: &CancellationToken,
-) -> Result<Measured, String> {
+/// Opens the connections of a load, distributed over the nodes.
+pub async fn connect(nodes: &[String], load: &Load) -> Result<Vec<Connection>, String> {
     let mut connections = Vec::new();
     for worker in 0..load.connections {
         connections.push(Connection::open(&nodes[worker % nodes.len()]).await?);
     }
+    Ok(connections)
+}
+
+/// Runs a load. When `stop` is cancelled, each connection completes its round, so that nothing is
+/// created afterwards.
+pub async fn run_load(
+    connections: Vec<Connection>,
+    load: &Load,
+    duration: Duration,
+    stop: &CancellationToken,
+) -> Result<Measured, String> {
     let begun = Instant::now();
     let workers: Vec<_> = connections
         .into_iter()

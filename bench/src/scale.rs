@@ -27,7 +27,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::Request;
-use crate::load::{Job, Load, Measured as Loaded, run_load};
+use crate::load::{Job, Load, Measured as Loaded, connect, run_load};
 use crate::scale::figures::{Figure, HEADER, Line, Measured, grouped};
 use crate::scale::fill::{
     FillOptions, HeartbeatLoad, fill, memory_when_idle, send_each, wait_until_idle,
@@ -319,10 +319,11 @@ async fn load(
     servers.ensure_up().await?;
     wait_until_idle(servers).await;
     let load = Load { name: String::new(), connections, per_call, round, job };
+    let connections = connect(&servers.addresses(), &load).await?;
     let before = servers.cpu_seconds();
     // This token is never cancelled: after a signal, the whole measurement is dropped.
     let stop = CancellationToken::new();
-    let loaded = run_load(&servers.addresses(), &load, plan.duration, &stop).await?;
+    let loaded = run_load(connections, &load, plan.duration, &stop).await?;
     let cpu = servers.cpu_seconds() - before;
     if loaded.operations == 0 {
         return Err(format!(

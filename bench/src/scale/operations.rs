@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::MANY;
 use crate::connection::{Request, send};
-use crate::load::{Load, run_load};
+use crate::load::{Load, connect, run_load};
 use crate::scale::fill::wait_until_idle;
 use crate::scale::outage::wait_for_fleet;
 use crate::scale::servers::{NODES, Servers, with_defaults};
@@ -61,12 +61,13 @@ async fn write_during<T>(
     let roster = servers.roster.clone();
     let job = Arc::new(move |worker, call| roster.write(call * MANY + worker));
     let load = Load { name: String::new(), connections: MANY, per_call: 1, round: 1, job };
-    let (addresses, stop) = (servers.addresses(), CancellationToken::new());
+    let connections = connect(&servers.addresses(), &load).await?;
+    let stop = CancellationToken::new();
     let work = async {
         let _stops_the_load = stop.drop_guard_ref();
         work.await
     };
-    let (result, written) = tokio::join!(work, run_load(&addresses, &load, TIME_MAX, &stop));
+    let (result, written) = tokio::join!(work, run_load(connections, &load, TIME_MAX, &stop));
     written.map(|written| (result, written.operations as f64 / written.seconds))
 }
 
