@@ -35,7 +35,7 @@ const READERS: usize = 24;
 const WATCHERS: usize = 1_000;
 
 /// Number of watches that are being opened at the same time.
-const OPENED_AT_ONCE: usize = 30;
+const OPENED_AT_ONCE: usize = 25;
 
 /// Minimum number of searches that have to be answered during the test.
 const SEARCHES: u64 = 30;

@@ -113,7 +113,7 @@ impl Header {
 
     /// Returns the parameters for restoring this file. Tokens that an earlier restore has dropped
     /// are still among the records, and must not return.
-    fn adjust(&self, restore: Restore) -> Restore {
+    fn without_dropped_tokens(&self, restore: Restore) -> Restore {
         let has_tokens = self.restored.is_none_or(|earlier| earlier.restore.keeps_tokens);
         Restore { keeps_tokens: restore.keeps_tokens && has_tokens, ..restore }
     }
@@ -241,7 +241,7 @@ pub(super) fn write_restored(
     let header = Header {
         is_compressed: source.is_compressed,
         restored: Some(Restored {
-            restore: source.adjust(restore),
+            restore: source.without_dropped_tokens(restore),
             backup_hash: source.records_hash(),
         }),
         ..Header::of(version)
@@ -350,7 +350,8 @@ pub(super) fn read(
 pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Catalog, DiskError> {
     let mut input = Checked::new(path, file);
     let header = input.header()?;
-    let (catalog, sum) = read_restored(input, &header, header.adjust(restore), &|_| {})?;
+    let (catalog, sum) =
+        read_restored(input, &header, header.without_dropped_tokens(restore), &|_| {})?;
     catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
     Ok(catalog)
 }
