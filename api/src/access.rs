@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::extract::MatchedPath;
@@ -31,7 +31,7 @@ use smol_str::{SmolStr, ToSmolStr};
 
 use crate::conventions::AUDIT;
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Arrival, ClientAddress, DocumentKey, Reading};
+use crate::extract::{Arrival, ClientConnection, DocumentKey, Reading};
 use crate::options::ApiOptions;
 use crate::registry::{
     BodyAnswer, Consistency, Feed, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget,
@@ -95,11 +95,15 @@ impl Identity {
         extensions: &Extensions,
         options: &ApiOptions,
     ) -> Result<Self, ApiError> {
-        if extensions.get() == Some(&Arrival::AdminSocket) {
+        if arrival(extensions) == Some(Arrival::AdminSocket) {
             return Ok(Self::Local);
         }
-        match (options.authentication, token_text(headers, extensions)) {
-            (Authentication::Off, _) | (Authentication::Optional, None) => {
+        let text = match options.authentication {
+            Authentication::Off => None,
+            Authentication::Optional | Authentication::Required => token_text(headers, extensions),
+        };
+        match (options.authentication, text) {
+            (Authentication::Off | Authentication::Optional, None) => {
                 refuse_foreign_pages(headers, extensions, options.is_local)?;
                 Ok(Self::Anybody)
             }
@@ -143,6 +147,10 @@ impl Identity {
     }
 }
 
+fn arrival(extensions: &Extensions) -> Option<Arrival> {
+    extensions.get::<ClientConnection>().map(|connection| connection.arrival)
+}
+
 /// Returns the text of a request's token. The text is empty if the `Authorization` header cannot be
 /// parsed, so that the request counts as one with a wrong token.
 fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
@@ -183,7 +191,9 @@ fn refuse_foreign_pages(
     extensions: &Extensions,
     is_local: bool,
 ) -> Result<(), ApiError> {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    // Most requests have so few headers that a search takes less time than hashing the name.
+    let text =
+        |name: HeaderName| headers.iter().find(|(known, _)| **known == name)?.1.to_str().ok();
     let host = text(HOST).unwrap_or_default();
     let is_other = |page: &str| {
         let rest = page.split_once("//").map(|(_, rest)| rest);
@@ -248,7 +258,8 @@ impl Caller {
         options: &ApiOptions,
         access: Option<Arc<Access>>,
     ) -> Result<Self, ApiError> {
-        let address = extensions.get().map(|ClientAddress(address)| address.to_canonical());
+        let connection = extensions.get::<ClientConnection>();
+        let address = connection.map(|connection| connection.address.to_canonical());
         let caller = Self::authenticate(headers, extensions, options, access);
         match caller {
             Ok((identity, access)) => Ok(Self { identity, address, access }),
@@ -271,7 +282,7 @@ impl Caller {
         let access = access.unwrap_or_default();
         identity.token(&access)?;
         if options.authentication == Authentication::Optional {
-            if extensions.get() == Some(&Arrival::Plain) {
+            if arrival(extensions) == Some(Arrival::Plain) {
                 options.traffic.count_access(AccessIssue::Plain);
             }
             if identity == Identity::Anybody && !is_health_check(extensions) {
@@ -299,12 +310,9 @@ impl Caller {
         access: &Access,
         judge: impl FnOnce(&Grants) -> Result<T, Missing>,
     ) -> Result<T, ApiError> {
+        static EVERYTHING: LazyLock<Grants> = LazyLock::new(Grants::of_everything);
         let token = self.identity.token(access).map_err(|e| e.with_client(self.address))?;
-        let judged = match token {
-            Some(token) => judge(&token.grants),
-            None => judge(&Grants::of_everything()),
-        };
-        judged.map_err(|missing| {
+        judge(token.map_or(&EVERYTHING, |token| &token.grants)).map_err(|missing| {
             let name = self.name().map(|name| format!("token \"{name}\" may not do this: "));
             let detail = format!("{}{missing}", name.unwrap_or_default());
             ApiError::forbidden(detail).with_client(self.address)

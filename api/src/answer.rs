@@ -8,7 +8,7 @@ use http::{HeaderMap, StatusCode};
 use roster_registry::names::Revision;
 use serde::Serialize;
 
-use crate::conventions::{CONSISTENCY, REVISION};
+use crate::conventions::{CONSISTENCY, REVISION, revision_header};
 use crate::error::ApiError;
 use crate::registry::{Consistency, Encoding};
 use crate::wire::event::Format;
@@ -21,9 +21,13 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const MSGPACK: HeaderValue = HeaderValue::from_static("application/msgpack");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
+/// Room for the headers of most answers, so that their map need not grow.
+const HEADERS: usize = 8;
+
 impl Answer {
     fn new(content_type: HeaderValue, body: Body) -> Self {
         let mut response = Response::new(body);
+        response.headers_mut().reserve(HEADERS);
         response.headers_mut().insert(CONTENT_TYPE, content_type);
         Self(response)
     }
@@ -102,7 +106,7 @@ impl Answer {
 
     /// Sets the revision of this answer.
     pub fn at(mut self, revision: Revision) -> Self {
-        self.0.headers_mut().insert(REVISION, revision.0.into());
+        self.0.headers_mut().insert(REVISION, revision_header(revision));
         self
     }
 

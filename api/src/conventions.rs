@@ -3,12 +3,13 @@
 //! logs failures. It is a single layer, written by hand and not composed of existing ones, because
 //! every heartbeat passes through it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::thread::LocalKey;
 
 use axum::Router;
 use axum::body::Body;
@@ -66,10 +67,36 @@ pub(crate) fn record_read(version: &Version, consistency: Consistency) {
     let _ = STATE_READ.try_with(|read| read.set(Some(state_read)));
 }
 
+/// A number and its header value.
+type NumberHeader = RefCell<(u64, HeaderValue)>;
+
+thread_local! {
+    static LAST_REVISION: NumberHeader = RefCell::new((0, 0.into()));
+    static LAST_TERM: NumberHeader = RefCell::new((0, 0.into()));
+}
+
+/// Returns the value of the header [`REVISION`].
+pub(crate) fn revision_header(revision: Revision) -> HeaderValue {
+    number_header(&LAST_REVISION, revision.0)
+}
+
+/// Returns the value of a header with this number. Reuses the last value if it has the same number,
+/// which saves two allocations.
+fn number_header(last: &'static LocalKey<NumberHeader>, number: u64) -> HeaderValue {
+    last.with_borrow_mut(|last| {
+        if last.0 != number {
+            *last = (number, number.into());
+        }
+        last.1.clone()
+    })
+}
+
 /// The state of the common layer.
 pub(crate) struct Conventions {
     registry: Arc<dyn Registry>,
     traffic: Traffic,
+    /// The value of the header [`NODE`].
+    node: HeaderValue,
     ids: RequestIds,
     retry_after: RetryAfter,
     failures: FailureLog,
@@ -78,9 +105,10 @@ pub(crate) struct Conventions {
 
 impl Conventions {
     pub fn new(registry: Arc<dyn Registry>, traffic: Traffic) -> Self {
-        let ids = RequestIds::new(registry.response_header().node);
+        let id = registry.response_header().node;
+        let (node, ids) = (id.into(), RequestIds::new(id));
         let (failures, denials) = <(FailureLog, FailureLog)>::default();
-        Self { registry, traffic, ids, retry_after: RetryAfter::new(), failures, denials }
+        Self { registry, traffic, node, ids, retry_after: RetryAfter::new(), failures, denials }
     }
 
     /// Wraps all routes in the common layer.
@@ -155,11 +183,11 @@ where
     }
 }
 
-/// Creates the span that puts the request id on all log lines of a request. For heartbeats, the
-/// span exists only at debug level, since creating it costs more than renewing a lease.
+/// Creates the span that puts the request id on all log lines of a request. For frequent
+/// requests, the span exists only at debug level, since creating it costs more than renewing a lease.
 fn span(place: &RouteCounter, request_id: &HeaderValue) -> Span {
     let id = || request_id.to_str().unwrap_or_default();
-    match place.is_of_heartbeats() {
+    match place.is_frequent() {
         true => tracing::debug_span!(target: ACCESS, "request", request_id = id()),
         false => tracing::info_span!(target: ACCESS, "request", request_id = id()),
     }
@@ -222,6 +250,8 @@ where
         let mut response = ready!(polled)?;
         if let Some(begun) = begun.take() {
             finish(&mut response, request_id, begun, *state_read, route_context);
+            let request_id = std::mem::replace(request_id, HeaderValue::from_static("-"));
+            response.headers_mut().insert(REQUEST_ID, request_id);
         }
         Poll::Ready(Ok(response))
     }
@@ -241,13 +271,12 @@ fn finish(
     let read_at = state_read.map_or(response_header.applied, |read| read.revision);
     let revision = error.as_ref().and_then(ApiError::revision).unwrap_or(read_at);
     let headers = response.headers_mut();
-    headers.entry(REVISION).or_insert_with(|| revision.0.into());
+    headers.entry(REVISION).or_insert_with(|| revision_header(revision));
     if let Some(StateRead { consistency, .. }) = state_read {
         headers.insert(CONSISTENCY, HeaderValue::from_static(consistency.word()));
     }
-    headers.insert(NODE, response_header.node.into());
-    headers.insert(TERM, response_header.term.into());
-    headers.insert(REQUEST_ID, request_id.clone());
+    headers.insert(NODE, conventions.node.clone());
+    headers.insert(TERM, number_header(&LAST_TERM, response_header.term));
     let id = || request_id.to_str().unwrap_or_default();
     tracing::debug!(
         target: ACCESS,
@@ -278,7 +307,7 @@ fn finish(
         conventions.denials.log_denial(&error, id(), (begun.method(), place.route()));
     }
     conventions.failures.log(&error, id(), place.route(), &response_header);
-    let body = error.body(id(), &response_header, revision);
+    let body = error.body(id(), conventions.registry.leader(), revision);
     *response.body_mut() = Body::from(body);
 }
 
@@ -294,7 +323,7 @@ pub(crate) fn too_many_connections(
     );
     let error = ApiError::from(Unavailable::Overloaded(why));
     let (status, response_header) = (error.status(), registry.response_header());
-    let body = error.body("-", &response_header, response_header.applied);
+    let body = error.body("-", registry.leader(), response_header.applied);
     let head = format!(
         "HTTP/1.1 {status}\r\ncontent-type: application/problem+json\r\nroster-node: {}\r\n\
          retry-after: {}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",

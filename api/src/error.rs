@@ -12,13 +12,14 @@ use http::StatusCode;
 use roster_registry::catalog::{Catalog, Instance};
 use roster_registry::command::{Outcome, Refusal, Reply};
 use roster_registry::names::{
-    Incarnation, InstanceKey, InvalidName, LockKey, LockKind, Revision, SessionId, ShardSetName,
+    Incarnation, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision, SessionId,
+    ShardSetName,
 };
 use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa::openapi::Ref;
 
-use crate::registry::{HeartbeatError, NodeRefusal, ResponseHeader, SubscribeError, Unavailable};
+use crate::registry::{HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
 
 macro_rules! codes {
     ($(#[doc = $meaning:literal] $name:ident $($set:ident)? = $word:literal, $status:ident;)*) => {
@@ -526,12 +527,7 @@ impl ApiError {
     }
 
     /// Renders the problem document. `revision` is the revision of the answer.
-    pub fn body(
-        &self,
-        request_id: &str,
-        response_header: &ResponseHeader,
-        revision: Revision,
-    ) -> Vec<u8> {
+    pub fn body(&self, request_id: &str, leader: Option<NodeId>, revision: Revision) -> Vec<u8> {
         let p = &*self.0;
         let document = ProblemDocument {
             kind: format_args!("urn:roster:problem:{}", p.code),
@@ -541,7 +537,7 @@ impl ApiError {
             code: &p.code,
             outcome: self.outcome(),
             retryable: self.is_temporary() || p.status == StatusCode::GATEWAY_TIMEOUT,
-            leader: response_header.leader.map(|id| id.to_string()),
+            leader: leader.map(|id| id.to_string()),
             revision: revision.0,
             request_id,
             incarnation: p.incarnation.map(|i| i.0),

@@ -254,13 +254,16 @@ impl Params {
     }
 }
 
-/// The client's address. The HTTP server has to put it into the extensions of each request.
-/// Otherwise the history shows `unknown` as the author of changes without `?by=`.
+/// The connection by which a request reached the node. See
+/// [`ApiService::for_connection`](crate::ApiService::for_connection).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientAddress(pub IpAddr);
+pub struct ClientConnection {
+    /// The client's address.
+    pub address: IpAddr,
+    pub arrival: Arrival,
+}
 
-/// The kind of connection by which a request reached the node. The HTTP server has to put it into
-/// the extensions of each request.
+/// The kind of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrival {
     /// Over TCP without TLS, on a port that also accepts TLS.
@@ -281,8 +284,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Origin {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self(match parts.extensions.get::<ClientAddress>() {
-            Some(ClientAddress(address)) => address.to_canonical().to_smolstr(),
+        Ok(Self(match parts.extensions.get::<ClientConnection>() {
+            Some(connection) => connection.address.to_canonical().to_smolstr(),
             None => SmolStr::new_static("unknown"),
         }))
     }

@@ -36,7 +36,7 @@ mod wire;
 use std::sync::Arc;
 
 pub use access::Authentication;
-pub use extract::{Arrival, ClientAddress};
+pub use extract::{Arrival, ClientConnection};
 pub use machine_refusals::MachineRefusal;
 pub use options::{ApiOptions, SentinelSettings};
 pub use service::ApiService;

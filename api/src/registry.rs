@@ -130,6 +130,9 @@ pub trait Node: Send + Sync + 'static {
     /// Returns the values of the headers that every answer carries. Cheap.
     fn response_header(&self) -> ResponseHeader;
 
+    /// Returns the leader, if this node knows one that has a majority.
+    fn leader(&self) -> Option<NodeId>;
+
     /// Returns this node's own status. Works without a leader.
     fn node(&self) -> NodeStatus;
 
@@ -478,7 +481,6 @@ impl Unavailable {
 pub struct ResponseHeader {
     pub node: NodeId,
     pub term: u64,
-    pub leader: Option<NodeId>,
     /// The last applied revision. Clients see it as `Roster-Revision`.
     pub applied: Revision,
 }

@@ -17,13 +17,14 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
 use http::header::{AUTHORIZATION, HOST};
-use http::{HeaderValue, Method, Request, Uri};
+use http::{Extensions, HeaderValue, Method, Request, Uri};
 use http_body::Body;
 use roster_registry::names::InstanceKey;
 use tower::Service;
 
 use crate::access::{Authentication, GivenSession, PREFIX};
 use crate::conventions::{Conventions, ResponseFuture, RouteContext};
+use crate::extract::ClientConnection;
 use crate::openapi;
 use crate::options::ApiOptions;
 use crate::registry::{Heartbeat, HeartbeatTarget, Registry};
@@ -37,6 +38,8 @@ pub struct ApiService {
     state: Arc<ApiState>,
     of_instances: Arc<RouteContext>,
     of_sessions: Arc<RouteContext>,
+    /// Holds the [`ClientConnection`], if there is one.
+    extensions: Extensions,
 }
 
 type Responding = BoxFuture<'static, Result<Response, Infallible>>;
@@ -54,7 +57,17 @@ impl ApiService {
             of_sessions: RouteContext::new(conventions.clone()),
             router: conventions.wrap(routes),
             state,
+            extensions: Extensions::new(),
         }
+    }
+
+    /// Returns the service for the requests of one connection. Without this call, the history shows
+    /// `unknown` as the author of changes that have neither a token nor `?by=`.
+    #[must_use]
+    pub fn for_connection(&self, connection: ClientConnection) -> Self {
+        let mut service = self.clone();
+        service.extensions.insert(connection);
+        service
     }
 
     /// Returns the counters for heartbeats of instances or of sessions, with the path of their
@@ -86,14 +99,14 @@ where
         // HTTP/2 requests have the host in their URI and no `Host` header. Add the header, because
         // the check against cross-site requests reads it.
         if self.state.options.authentication != Authentication::Required
-            && !request.headers().contains_key(HOST)
             && let Some(host) = request.uri().authority()
+            && !request.headers().contains_key(HOST)
             && let Ok(host) = HeaderValue::try_from(host.as_str())
         {
             request.headers_mut().insert(HOST, host);
         }
         let plain = plain_heartbeat(&request).and_then(|target| {
-            let api = self.state.on_behalf_of(request.headers(), request.extensions()).ok()?;
+            let api = self.state.on_behalf_of(request.headers(), &self.extensions).ok()?;
             let target = match target {
                 PlainTarget::Instance(key) => HeartbeatTarget::Instance { key, incarnation: None },
                 PlainTarget::Session(given) => {
@@ -103,6 +116,9 @@ where
             Some((target, api))
         });
         let Some((target, api)) = plain else {
+            if let Some(connection) = self.extensions.get::<ClientConnection>() {
+                request.extensions_mut().insert(*connection);
+            }
             take_token_from_path(&mut request);
             let uri = without_context_path(request.uri()).or_else(|| without_slash(request.uri()));
             if let Some(uri) = uri {
@@ -183,8 +199,9 @@ fn plain_heartbeat<B: Body>(request: &Request<B>) -> Option<PlainTarget> {
     if let Some(session) = path.strip_prefix("sessions/") {
         return Some(PlainTarget::Session(session.parse().ok()?));
     }
-    let (app, id) = path.strip_prefix("apps/")?.split_once("/instances/")?;
-    if [app, id].iter().any(|name| name.contains(['/', '%'])) {
+    let (app, rest) = path.strip_prefix("apps/")?.split_once('/')?;
+    let id = rest.strip_prefix("instances/")?;
+    if path.contains('%') || id.contains('/') {
         return None;
     }
     Some(PlainTarget::Instance(InstanceKey::new(app.parse().ok()?, id.parse().ok()?)))

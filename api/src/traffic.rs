@@ -267,9 +267,10 @@ impl RouteCounter {
         self.route.get().map_or(UNMATCHED, |route| &route.template)
     }
 
-    /// Returns true for the routes of heartbeats, which get far more requests than all others.
-    pub fn is_of_heartbeats(&self) -> bool {
-        self.route.get().is_some_and(|route| route.is_heartbeat)
+    /// Returns true for the routes of heartbeats and all routes below `/v1/apps/`, which get far
+    /// more requests than all others.
+    pub fn is_frequent(&self) -> bool {
+        self.route.get().is_some_and(|route| route.is_frequent)
     }
 }
 
@@ -281,15 +282,16 @@ fn method_word(method: usize) -> &'static str {
 
 struct Route {
     template: String,
-    is_heartbeat: bool,
+    is_frequent: bool,
     places: [OnceLock<Box<MethodCounters>>; METHODS.len() + 1],
 }
 
 impl Route {
     fn new(template: &str) -> Self {
-        let is_heartbeat = template.ends_with("/heartbeat")
+        let is_frequent = template.starts_with("/v1/apps/")
+            || template.ends_with("/heartbeat")
             || ["/v1/heartbeats", "/registry/machine"].contains(&template);
-        Self { template: template.to_owned(), is_heartbeat, places: Default::default() }
+        Self { template: template.to_owned(), is_frequent, places: Default::default() }
     }
 
     fn count(&self, method: usize, answered: RequestOutcome, took: Duration) {

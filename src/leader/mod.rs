@@ -33,7 +33,7 @@ use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, TypeConfig, alias};
-use roster_storage::version::Published;
+use roster_storage::version::{Published, Version};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio_util::task::TaskTracker;
@@ -161,6 +161,11 @@ impl Leader {
         metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
     }
 
+    /// Returns the newest term that this node knows, whichever node leads in it.
+    pub fn known_term(&self) -> u64 {
+        self.server.borrow_watched().vote.leader_id.term
+    }
+
     /// Returns whether this node leads and has applied all entries of earlier leaders. Until then its
     /// state may be outdated, or even empty while it loads a snapshot.
     pub fn has_newest_state(&self) -> bool {
@@ -169,7 +174,7 @@ impl Leader {
 
     /// Returns the index of the last applied entry, which is this node's revision.
     pub fn applied(&self) -> u64 {
-        self.published.load().revision().0
+        self.published.peek(Version::revision).0
     }
 
     /// Calls `lead` with the term each time that this node becomes leader, until Raft stops. `lead`

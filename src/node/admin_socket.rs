@@ -67,7 +67,7 @@ impl AdminSocket {
                         let address = Ipv4Addr::LOCALHOST.into();
                         let caller =
                             Caller { address, arrival: Arrival::AdminSocket, of_node: false };
-                        serve_http(stream, false, caller, handler, &stop, stop.clone()).await;
+                        serve_http(stream, false, caller, &handler, &stop, stop.clone()).await;
                     });
                 }
                 Ok(_) => tracing::warn!(

@@ -1,21 +1,26 @@
 //! HTTP server: accepts connections and serves them until the node stops.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use axum::Router;
 use axum::response::Response;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hyper::body::Incoming;
-use hyper::service::{Service as _, service_fn};
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
-use hyper_util::service::TowerToHyperService;
+use hyper_util::server::graceful::GracefulConnection;
 use parking_lot::Mutex;
-use roster_api::{Arrival, ClientAddress};
+use roster_api::{ApiService, Arrival, ClientConnection};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
@@ -143,7 +148,7 @@ pub enum Callers {
     Nodes(Arc<Refusals>),
 }
 
-/// HTTP service: a router, or a layer before one.
+/// HTTP service that is always ready for a request.
 pub trait HttpService:
     Service<hyper::Request<Incoming>, Response = Response, Error = Infallible, Future: Send>
     + Clone
@@ -151,20 +156,24 @@ pub trait HttpService:
     + Sync
     + 'static
 {
+    /// Returns the service for the requests of one connection.
+    fn for_connection(&self, connection: ClientConnection) -> Self;
 }
 
-impl<S> HttpService for S where
-    S: Service<hyper::Request<Incoming>, Response = Response, Error = Infallible, Future: Send>
-        + Clone
-        + Send
-        + Sync
-        + 'static
-{
+impl HttpService for ApiService {
+    fn for_connection(&self, connection: ClientConnection) -> Self {
+        Self::for_connection(self, connection)
+    }
 }
 
-/// Serves until `stop` is cancelled, then lets unfinished requests end. Each request carries the
-/// caller's IP as [`ClientAddress`], and its [`Arrival`]. Connections beyond the limit are refused
-/// at once instead of being left to wait, so that the client can try another node.
+impl HttpService for Router {
+    fn for_connection(&self, _: ClientConnection) -> Self {
+        self.clone()
+    }
+}
+
+/// Serves until `stop` is cancelled, then lets unfinished requests end. Connections beyond the
+/// limit are refused at once instead of being left to wait, so that the client can try another node.
 pub async fn serve(
     listener: TcpListener,
     handler: impl HttpService,
@@ -352,7 +361,7 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
         },
         (Encryption::Off | Encryption::Optional(_), protocol) => {
             let http2 = protocol == Protocol::Http2;
-            serve_http(stream, http2, caller, port.handler.clone(), &port.stop, closed).await;
+            serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
         }
     }
 }
@@ -374,7 +383,7 @@ async fn serve_tls(
         (Ok(stream), _) => {
             let http2 = stream.get_ref().1.alpn_protocol() == Some(tls::HTTP2);
             let caller = Caller { arrival: Arrival::Tls, ..caller };
-            serve_http(stream, http2, caller, port.handler.clone(), &port.stop, closed).await;
+            serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
         }
         (Err(why), Callers::Nodes(refusals)) => refusals.note(refused_caller(caller.address, &why)),
         (Err(why), Callers::Clients(_)) => {
@@ -402,38 +411,21 @@ pub async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     http2: bool,
     caller: Caller,
-    handler: impl HttpService,
+    handler: &impl HttpService,
     stop: &CancellationToken,
     closed: CancellationToken,
 ) {
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(Duration::from_millis(STALLED_MS.into())));
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout((!caller.of_node).then_some(HEAD_TIMEOUT))
-        .max_buf_size(CLIENT_BUFFER_BYTES);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(KEEP_ALIVE_EVERY)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(8 << 20)
-        .max_frame_size(256 << 10);
-    let builder = if http2 { builder.http2_only() } else { builder.http1_only() };
-    let handler = TowerToHyperService::new(handler);
-    let has_begun = AtomicBool::new(caller.of_node);
-    let service = service_fn(|mut request: hyper::Request<Incoming>| {
+    let stream = TokioIo::new(Box::pin(stream));
+    let Caller { address, arrival, of_node } = caller;
+    let handler = RefCell::new(handler.for_connection(ClientConnection { address, arrival }));
+    let has_begun = &AtomicBool::new(of_node);
+    let service = service_fn(move |request| {
         has_begun.store(true, Ordering::Relaxed);
-        request.extensions_mut().insert(ClientAddress(caller.address));
-        request.extensions_mut().insert(caller.arrival);
-        handler.call(request)
+        handler.borrow_mut().call(request)
     });
-    let served = builder.serve_connection(TokioIo::new(Box::pin(stream)), service);
-    tokio::pin!(served);
-    let unused = async {
+    let unused = pin!(async {
         tokio::select! {
             () = closed.cancelled() => {}
             () = sleep(HEAD_TIMEOUT) => {}
@@ -441,11 +433,47 @@ pub async fn serve_http(
         if has_begun.load(Ordering::Relaxed) {
             pending::<()>().await;
         }
-    };
+    });
+    if http2 {
+        // On the heap, so that HTTP/1 connections do not need its memory.
+        let mut served = Box::pin(
+            http2::Builder::new(TokioExecutor::new())
+                .timer(TokioTimer::new())
+                .keep_alive_interval(KEEP_ALIVE_EVERY)
+                .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+                .initial_stream_window_size(4 << 20)
+                .initial_connection_window_size(8 << 20)
+                .max_frame_size(256 << 10)
+                .serve_connection(stream, service),
+        );
+        run_connection(served.as_mut(), unused, stop).await;
+    } else {
+        let served = pin!(
+            http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout((!of_node).then_some(HEAD_TIMEOUT))
+                .max_buf_size(CLIENT_BUFFER_BYTES)
+                .serve_connection(stream, service)
+        );
+        run_connection(served, unused, stop).await;
+    }
+}
+
+/// Runs a connection until it ends or `unused` returns. After `stop`, it takes no further request.
+async fn run_connection(
+    mut served: Pin<&mut impl GracefulConnection<Error = hyper::Error>>,
+    unused: Pin<&mut impl Future<Output = ()>>,
+    stop: &CancellationToken,
+) {
+    // `FuturesUnordered` polls its future only after a wake-up. `select!` alone would poll it, and
+    // take its locks, for every request.
+    let mut interrupted = FuturesUnordered::from_iter([stop.run_until_cancelled(unused)]);
     let ended = tokio::select! {
         ended = &mut served => ended,
-        () = unused => return tracing::debug!("connection closed: no request in time"),
-        () = stop.cancelled() => {
+        Some(was_unused) = interrupted.next() => {
+            if was_unused.is_some() {
+                return tracing::debug!("connection closed: no request in time");
+            }
             served.as_mut().graceful_shutdown();
             served.await
         }
@@ -457,7 +485,6 @@ pub async fn serve_http(
 
 #[cfg(test)]
 mod tests {
-    use axum::Router;
     use axum::routing::get;
 
     use super::*;

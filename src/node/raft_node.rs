@@ -154,7 +154,7 @@ impl RaftNode {
     }
 
     pub fn term(&self) -> u64 {
-        self.raft.server_metrics().borrow_watched().vote.leader_id.term
+        self.leader.known_term()
     }
 
     /// Returns all members, each with its status; `None` if it does not answer.

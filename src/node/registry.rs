@@ -233,11 +233,11 @@ impl Registry for Node {
 #[async_trait]
 impl roster_api::registry::Node for Node {
     fn access(&self) -> Option<Arc<Access>> {
-        let version = self.running.get().map(|running| running.published.load());
-        match version.filter(|version| version.revision() > Revision(0)) {
-            Some(version) => Some(version.catalog.access().clone()),
-            None => self.stored_access.clone(),
-        }
+        let access = |version: &Version| {
+            (version.revision() > Revision(0)).then(|| version.catalog.access().clone())
+        };
+        let applied = self.running.get().and_then(|running| running.published.peek(access));
+        applied.or_else(|| self.stored_access.clone())
     }
 
     async fn covered(&self) -> Vec<(Revision, Revision)> {
@@ -283,16 +283,13 @@ impl roster_api::registry::Node for Node {
     }
 
     fn response_header(&self) -> ResponseHeader {
-        let node = self.config.node_id;
-        match self.running.get() {
-            Some(running) => ResponseHeader {
-                node,
-                term: running.term(),
-                leader: running.leaders.leader(),
-                applied: running.published.load().revision(),
-            },
-            None => ResponseHeader { node, term: 0, leader: None, applied: Revision(0) },
-        }
+        let running = self.running.get();
+        let (term, applied) = running.map_or((0, 0), |running| (running.term(), running.applied()));
+        ResponseHeader { node: self.config.node_id, term, applied: Revision(applied) }
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.running.get()?.leaders.leader()
     }
 
     fn is_ready(&self) -> bool {

@@ -40,16 +40,18 @@ pub mod path {
 
 /// Headers of every call, which identify the caller.
 pub mod header {
+    use http::HeaderName;
+
     /// The caller's cluster id; missing while it has none.
-    pub const CLUSTER: &str = "roster-cluster";
+    pub const CLUSTER: HeaderName = HeaderName::from_static("roster-cluster");
     /// The caller's node id and disk id.
-    pub const FROM: &str = "roster-from";
-    pub const FROM_DISK: &str = "roster-from-disk";
+    pub const FROM: HeaderName = HeaderName::from_static("roster-from");
+    pub const FROM_DISK: HeaderName = HeaderName::from_static("roster-from-disk");
     /// Disk id of the called node according to the caller's membership.
-    pub const TO_DISK: &str = "roster-to-disk";
+    pub const TO_DISK: HeaderName = HeaderName::from_static("roster-to-disk");
     /// Log index of a membership that includes the caller. With it, the called node can tell a
     /// caller that was removed from one that was just added.
-    pub const JOINED_AT: &str = "roster-joined-at";
+    pub const JOINED_AT: HeaderName = HeaderName::from_static("roster-joined-at");
 }
 
 /// Probe of another node's identity, sent before a cluster exists and by members whose Raft does

@@ -278,11 +278,15 @@ impl Watches {
 
     /// Dispatches some of the new changes. Returns whether there may be more.
     async fn dispatch_some(&self) -> bool {
+        let newest = self.log.lock().newest();
+        // `newest` is read before this check, so a watcher that is added later finds all changes up
+        // to it in the watch cache.
+        if self.watchers.read().by_topic.is_empty() {
+            self.dispatched.store(newest.0, Ordering::Release);
+            return false;
+        }
         let dispatched = Revision(self.dispatched.load(Ordering::Acquire));
-        let (newest, step) = {
-            let log = self.log.lock();
-            (log.newest(), log.after(dispatched, STEP))
-        };
+        let step = self.log.lock().after(dispatched, STEP);
         let Ok((changes, upto)) = step else {
             wake(&self.skip_dropped_changes()).await;
             return true;
@@ -320,9 +324,6 @@ impl Watches {
     /// events and watchers were checked.
     fn dispatch_change(&self, change: &Arc<Change>, woken: &mut Vec<Arc<Watcher>>) -> usize {
         let watchers = self.watchers.read();
-        if watchers.by_topic.is_empty() {
-            return 0;
-        }
         let mut count = change.events.len();
         for (topic, kinds) in touched(change, &watchers) {
             for watcher in watchers.by_topic[&topic].values() {

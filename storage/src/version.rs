@@ -49,6 +49,11 @@ impl Published {
         self.0.load_full()
     }
 
+    /// Reads from the latest version. Cheaper than [`Self::load`], since it counts no reference.
+    pub fn peek<T>(&self, read: impl FnOnce(&Version) -> T) -> T {
+        read(&self.0.load())
+    }
+
     pub(crate) fn store(&self, version: Arc<Version>) {
         self.0.store(version);
     }

@@ -160,7 +160,7 @@ impl Query {
 }
 
 fn answer(api: &Api, index: Revision, body: Body) -> Answer {
-    let has_leader = api.registry.response_header().leader.is_some();
+    let has_leader = api.registry.leader().is_some();
     let known_leader = HeaderValue::from_static(if has_leader { "true" } else { "false" });
     Answer::json_body(body)
         .header(INDEX, index.0.max(1).into())

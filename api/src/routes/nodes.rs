@@ -148,7 +148,6 @@ pub(super) async fn remove(
 /// Logs who changed the node, since the event history does not contain changes of nodes.
 fn changed(api: &Api, node: NodeId, what: &str) -> HandlerResult {
     api.registry.log_audit(&format!("node {node}: {what}"));
-    let leader = api.registry.response_header().leader;
-    let leader = leader.map(|leader| leader.to_string());
+    let leader = api.registry.leader().map(|leader| leader.to_string());
     Ok(Answer::json(&NodeChanged { node: node.to_string(), leader }))
 }

@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Request;
 use roster_api::registry::Registry;
-use roster_api::{ApiOptions, Arrival, Authentication};
+use roster_api::{AccessIssue, ApiOptions, Arrival, Authentication, ClientConnection};
 use roster_registry::access::Author;
 use roster_registry::command::{AppPolicy, Command, Condition, LEVEL, PutApp};
 use serde_json::{Value, json};
@@ -36,7 +36,10 @@ impl Server {
             .method(method)
             .uri(path)
             .header("content-type", "application/json")
-            .extension(Arrival::AdminSocket);
+            .extension(ClientConnection {
+                address: [127, 0, 0, 1].into(),
+                arrival: Arrival::AdminSocket,
+            });
         let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
         let reply = self.send(request.body(body).expect("a request")).await;
         assert!(reply.status.is_success(), "{line}: {}", reply.text());
@@ -537,4 +540,23 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
     }
     assert_eq!(state(&server), before);
     assert!(answered > 100, "the token is good for something");
+}
+
+#[tokio::test]
+async fn a_cluster_in_transition_counts_the_requests_without_tls() {
+    let options = ApiOptions { authentication: Authentication::Optional, ..ApiOptions::default() };
+    let traffic = options.traffic.clone();
+    let server = Server::with(options);
+    for arrival in [Arrival::Plain, Arrival::Tls, Arrival::PlainPort] {
+        // The heartbeat bypasses the router.
+        for path in ["/v1/apps/pay/instances/a", "/v1/apps/pay/instances/a/heartbeat"] {
+            let connection = ClientConnection { address: [192, 0, 2, 1].into(), arrival };
+            let body = if path.ends_with("heartbeat") { Body::empty() } else { "{}".into() };
+            let request = Request::put(path).extension(connection).body(body);
+            let reply = server.send(request.expect("a request")).await;
+            assert!(reply.status.is_success(), "{path}: {}", reply.text());
+        }
+    }
+    let counts: Vec<_> = traffic.access_issues().collect();
+    assert!(counts.contains(&(AccessIssue::Plain, 2)), "{counts:?}");
 }

@@ -3,8 +3,8 @@
 use crate::support::Server;
 use axum::body::Body;
 use http::Request;
-use roster_api::ClientAddress;
 use roster_api::registry::Unavailable;
+use roster_api::{Arrival, ClientConnection};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 const FLOW: &str = "/v1/apps/pay/documents/flow";
@@ -108,8 +108,9 @@ async fn an_app_with_documents_is_deleted_only_with_cascade() {
 /// Builds a request that carries the client's address, as on a real connection.
 fn from(address: &str, line: &str) -> Request<Body> {
     let (method, path) = line.split_once(' ').expect("a method and a path");
-    let address = ClientAddress(address.parse().expect("an address"));
-    let request = Request::builder().method(method).uri(path).extension(address);
+    let address = address.parse().expect("an address");
+    let connection = ClientConnection { address, arrival: Arrival::PlainPort };
+    let request = Request::builder().method(method).uri(path).extension(connection);
     request.body("1".into()).expect("a request")
 }
 

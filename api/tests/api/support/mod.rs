@@ -19,7 +19,7 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use roster_api::heartbeat_batch::{Batch, Summary};
 use roster_api::registry::*;
-use roster_api::{ApiOptions, ApiService, service};
+use roster_api::{ApiOptions, ApiService, ClientConnection, service};
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::catalog::{At, Catalog};
 use roster_registry::command::{
@@ -417,8 +417,11 @@ impl Node for SingleNode {
     }
 
     fn response_header(&self) -> ResponseHeader {
-        let leader = if self.fail.lock().is_some() { None } else { Some(NODE) };
-        ResponseHeader { node: NODE, term: 1, leader, applied: self.version().revision() }
+        ResponseHeader { node: NODE, term: 1, applied: self.version().revision() }
+    }
+
+    fn leader(&self) -> Option<u64> {
+        self.fail.lock().is_none().then_some(NODE)
     }
 
     fn node(&self) -> NodeStatus {
@@ -529,8 +532,13 @@ impl Server {
         reply
     }
 
-    pub async fn send_unchecked(&self, request: Request<Body>) -> Reply {
-        let response = self.service.clone().oneshot(request).await.expect("infallible");
+    /// Sends a request over the [`ClientConnection`] in its extensions, if it has one.
+    pub async fn send_unchecked(&self, mut request: Request<Body>) -> Reply {
+        let service = match request.extensions_mut().remove::<ClientConnection>() {
+            Some(connection) => self.service.for_connection(connection),
+            None => self.service.clone(),
+        };
+        let response = service.oneshot(request).await.expect("infallible");
         let (parts, body) = response.into_parts();
         let body = body.collect().await.expect("a body").to_bytes().to_vec();
         Reply { status: parts.status, headers: parts.headers, body }
