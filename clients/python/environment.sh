@@ -20,15 +20,11 @@ finish() {
 trap finish EXIT
 trap 'exit 130' HUP INT TERM
 
-"${PYTHON:-python3}" -m venv "$work/venv"
-python=$work/venv/bin/python
 # Builds from copies in the same folder structure, so that no build files are left in the repository.
 mkdir "$work/clients"
 cp -R "$here/../python" "$here/../openstack" "$work/clients"
-"$python" -m pip install --quiet --disable-pip-version-check --no-compile "$work/clients/$(basename "$here")[test]"
-# Python compiles only the modules that the tests import, a small part of OpenStack, and keeps them in this folder.
-export PYTHONPYCACHEPREFIX=$work/bytecode
-unset PYTHONDONTWRITEBYTECODE
+source "$here/../../cluster-tests/python.sh"
+create_python "$work" "$work/clients/$(basename "$here")[test]"
 
 if [[ -n $roster ]]; then
     "$roster" dev --api-port 0 --peer-port 0 --data-dir "$work/data" --log warn >"$work/roster.log" 2>&1 &

@@ -51,7 +51,7 @@ def wait_until(what: str, condition: Callable[[], T | None], timeout: float = TI
         answer = condition()
         if answer:
             return answer
-        time.sleep(0.05)
+        time.sleep(0.1)
     raise AssertionError(f"timed out after {timeout:.0f} seconds waiting until {what}")
 
 

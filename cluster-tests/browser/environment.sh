@@ -39,14 +39,13 @@ finish() {
 trap finish EXIT
 trap 'exit 130' HUP INT TERM
 
-"${PYTHON:-python3}" -m venv "$work/venv"
-python=$work/venv/bin/python
-"$python" -m pip install --quiet --disable-pip-version-check -r "$here/requirements.txt"
+source "$here/../python.sh"
+create_python "$work" -r "$here/requirements.txt"
 
 # Runs Python in the background, so that the shell can handle signals.
 run_python() {
     local status=0
-    PYTHONDONTWRITEBYTECODE=1 ROSTER=$roster TMPDIR=$work "$python" "$@" &
+    ROSTER=$roster TMPDIR=$work "$python" "$@" &
     child=$!
     wait "$child" || status=$?
     child=

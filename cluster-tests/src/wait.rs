@@ -8,6 +8,9 @@ use tokio::time::sleep;
 /// Interval between two probes.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
+/// Interval up to which a long wait slows its probes down, since they keep the nodes busy.
+const LOOK_EVERY_MAX: Duration = Duration::from_millis(100);
+
 /// Probes until `probe` returns `Ok`, and returns its value; panics with the last `Err` after
 /// `limit`.
 pub async fn until<T, E: Display>(
@@ -22,7 +25,7 @@ pub async fn until<T, E: Display>(
             Err(why) if begun.elapsed() >= limit => {
                 panic!("timed out after {limit:?} waiting until {what}: {why}")
             }
-            Err(_) => sleep(LOOK_EVERY).await,
+            Err(_) => sleep((begun.elapsed() / 5).clamp(LOOK_EVERY, LOOK_EVERY_MAX)).await,
         }
     }
 }

@@ -39,7 +39,7 @@ def wait_for(condition: Callable[[], T], what: str, timeout: float = TIMEOUT_SEC
     until = time.monotonic() + timeout
     while not (value := condition()):
         assert time.monotonic() < until, f"timed out waiting for {what}"
-        time.sleep(0.02)
+        time.sleep(0.05)
     return value
 
 

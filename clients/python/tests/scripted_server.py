@@ -18,10 +18,12 @@ TIMEOUT_SECONDS = 20.0
 
 def wait_until(condition: Callable[[], Any], what: str = "the condition") -> None:
     """Waits until the condition is true. Fails after a timeout."""
-    until = time.monotonic() + TIMEOUT_SECONDS
+    begun = time.monotonic()
     while not condition():
-        assert time.monotonic() < until, f"timed out waiting for {what}"
-        time.sleep(0.005)
+        waited = time.monotonic() - begun
+        assert waited < TIMEOUT_SECONDS, f"timed out waiting for {what}"
+        # Long waits check less often, since checks keep the nodes busy.
+        time.sleep(min(0.005 + waited / 10, 0.1))
 
 
 @dataclass

@@ -91,7 +91,7 @@ final class TestCluster implements AutoCloseable {
             } catch (Exception e) {
                 last = e;
             }
-            Thread.sleep(20);
+            Thread.sleep(100);
         }
         throw new AssertionError("not within " + limit + ": " + condition, last);
     }
