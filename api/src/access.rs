@@ -32,26 +32,13 @@ use smol_str::{SmolStr, ToSmolStr};
 use crate::conventions::AUDIT;
 use crate::error::{ApiError, Invalid};
 use crate::extract::{Arrival, ClientConnection, DocumentKey, Reading};
-use crate::options::ApiOptions;
+use crate::foreign_paths::{is_consul_request, is_eureka_route};
+use crate::options::{ApiOptions, Authentication};
 use crate::registry::{
     BodyAnswer, Consistency, Feed, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget,
     HistoryPage, Node, NodeChange, Past, Registry, Renewed, SubscribeError,
 };
-use crate::routes::{consul, eureka};
 use crate::traffic::AccessIssue;
-
-/// Handling of requests without a token.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Authentication {
-    /// Everybody may do everything.
-    #[default]
-    Off,
-    /// Requests without a token may do everything; requests with a token need its grants. Meant for
-    /// open clusters until all of their clients have tokens.
-    Optional,
-    /// Requests without a token only have the grants of the token `anonymous`, if there is one.
-    Required,
-}
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
 /// (`same-origin`) or to another site.
@@ -158,7 +145,7 @@ fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow
     let Some(header) = headers.get(AUTHORIZATION) else {
         return headers
             .get(CONSUL_TOKEN)
-            .filter(|_| consul::is_requested(extensions))
+            .filter(|_| is_consul_request(extensions))
             .map(|header| text(header).into());
     };
     let (scheme, token) = text(header).split_once(' ').unwrap_or_default();
@@ -167,7 +154,7 @@ fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow
     }
     // Eureka's clients cannot send bearer tokens, only the name and password in their URL. The
     // password is the token.
-    let is_of_eureka = || extensions.get::<MatchedPath>().is_some_and(eureka::is_served_at);
+    let is_of_eureka = || extensions.get::<MatchedPath>().is_some_and(is_eureka_route);
     let is_basic = scheme.eq_ignore_ascii_case("basic") && is_of_eureka();
     Some(is_basic.then(|| password(token.trim())).flatten().unwrap_or_default().into())
 }

@@ -29,7 +29,6 @@ use tokio::time::timeout;
 use twox_hash::XxHash64;
 
 use crate::error::{ApiError, Invalid};
-use crate::heartbeat_batch::is_msgpack_array;
 use crate::registry::{Consistency, Encoding};
 use crate::wire::document::DocumentBody;
 use crate::wire::scalar::short_text;
@@ -465,6 +464,11 @@ fn kind_of(headers: &HeaderMap) -> Kind {
     } else {
         Kind::Other
     }
+}
+
+/// Returns whether a msgpack value is an array.
+pub(crate) fn is_msgpack_array(bytes: &[u8]) -> bool {
+    matches!(bytes.first(), Some(0x90..=0x9f | 0xdc | 0xdd))
 }
 
 /// A media type without its parameters.

@@ -11,6 +11,7 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
 
 pub use crate::access::{GivenSession, SessionIds};
+use crate::extract::is_msgpack_array;
 use crate::registry::HeartbeatError;
 pub use crate::registry::{BodyAnswer, Encoding, HeartbeatBatchBody};
 use crate::wire::heartbeat::{FailedHeartbeat, HeartbeatsView};
@@ -121,11 +122,6 @@ impl<'a> Batch<'a> {
     pub fn instances(&self) -> &[InstanceHeartbeat<'a>] {
         self.instances.as_deref().unwrap_or_default()
     }
-}
-
-/// Returns whether a msgpack value is an array.
-pub(crate) fn is_msgpack_array(bytes: &[u8]) -> bool {
-    matches!(bytes.first(), Some(0x90..=0x9f | 0xdc | 0xdd))
 }
 
 /// Parses a msgpack value; `None` if there is extra data after it.

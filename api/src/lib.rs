@@ -16,6 +16,7 @@ mod discovery;
 mod error;
 mod extract;
 mod filter;
+mod foreign_paths;
 pub mod heartbeat_batch;
 mod lists;
 mod long_poll;
@@ -35,10 +36,9 @@ mod wire;
 
 use std::sync::Arc;
 
-pub use access::Authentication;
 pub use extract::{Arrival, ClientConnection};
 pub use machine_refusals::MachineRefusal;
-pub use options::{ApiOptions, SentinelSettings};
+pub use options::{ApiOptions, Authentication, SentinelSettings};
 pub use service::ApiService;
 pub use traffic::AccessIssue;
 pub use wire::sentinel::machine_process;

@@ -3,8 +3,20 @@
 use roster_registry::limits::SENTINEL_TTL_MS;
 use serde_json::{Map, Value};
 
-use crate::access::Authentication;
 use crate::traffic::Traffic;
+
+/// Handling of requests without a token.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Authentication {
+    /// Everybody may do everything.
+    #[default]
+    Off,
+    /// Requests without a token may do everything; requests with a token need its grants. Meant for
+    /// open clusters until all of their clients have tokens.
+    Optional,
+    /// Requests without a token only have the grants of the token `anonymous`, if there is one.
+    Required,
+}
 
 /// Settings of the API, fixed at start.
 #[derive(Clone, Debug)]

@@ -24,7 +24,7 @@ const PAUSE_FACTOR: u32 = 20;
 
 /// The result of the last search.
 #[derive(Default)]
-pub(crate) struct ReusedAddresses(Mutex<Option<Search>>);
+struct ReusedAddresses(Mutex<Option<Search>>);
 
 struct Search {
     revision: Revision,
@@ -51,7 +51,8 @@ impl Api {
         if address.ip.is_empty() || address.port == 0 {
             return Ok(None);
         }
-        let mut last = self.reused_addresses.0.lock().await;
+        let cache = self.cache::<ReusedAddresses>();
+        let mut last = cache.0.lock().await;
         let version = self.registry.newest();
         if !last.as_ref().is_some_and(|last| last.is_recent(version.revision())) {
             match self.run_in_background(search(version)).await {

@@ -22,13 +22,14 @@ use http_body::Body;
 use roster_registry::names::InstanceKey;
 use tower::Service;
 
-use crate::access::{Authentication, GivenSession, PREFIX};
+use crate::access::{GivenSession, PREFIX};
 use crate::conventions::{Conventions, ResponseFuture, RouteContext};
 use crate::extract::ClientConnection;
+use crate::foreign_paths::EUREKA_PATHS;
 use crate::openapi;
-use crate::options::ApiOptions;
+use crate::options::{ApiOptions, Authentication};
 use crate::registry::{Heartbeat, HeartbeatTarget, Registry};
-use crate::routes::{eureka, heartbeats, unknown, unknown_method};
+use crate::routes::{heartbeats, unknown, unknown_method};
 use crate::state::ApiState;
 
 /// The service for the whole API. Clones share its state.
@@ -157,7 +158,7 @@ fn take_token_from_path<B>(request: &mut Request<B>) {
 /// Returns a URI of Eureka's API without the slash at its end; `None` for other URIs. Only some
 /// clients write that slash.
 fn without_slash(uri: &Uri) -> Option<Uri> {
-    let path = uri.path().strip_suffix('/').filter(|path| path.starts_with(eureka::PATHS))?;
+    let path = uri.path().strip_suffix('/').filter(|path| path.starts_with(EUREKA_PATHS))?;
     with_path(uri, path)
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::extract::{FromRef, FromRequestParts};
 use http::request::Parts;
 use http::{Extensions, HeaderMap, StatusCode};
+use parking_lot::Mutex;
 use roster_registry::command::{Command, Reply};
 use roster_registry::names::Revision;
 use roster_storage::version::Version;
@@ -21,10 +22,6 @@ use crate::lists::{self, ListCache, ListId, Page, Paging, Pins};
 use crate::options::ApiOptions;
 use crate::rare_heartbeats::RareHeartbeats;
 use crate::registry::{IfBusy, Node, Registry};
-use crate::reused_addresses::ReusedAddresses;
-use crate::routes::consul::ConsulLists;
-use crate::routes::eureka::EurekaLists;
-use crate::routes::prometheus;
 
 /// The state shared by all requests.
 pub(crate) struct ApiState {
@@ -33,12 +30,9 @@ pub(crate) struct ApiState {
     registry: Arc<dyn Registry>,
     pub options: ApiOptions,
     pub lists: ListCache,
-    /// The encoded scrape targets of each app for Prometheus.
-    pub targets: ListCache,
-    pub consul: ConsulLists,
-    pub eureka: EurekaLists,
     pub pins: Arc<Pins>,
-    pub reused_addresses: ReusedAddresses,
+    /// See [`Self::cache`].
+    caches: Mutex<Extensions>,
     pub rare_heartbeats: RareHeartbeats,
     /// One permit, which is taken while a backup is being sent.
     pub backup_slot: Arc<Semaphore>,
@@ -57,14 +51,17 @@ impl ApiState {
             registry,
             options,
             lists: ListCache::new(lists::encode),
-            targets: ListCache::new(prometheus::encode),
-            consul: ConsulLists::default(),
-            eureka: EurekaLists::default(),
             pins,
-            reused_addresses: ReusedAddresses::default(),
+            caches: Mutex::default(),
             rare_heartbeats: RareHeartbeats::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
         }
+    }
+
+    /// Returns the node's only cache of this type, which is created at its first use. So a cache
+    /// that only one module needs stays private to it.
+    pub fn cache<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.caches.lock().get_or_insert_default::<Arc<T>>().clone()
     }
 
     /// Returns the methods of the node that need no grant. Health checks use them.

@@ -10,11 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::MatchedPath;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header::HeaderName;
-use http::{Extensions, HeaderValue, StatusCode, Uri};
+use http::{HeaderValue, StatusCode, Uri};
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
@@ -28,6 +27,7 @@ use crate::discovery::{Endpoint, Member, array, cached_lists, object, push_item}
 use crate::error::{ApiError, Invalid};
 use crate::extract::{AT_ONCE, App, NOW, form_pairs};
 use crate::filter::Wanted;
+use crate::foreign_paths::is_consul_path;
 use crate::lists::ListCache;
 use crate::long_poll::{Poll, changes_list, in_app, members_changed};
 use crate::openapi::parameters::{ConsulPoll, WhichServices};
@@ -51,7 +51,7 @@ const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The encoded lists of each app.
-pub(crate) struct ConsulLists {
+struct ConsulLists {
     services: ListCache,
     checks: ListCache,
     tags: ListCache,
@@ -210,7 +210,7 @@ async fn of_app(
 )]
 pub(super) async fn health_service(api: Api, App(name): App, uri: Uri) -> HandlerResult {
     of_app(api, name, &uri, |api, catalog, name, app, query| match query.is_all() {
-        true => api.consul.services.encoded(catalog, name, app),
+        true => api.cache::<ConsulLists>().services.encoded(catalog, name, app),
         false => {
             let members = members(catalog, name, app);
             list::<ServiceEntry<'_>>(members.filter(|member| query.matches(member)))
@@ -258,7 +258,7 @@ async fn of_all(
     let version = query.read(&api, Subject::Everything).await?;
     let (index, here) = (version.revision(), api.clone());
     let found = api.run_in_background(async move {
-        cached_lists(lists(&here.consul), &version.catalog, None).await
+        cached_lists(lists(&here.cache()), &version.catalog, None).await
     });
     Ok(answer(&api, index, joined(found.await?)))
 }
@@ -357,48 +357,11 @@ pub(super) async fn leader(api: Api) -> Answer {
     Answer::json(&leader.map_or("", |node| &node.peer))
 }
 
-/// The first segments below `/v1/` of Consul's paths. None of Roster's own paths begins with one of
-/// them.
-const CONSUL_ONLY: [&str; 17] = [
-    "acl",
-    "agent",
-    "catalog",
-    "config",
-    "connect",
-    "coordinate",
-    "discovery-chain",
-    "event",
-    "health",
-    "internal",
-    "kv",
-    "operator",
-    "query",
-    "session",
-    "snapshot",
-    "status",
-    "txn",
-];
-
-/// Returns whether a request is for a path of Consul.
-pub(crate) fn is_requested(extensions: &Extensions) -> bool {
-    extensions.get::<MatchedPath>().is_some_and(|route| is_path(route.as_str()))
-        || extensions.get::<UnservedPath>().is_some()
-}
-
-/// Marks a request for a path of Consul that has no route.
-#[derive(Clone)]
-pub(super) struct UnservedPath;
-
-fn is_path(path: &str) -> bool {
-    let first = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
-    first.is_some_and(|first| CONSUL_ONLY.contains(&first))
-}
-
 /// Returns the answer for a path of Consul that is not served here. The status is 500, because
 /// clients log the text only of answers with this status. After a 404, some clients repeat the
 /// request without a pause.
 pub(super) fn refusal(path: &str) -> Option<Response> {
-    is_path(path).then(|| {
+    is_consul_path(path).then(|| {
         let text = format!(
             "This is Roster, not Consul, and has no {path}. It answers reads of Consul's catalogue and \
              health checks: see docs/discovery/consul.md, also for what to use instead.\n"

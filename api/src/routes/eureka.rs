@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::extract::{FromRequestParts, MatchedPath};
+use axum::extract::FromRequestParts;
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::ACCEPT;
@@ -63,14 +63,6 @@ const HISTORY_TIME_MAX: Duration = Duration::from_secs(1);
 /// A hash that never equals the one that a client computes from its own list. The client then
 /// fetches the whole list.
 const NO_HASH: &str = "INCOMPLETE";
-
-/// Returns whether a route is one of Eureka's.
-pub(crate) fn is_served_at(route: &MatchedPath) -> bool {
-    route.as_str().starts_with(PATHS)
-}
-
-/// The beginning of all paths of Eureka's API.
-pub(crate) const PATHS: &str = "/eureka/";
 
 /// The API for Eureka's clients. Extracting it is an error on a node that does not serve them.
 pub(super) struct Eureka(Api);
@@ -160,7 +152,7 @@ impl Format {
 }
 
 /// The lists in both formats.
-pub(crate) struct EurekaLists {
+struct EurekaLists {
     json: EncodedLists,
     xml: EncodedLists,
     /// For each app, the number of its instances by status.
@@ -314,8 +306,9 @@ async fn applications(api: Api, format: Format, only: Option<AppName>) -> Result
     let version = api.read_even_without_leader(subject).await?;
     let (revision, here) = (version.revision(), api.clone());
     let lists = api.run_in_background(async move {
-        let (lists, only) = (&here.eureka.encoded(format).apps, only.as_ref());
-        let counts = cached_lists(&here.eureka.counts, &version.catalog, only).await;
+        let cache = here.cache::<EurekaLists>();
+        let (lists, only) = (&cache.encoded(format).apps, only.as_ref());
+        let counts = cached_lists(&cache.counts, &version.catalog, only).await;
         (hash(&counts), cached_lists(lists, &version.catalog, only).await)
     });
     let (hash, apps) = lists.await?;
@@ -336,7 +329,8 @@ async fn applications(api: Api, format: Format, only: Option<AppName>) -> Result
 pub(super) async fn delta(Eureka(api): Eureka, format: Format) -> Result<Answer, ApiError> {
     api.registry.authorize(Subject::Everything)?;
     let Delta { revision, hash, apps, .. } = {
-        let mut last = api.eureka.encoded(format).delta.lock().await;
+        let cache = api.cache::<EurekaLists>();
+        let mut last = cache.encoded(format).delta.lock().await;
         let newest = api.registry.newest().revision();
         match last.as_ref().filter(|last| last.is_recent(newest)) {
             Some(recent) => recent.clone(),
@@ -361,7 +355,8 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
     };
     let here = api.clone();
     let encoded = api.run_in_background(async move {
-        let counts = cached_lists(&here.eureka.counts, &version.catalog, None).await;
+        let counts =
+            cached_lists(&here.cache::<EurekaLists>().counts, &version.catalog, None).await;
         (hash(&counts), encode_changes(format, &version.catalog, &changed))
     });
     let (hash, apps) = encoded.await?;

@@ -37,6 +37,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
 use crate::error::ApiError;
+use crate::foreign_paths::UnservedConsulPath;
 use crate::state::{Api, ApiState};
 
 /// Routes requests with any method to a handler. The OpenAPI document only describes the methods
@@ -57,7 +58,7 @@ where
 pub(crate) async fn unknown(State(state): State<Arc<ApiState>>, mut request: Request) -> Response {
     let of_consul = consul::refusal(request.uri().path());
     if of_consul.is_some() {
-        request.extensions_mut().insert(consul::UnservedPath);
+        request.extensions_mut().insert(UnservedConsulPath);
     }
     match state.on_behalf_of(request.headers(), request.extensions()) {
         Ok(_) => of_consul.unwrap_or_else(|| ApiError::unknown_route().into_response()),

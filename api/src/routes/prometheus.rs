@@ -12,6 +12,7 @@ use crate::discovery::{Member, apps, array, cached_lists, push_item};
 use crate::error::ApiError;
 use crate::extract::Params;
 use crate::filter::Wanted;
+use crate::lists::ListCache;
 use crate::openapi::parameters::WhichTargets;
 use crate::openapi::refusals::{READ, Refused};
 use crate::state::Api;
@@ -42,7 +43,9 @@ pub(super) async fn targets(api: Api, mut params: Params) -> HandlerResult {
     let here = api.clone();
     let lists = api.run_in_background(async move {
         match wanted.is_all() {
-            true => Ok(cached_lists(&here.targets, &version.catalog, app.as_ref()).await),
+            true => {
+                Ok(cached_lists(&here.cache::<Targets>().0, &version.catalog, app.as_ref()).await)
+            }
             false => matching(&version, app.as_ref(), &wanted).await.map(|list| vec![list]),
         }
     });
@@ -50,8 +53,17 @@ pub(super) async fn targets(api: Api, mut params: Params) -> HandlerResult {
     Ok(Answer::json_body(array(lists.await?.map_err(too_long)?)))
 }
 
+/// The encoded targets of each app.
+struct Targets(ListCache);
+
+impl Default for Targets {
+    fn default() -> Self {
+        Self(ListCache::new(encode))
+    }
+}
+
 /// Encodes the targets of one app, for [`array`].
-pub(crate) fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
+fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     let mut list = Vec::new();
     for (id, instance) in &app.instances {
         if let Some(member) = Member::of(catalog, name, id, instance) {
