@@ -381,16 +381,15 @@ fn percentile(sorted: &[f64], part: f64) -> f64 {
     sorted.get(at).copied().unwrap_or(f64::NAN)
 }
 
-/// Measures the memory per instance and the time of a restart. `grown` has the memory of each node
-/// without instances, and the number of instances now.
+/// Measures the memory per instance and the time of a restart. `empty` is each node's memory before
+/// any instance was registered, `fleet` the number of instances now.
 async fn memory_and_restart(
     plan: &Plan,
     servers: &mut Servers,
-    grown: (&[u64], usize),
+    (empty, fleet): (&[u64], usize),
     [memory, restart]: [Figure; 2],
     sink: &Sink,
 ) {
-    let (empty, fleet) = grown;
     if plan.wants(&[memory]) {
         let now = memory_when_idle(servers).await;
         let each: Vec<f64> = now

@@ -71,6 +71,9 @@ pub enum Command {
     /// Show which worker owns a key on an app's hash ring; create and delete rings
     Ring(ring::Ring),
     /// Show which worker holds which shard; create and change shard sets
+    ///
+    /// A shard is the work that one registered instance causes, such as polling it. A shard set
+    /// divides the shards of some apps among workers, which are the instances of another app.
     Shards(shards::Shards),
     /// Run a command while holding a lock; show, acquire and release locks
     Lock(lock::Lock),
@@ -78,7 +81,9 @@ pub enum Command {
     Election(election::Election),
     /// Show the nodes, the leader and active alarms; control evictions
     Cluster(cluster::Cluster),
-    /// List, add and remove nodes, choose the leader, and prepare a node for maintenance
+    /// List and remove nodes, choose the leader, and prepare a node for maintenance
+    ///
+    /// To add a node, start it with `roster serve --join`.
     Node(node::Node),
     /// Create and show certificates for the nodes
     Cert(cert::Cert),

@@ -394,7 +394,11 @@ impl RaftNode {
         self.candidacy.set_drained(is_drained);
         let (term, applied) = (self.term(), self.applied());
         match is_drained {
-            true => tracing::warn!(term, applied, "node drained"),
+            true => tracing::warn!(
+                term,
+                applied,
+                "node drained for maintenance: it does not lead and is not ready until `roster node resume` or a restart"
+            ),
             false => tracing::info!(term, applied, "node no longer drained"),
         }
         if !is_drained || self.leader.term().is_none() {
@@ -402,6 +406,7 @@ impl RaftNode {
         }
         self.hand_over(None).await.map_err(|why| {
             self.candidacy.set_drained(false);
+            tracing::warn!("node no longer drained, since no other one takes over the leadership");
             NodeRefusal::NotReady(format!("no other node takes over the leadership: {why}"))
         })
     }
