@@ -293,10 +293,13 @@ impl Client {
         checks_node: bool,
         call: impl Fn(Duration) -> Result<Call, Error>,
     ) -> Result<Answer, Error> {
-        let until = Instant::now() + wait;
+        let begun = Instant::now();
+        let until = begun + wait;
         let mut failover = Failover::new(self, self.limits());
+        // The first request asks for the whole wait, even if this thread is delayed.
+        let mut first = Some(begun);
         loop {
-            let asked = Instant::now();
+            let asked = first.take().unwrap_or_else(Instant::now);
             let left = until.saturating_duration_since(asked).max(wait.min(WAIT_MIN));
             let begin = left.min(LONG_POLL_WAIT) + failover.ask();
             let call = call(left)?.repeatable().on_new_connection();
