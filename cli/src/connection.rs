@@ -19,9 +19,9 @@ const TOKEN: &str = "ROSTER_TOKEN";
 pub struct ConnectionOptions {
     /// API addresses of the nodes, HOST:PORT,… or https://HOST:PORT,…; if one does not answer, the
     /// next is tried. `roster serve` listens on port 7400 [env: ROSTER_ENDPOINT] [default: the
-    /// cluster of `roster login`, else that of `roster dev`]. On a node's machine, set
-    /// ROSTER_DATA_DIR instead of this option and a token: commands then ignore ROSTER_ENDPOINT,
-    /// and use the admin socket in that folder with all rights
+    /// cluster of `roster login`, else that of `roster dev`]. On a node's machine,
+    /// ROSTER_DATA_DIR is enough: without a token and this option, commands use the admin socket
+    /// in that folder, with all rights
     #[arg(long, value_name = "LIST")]
     endpoint: Option<String>,
     #[command(flatten)]

@@ -72,8 +72,8 @@ pub enum Command {
     Ring(ring::Ring),
     /// Show which worker holds which shard; create and change shard sets
     ///
-    /// A shard is the work that one registered instance causes, such as polling it. A shard set
-    /// divides the shards of some apps among workers, which are the instances of another app.
+    /// A shard is a unit of work, and there is one for each registered instance. For example, a shard
+    /// set divides the polling of 1,000 instances among 10 workers.
     Shards(shards::Shards),
     /// Run a command while holding a lock; show, acquire and release locks
     Lock(lock::Lock),
