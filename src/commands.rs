@@ -18,8 +18,8 @@ use roster_cli::completion::{Completion, Manual};
 use roster_cli::output::{FAILED, USAGE, exit, fail};
 use roster_cli::shutdown;
 
-/// Every node allocates and frees many small records. With mimalloc this takes half the CPU time
-/// that it takes with glibc (docs/performance.md).
+/// The global allocator. A node allocates and frees many small records, which takes half as much
+/// CPU time with mimalloc as with glibc's allocator (docs/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

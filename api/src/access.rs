@@ -47,12 +47,11 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The header in which Consul's clients send a token.
 const CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 
-/// The start of every token's text. Programs that search code for leaked secrets recognize tokens
-/// by it.
+/// The prefix of every token's text. Secret scanners recognize leaked tokens by this prefix.
 pub(crate) const PREFIX: &str = "rst_";
 
-/// The sender of a request, and all tokens of the cluster as they were when the sender's grants
-/// were last checked.
+/// The sender of a request. `access` holds the cluster's tokens as of the last check of the
+/// sender's grants, so that a watch repeats the check only after a token has changed.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     identity: Identity,
@@ -138,8 +137,9 @@ fn arrival(extensions: &Extensions) -> Option<Arrival> {
     extensions.get::<ClientConnection>().map(|connection| connection.arrival)
 }
 
-/// Returns the text of a request's token. The text is empty if the `Authorization` header cannot be
-/// parsed, so that the request counts as one with a wrong token.
+/// Returns the text of a request's token, or `None` if the request has no token. If the
+/// `Authorization` header cannot be parsed, the text is empty, so that the request is refused like
+/// one with a wrong token.
 fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
     let text = |header: &'a HeaderValue| header.to_str().unwrap_or_default();
     let Some(header) = headers.get(AUTHORIZATION) else {
@@ -152,8 +152,8 @@ fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(token.trim().into());
     }
-    // Eureka's clients cannot send bearer tokens, only the name and password in their URL. The
-    // password is the token.
+    // Eureka's clients cannot send bearer tokens. They only support basic authentication, with a
+    // name and password from their URL, so the password carries the token.
     let is_of_eureka = || extensions.get::<MatchedPath>().is_some_and(is_eureka_route);
     let is_basic = scheme.eq_ignore_ascii_case("basic") && is_of_eureka();
     Some(is_basic.then(|| password(token.trim())).flatten().unwrap_or_default().into())
@@ -171,14 +171,15 @@ fn is_health_check(extensions: &Extensions) -> bool {
     route.is_some_and(|route| ["/livez", "/readyz"].contains(&route.as_str()))
 }
 
-/// Refuses requests without a token that a browser sends on behalf of another site's page. Browsers
-/// name the page in headers that other clients do not send.
+/// Refuses a request without a token if a browser sent it for a page of another site (cross-site
+/// request forgery). Browsers reveal this in `Sec-Fetch-Site`, `Origin` or `Referer`, which other
+/// clients do not send. With `is_local`, also checks the `Host` header.
 fn refuse_foreign_pages(
     headers: &HeaderMap,
     extensions: &Extensions,
     is_local: bool,
 ) -> Result<(), ApiError> {
-    // Most requests have so few headers that a search takes less time than hashing the name.
+    // Most requests have so few headers that a linear search is faster than a hash lookup.
     let text =
         |name: HeaderName| headers.iter().find(|(known, _)| **known == name)?.1.to_str().ok();
     let host = text(HOST).unwrap_or_default();
@@ -196,8 +197,8 @@ fn refuse_foreign_pages(
                    preserve the Host header";
         return Err(ApiError::forbidden(why));
     }
-    // Sentinel's transports look the node's address up in DNS and send the resulting name as
-    // `Host`.
+    // Sentinel's clients are exempt from the `Host` check: they look up the node's address in DNS
+    // and send the resulting name as `Host`.
     let is_of_sentinel = || {
         extensions.get::<MatchedPath>().is_some_and(|route| route.as_str() == "/registry/machine")
     };
@@ -226,8 +227,8 @@ fn is_of_this_machine(host: &str) -> bool {
         || address.parse::<IpAddr>().is_ok()
 }
 
-/// Creates the error for an unknown token name and for a wrong secret. One error for both does not
-/// tell attackers which names exist.
+/// Creates the error for an unknown token name or a wrong secret. Both cases get the same error, so
+/// that attackers cannot find out which names exist.
 fn wrong_token() -> ApiError {
     ApiError::unauthenticated("this token is not valid: it was revoked, has expired or is misspelt")
 }
@@ -290,8 +291,8 @@ impl Caller {
         }
     }
 
-    /// Runs `judge` with the grants that the caller's token has in `access`. Fails if the token was
-    /// revoked.
+    /// Runs the permission check `judge` on the grants that the caller's token has in `access`.
+    /// Fails if the token was revoked or `judge` reports a missing grant.
     fn judge<T>(
         &self,
         access: &Access,
@@ -307,8 +308,8 @@ impl Caller {
     }
 }
 
-/// The objects that a read concerns. The caller needs the level `read` for the name of each, unless
-/// another level is given below.
+/// The objects that a read accesses. The caller needs a `read` grant for each object's name, unless
+/// the variant says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Subject<'a> {
     Name(&'a str),
@@ -386,8 +387,8 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
     Ok(())
 }
 
-/// The registry as one caller may use it. The methods of [`Node`], which need no grants, are
-/// available through `Deref`.
+/// A wrapper around the registry that checks one caller's grants on every call. The methods of
+/// [`Node`] need no grants and are available through `Deref`.
 #[derive(Clone)]
 pub(crate) struct GuardedRegistry {
     registry: Arc<dyn Registry>,
@@ -418,7 +419,7 @@ impl GuardedRegistry {
         self.registry.access().unwrap_or_else(|| self.caller.access.clone())
     }
 
-    /// Runs `judge` with the caller's present grants.
+    /// Runs the permission check `judge` on the caller's current grants.
     pub fn judge<T>(
         &self,
         judge: impl FnOnce(&Grants) -> Result<T, Missing>,
@@ -440,14 +441,15 @@ impl GuardedRegistry {
         true
     }
 
-    /// Returns the check for session ids in requests that renew or close a session, or add
-    /// something to it.
+    /// Returns the validator of session ids for requests that renew or close a session, or add
+    /// something to a session.
     pub fn session_ids(&self) -> SessionIds {
         self.session_ids_from(Level::Operate)
     }
 
-    /// Returns the check for session ids. A caller with grants of this level for all names may give
-    /// a session's number alone. Others need the full id, which includes a secret code.
+    /// Returns the validator of session ids. A caller who has a grant of `level` for all names may
+    /// identify a session by its number alone. Any other caller needs the full id, which includes a
+    /// secret code.
     pub fn session_ids_from(&self, level: Level) -> SessionIds {
         let access = self.access();
         let is_trusted = self.caller.identity.token(&access).is_ok_and(|token| {
@@ -456,7 +458,7 @@ impl GuardedRegistry {
         SessionIds { key: access.session_key, is_trusted }
     }
 
-    /// Logs that the caller did something that the event history does not contain.
+    /// Writes an audit log line for an action of the caller that the event history does not record.
     pub fn log_audit(&self, what: &str) {
         let by = self.caller.name();
         tracing::info!(target: AUDIT, by = by.as_ref().map(TokenName::as_str), "{what}");
@@ -480,8 +482,9 @@ impl GuardedRegistry {
         if !matches!(outcome.result, Err(Refusal::TokenRestricted(_))) {
             return Ok(outcome);
         }
-        // The leader refused because it knows a newer version of the token, which may still permit
-        // this command. Check the grants again once this node has the newer version, too.
+        // The command was refused because the token was restricted after this node checked it. The
+        // remaining grants may still permit the command, so wait until this node has applied the
+        // restriction, check again and retry.
         let newest = self.registry.read(Consistency::Stale, Some(outcome.revision)).await;
         newest.map_err(ApiError::of_read)?;
         let author = self.author(|grants| command.authorize(grants))?;
@@ -530,8 +533,8 @@ impl GuardedRegistry {
         Ok(self.registry.propose(Command::LeaveQueue(leave), None).await?)
     }
 
-    /// Ends an operator's override of an instance that the caller is about to register, or has
-    /// deregistered.
+    /// Clears the state override of an instance that the caller is about to register, or has
+    /// deregistered. Eureka's clients expect this, so the grant to register (`join`) is enough.
     pub async fn end_override(&self, clear: ClearOverride) -> Result<(), ApiError> {
         self.judge(|grants| grants.require(Level::Join, clear.key.app.as_str()))?;
         self.registry.propose(Command::ClearOverride(clear), None).await?;
@@ -554,8 +557,8 @@ impl GuardedRegistry {
         let Reading { consistency, min_revision } = reading;
         let version = self.registry.read(consistency, min_revision).await;
         let version = version.map_err(ApiError::of_read)?;
-        // If this node was cut off from the cluster, the state that it has just received may revoke
-        // the token.
+        // The read may have caught up on entries that revoke the token, for example after a network
+        // partition. So check the grants again if any token has changed.
         let newest = version.catalog.access();
         if !Arc::ptr_eq(&access, newest) {
             self.caller.judge(newest, |grants| subject.authorize(grants))?;
@@ -622,8 +625,8 @@ impl GuardedRegistry {
     }
 }
 
-/// Describes a command of an operator that creates no event, so that the history does not say who
-/// gave it; `None` for all others.
+/// Returns the audit log text for an operator's command that creates no event, since the history
+/// cannot show who issued such a command. Returns `None` for all other commands.
 fn describe_without_event(command: &Command) -> Option<String> {
     let app = |scope: &Scope| match scope.app() {
         Some(app) => format!("app {app}"),
@@ -643,15 +646,15 @@ fn describe_without_event(command: &Command) -> Option<String> {
     }
 }
 
-/// Checks and creates session ids. The client that opens a session gets the full id: the session's
-/// number and a secret code. All others see the number alone, with which they cannot use the
-/// session.
+/// Validates and formats session ids for one caller. The client that opens a session gets the full
+/// id: the session's number and a secret code. Other clients see only the number, which is not
+/// enough to use the session unless they have grants for all names.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionIds {
     /// The key from which the codes are computed. `None` in a cluster of level 0, whose session ids
     /// have no code.
     key: Option<SessionKey>,
-    /// True if the number alone is enough for the caller.
+    /// True if the caller may use any session by its number alone, without the code.
     is_trusted: bool,
 }
 
@@ -692,7 +695,7 @@ impl FromStr for GivenSession {
 }
 
 impl SessionIds {
-    /// Creates the check for a caller with these grants; `None` stands for a caller who may do
+    /// Creates the validator for a caller with these grants; `None` stands for a caller who may do
     /// everything.
     pub fn of(access: &Access, caller: Option<&Grants>) -> Self {
         let is_trusted = caller.is_none_or(|grants| grants.require_for_all(Level::Operate).is_ok());

@@ -21,7 +21,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const MSGPACK: HeaderValue = HeaderValue::from_static("application/msgpack");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Room for the headers of most answers, so that their map need not grow.
+/// Initial capacity of the header map, large enough that most responses need no reallocation.
 const HEADERS: usize = 8;
 
 impl Answer {
@@ -133,8 +133,9 @@ impl IntoResponse for Answer {
     }
 }
 
-/// 200 with a file, or 304 if the client's copy is current. Browsers revalidate each time, so that a
-/// new version is visible at once; the ETag saves the transfer.
+/// Returns 200 with a file, or 304 if the client's copy is current. `no-cache` makes browsers
+/// revalidate on every use, so they see a new version immediately; the ETag avoids sending an
+/// unchanged file again.
 pub(crate) fn cacheable(
     asked: &HeaderMap,
     tag: &str,

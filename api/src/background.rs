@@ -1,5 +1,6 @@
-//! Long computations run in the background: on threads of low priority, a limited number at once.
-//! They yield to each other regularly, and stop when the client closes the connection.
+//! Background execution of long computations. They run on low-priority threads, and only a limited
+//! number run concurrently. Each computation yields regularly, and stops when its client closes the
+//! connection.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -34,7 +35,7 @@ pub(crate) async fn run<T: Send + 'static>(
     result.await.map_err(|_| Unavailable::Unknown("the background task failed".into()))
 }
 
-/// The error that a computation took longer than its limit.
+/// The error returned when a computation exceeds its time limit.
 pub(crate) struct TimeLimitExceeded;
 
 /// Measures the time a computation uses. Time spent waiting while other tasks run is not counted.
@@ -49,13 +50,13 @@ impl YieldTimer {
         Self::within(TOTAL_MAX)
     }
 
-    /// Sets the limit on the total time.
+    /// Creates a timer that allows the computation at most `total_max` in total.
     pub fn within(total_max: Duration) -> Self {
         Self { step: Instant::now(), used: Duration::ZERO, total_max }
     }
 
-    /// Yields to other tasks if [`STEP`] has passed since the last time. Call this between small
-    /// pieces of work.
+    /// Yields to other tasks if [`STEP`] has passed since the last yield, and fails once the total
+    /// time limit is exceeded. Call this between small pieces of work.
     pub async fn maybe_yield(&mut self) -> Result<(), TimeLimitExceeded> {
         let step = self.step.elapsed();
         if self.used + step > self.total_max {

@@ -1,7 +1,7 @@
-//! The common layer for all routes: adds the headers of every answer (node, term, revision,
-//! request id) and the body of every error, counts requests, sets the request id for log lines, and
-//! logs failures. It is a single layer, written by hand and not composed of existing ones, because
-//! every heartbeat passes through it.
+//! The middleware that wraps all routes. It adds the common response headers (node, term, revision,
+//! request id), writes the body of every error, counts requests, attaches the request id to log
+//! lines, and logs failures. Every heartbeat passes through here, so for speed this is one
+//! hand-written tower layer instead of a stack of generic ones.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -52,9 +52,10 @@ struct StateRead {
 }
 
 tokio::task_local! {
-    /// The version of the state that the current request has read last. Every answer, even a 404,
-    /// names the revision of this version. If it named a newer revision, a client that starts a
-    /// watch there would miss the entries that the node applied between the read and the answer.
+    /// The version of the state that the current request read most recently. Every response, even a
+    /// 404, reports this revision and not the node's newest one. Otherwise a client that starts a
+    /// watch at the reported revision would miss the entries that the node applied between the read
+    /// and the response.
     static STATE_READ: Cell<Option<StateRead>>;
 }
 
@@ -67,7 +68,7 @@ pub(crate) fn record_read(version: &Version, consistency: Consistency) {
     let _ = STATE_READ.try_with(|read| read.set(Some(state_read)));
 }
 
-/// A number and its header value.
+/// A cached number together with its formatted header value.
 type NumberHeader = RefCell<(u64, HeaderValue)>;
 
 thread_local! {
@@ -80,8 +81,8 @@ pub(crate) fn revision_header(revision: Revision) -> HeaderValue {
     number_header(&LAST_REVISION, revision.0)
 }
 
-/// Returns the value of a header with this number. Reuses the last value if it has the same number,
-/// which saves two allocations.
+/// Formats a number as a header value. Reuses the value cached in `last` if the number is
+/// unchanged, which saves two allocations.
 fn number_header(last: &'static LocalKey<NumberHeader>, number: u64) -> HeaderValue {
     last.with_borrow_mut(|last| {
         if last.0 != number {
@@ -183,8 +184,9 @@ where
     }
 }
 
-/// Creates the span that puts the request id on all log lines of a request. For frequent
-/// requests, the span exists only at debug level, since creating it costs more than renewing a lease.
+/// Creates the span that adds the request id to all log lines of a request. On high-traffic routes
+/// such as heartbeats, the span is only enabled at debug level, because creating it costs more than
+/// renewing a lease.
 fn span(place: &RouteCounter, request_id: &HeaderValue) -> Span {
     let id = || request_id.to_str().unwrap_or_default();
     match place.is_frequent() {
@@ -196,8 +198,8 @@ fn span(place: &RouteCounter, request_id: &HeaderValue) -> Span {
 /// The target of log lines about single requests, by which `--log` can select them.
 const ACCESS: &str = "roster::access";
 
-/// The target of log lines about requests that were refused for a missing token or grant, and about
-/// changes of nodes.
+/// The target of audit log lines: requests refused for a missing token or grant, and actions of
+/// operators that the event history does not record.
 pub(crate) const AUDIT: &str = "roster::audit";
 
 /// A request being served.
@@ -311,7 +313,8 @@ fn finish(
     *response.body_mut() = Body::from(body);
 }
 
-/// Renders the HTTP/1 answer for a connection over the limit, after which it is closed.
+/// Renders the raw HTTP/1 response for a connection that exceeds `--max-connections`. The caller
+/// sends the response and closes the connection.
 pub(crate) fn too_many_connections(
     registry: &dyn Registry,
     limit: usize,

@@ -22,11 +22,12 @@ use crate::extract::{AT_ONCE, NOW};
 use crate::lists::{Frames, ListCache};
 use crate::state::Api;
 
-/// Maximum wait for the leader. Some clients of these protocols give up after a few seconds.
+/// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
+/// some Consul and Eureka clients time out after a few seconds.
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 
-/// An instance in a list of these protocols. Instances without `ip` or `port` are left out, since
-/// nobody could connect to them.
+/// An instance as listed for the clients of other registries, such as Consul and Eureka. Instances
+/// without `ip` or `port` are left out, since nobody could connect to them.
 #[derive(Clone, Copy)]
 pub(crate) struct Member<'a> {
     pub app: &'a AppName,
@@ -36,8 +37,8 @@ pub(crate) struct Member<'a> {
     pub endpoint: Endpoint<'a>,
 }
 
-/// The metadata key that stores the status that a Eureka client reports for itself, unless that is
-/// `UP`.
+/// The metadata key for the status that a Eureka client reports for itself. The status `UP` is not
+/// stored.
 pub(crate) const OWN_STATUS: &str = "eureka.status";
 
 /// Parses a status that a Eureka client can report for itself; `None` for `UP` and unknown words.
@@ -58,9 +59,9 @@ impl<'a> Member<'a> {
         Some(Self { app, id, instance, state, endpoint })
     }
 
-    /// Returns the status that the instance reported for itself, such as `STARTING`. Returns `None`
-    /// if the status is `UP` or there is none. Clients should not call an instance with any other
-    /// status.
+    /// Returns the status that the instance reported for itself, such as `STARTING`, or `None` if
+    /// it reported `UP` or nothing. Clients should not call an instance for which this returns
+    /// `Some`.
     pub fn own_status(&self) -> Option<&'static str> {
         self.instance.profile.metadata().get(OWN_STATUS).and_then(own_status)
     }
@@ -92,8 +93,9 @@ impl fmt::Display for Endpoint<'_> {
     }
 }
 
-/// Returns one app, or all. An unknown app gives an empty list and no error, because after an error
-/// clients would go on using their last list, with instances that are gone.
+/// Returns the app `only`, or all apps if `only` is `None`. An unknown app yields an empty list
+/// instead of an error, because after an error clients would keep using their last list, with
+/// instances that are gone.
 pub(crate) fn apps<'a>(
     catalog: &'a Catalog,
     only: Option<&AppName>,
@@ -110,18 +112,18 @@ pub(crate) fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {
     let _ = serde_json::to_writer(list, item);
 }
 
-/// Joins lists, in which each item begins with a comma, to one JSON array.
+/// Joins lists that were built with [`push_item`] into one JSON array.
 pub(crate) fn array(lists: Vec<Bytes>) -> Body {
     joined("[", lists, "]")
 }
 
-/// Joins lists of names and values, in which each name begins with a comma, to one JSON object.
+/// Joins lists of `,"name":value` entries into one JSON object.
 pub(crate) fn object(lists: Vec<Bytes>) -> Body {
     joined("{", lists, "}")
 }
 
-/// Joins lists, in which each item begins with a separator of one byte, and writes them between
-/// `open` and `close`. The first separator is left out.
+/// Concatenates encoded lists between `open` and `close`. Every item must begin with a one-byte
+/// separator; the separator of the very first item is dropped.
 pub(crate) fn joined(open: impl Into<Bytes>, lists: Vec<Bytes>, close: &'static str) -> Body {
     let mut frames = vec![open.into()];
     frames.extend(lists.into_iter().filter(|list| !list.is_empty()));
@@ -132,8 +134,9 @@ pub(crate) fn joined(open: impl Into<Bytes>, lists: Vec<Bytes>, close: &'static 
     Body::new(Frames::new(frames))
 }
 
-/// Returns the encoded lists of one app or of all, and encodes those that are not in the cache.
-/// There is no time limit: each list is encoded only once, so the next request is faster.
+/// Returns the encoded instance list of the app `only`, or the lists of all apps. Lists that are
+/// missing from the cache are encoded and added. There is no time limit, because the work is not
+/// wasted: later requests find the lists in the cache.
 pub(crate) async fn cached_lists(
     cache: &ListCache,
     catalog: &Catalog,
@@ -148,9 +151,10 @@ pub(crate) async fn cached_lists(
 }
 
 impl Api {
-    /// Reads the present state, or this node's memory, however old, if there is no leader. Clients
-    /// of these protocols cannot ask for stale reads, and an old list is more useful to them than
-    /// an error. The header `Roster-Consistency` says which of the two the answer is.
+    /// Tries a linearizable read, and falls back to a stale read if that fails or takes longer than
+    /// [`LEADER_WAIT`]. Clients of other registries cannot ask for stale reads, and an old list is
+    /// more useful to them than an error. The header `Roster-Consistency` reports which kind of
+    /// read was used.
     pub async fn read_even_without_leader(
         &self,
         subject: Subject<'_>,

@@ -1,7 +1,8 @@
-//! The errors that clients get. Only this file knows status codes.
+//! The errors that clients get. This file maps each error to its HTTP status.
 //!
-//! An [`ApiError`] becomes a response without a body; `conventions` writes the problem document
-//! once it knows the request id and the node's state.
+//! An [`ApiError`] first becomes a response without a body. The middleware in `conventions` then
+//! adds the body, an RFC 9457 problem document, because the body needs the request id, the leader
+//! and the revision.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -30,8 +31,8 @@ macro_rules! codes {
             $(#[doc = $meaning] $name,)*
         }
 
-        /// Bit sets that contain one code each. The description of an operation combines them to
-        /// the set of errors that the operation can answer.
+        /// One bit mask per code. A handler's OpenAPI annotation combines the masks with `|` to
+        /// declare the errors that the handler can return.
         pub(crate) mod sets {
             use super::Code;
 
@@ -49,7 +50,7 @@ macro_rules! codes {
                 }
             }
 
-            /// The explanation for people.
+            /// Returns the human-readable explanation of the code.
             pub fn meaning(self) -> &'static str {
                 match self {
                     $(Self::$name => $meaning.trim_ascii(),)*
@@ -182,7 +183,8 @@ struct Problem {
     epoch: Option<Revision>,
     /// The current fencing token, if the request named another one.
     fencing_token: Option<Revision>,
-    /// The lowest revision after which the client may continue, once it has read the list again.
+    /// For `compacted`: the lowest revision from which the client can resume. The client has missed
+    /// changes, so it must first read the list again.
     restart_from: Option<Revision>,
     fields: Vec<FieldError>,
 }
@@ -302,7 +304,8 @@ impl ApiError {
         Self::new(Code::NeedsUpgrade, detail)
     }
 
-    /// The session does not exist, or the caller gave its number without the right code.
+    /// Creates the error for a session that does not exist, or whose id lacks the right secret
+    /// code.
     pub fn not_your_session(id: SessionId) -> Self {
         let detail = format!(
             "there is no session {id} for this caller; it ended, or its full id is needed, which only \
@@ -368,15 +371,15 @@ impl ApiError {
         Self::new(Code::NoScaling, detail)
     }
 
-    /// The revision that the cursor refers to is no longer kept, or the cursor is from another
-    /// node.
+    /// Creates the error for a cursor whose version of the state is no longer kept, or that another
+    /// node issued.
     pub fn compacted(restart_from: Revision) -> Self {
         let detail =
             "this cursor has expired or belongs to another node; list again from the start";
         Self::new(Code::Compacted, detail).with(|p| p.restart_from = Some(restart_from))
     }
 
-    /// The changes after `from` cannot be delivered.
+    /// Creates the error for a failed subscription to the changes after `from`.
     pub fn not_followed(why: SubscribeError, from: Revision) -> Self {
         match why {
             SubscribeError::Unavailable(why) => Self::of_read(why),
@@ -409,7 +412,8 @@ impl ApiError {
         Self::new(Code::StaleToken, detail)
     }
 
-    /// Another request of the same owner left the queue.
+    /// Creates the error for a waiting lock request whose owner was removed from the queue by
+    /// another request.
     pub fn lock_request_given_up(lock: &LockKey) -> Self {
         let detail = format!("another request of this owner left the queue of {lock}");
         Self::new(Code::LockHeld, detail)
@@ -437,9 +441,9 @@ impl ApiError {
         Self::new(Code::NotReady, detail)
     }
 
-    /// Converts the refusal of a command that may name a session. Clients cannot use the private
-    /// session of an instance, so such a session is an unknown one. The error then names the
-    /// instance, which is looked up in `catalog`.
+    /// Converts the refusal of a command that may name a session. A command that names an
+    /// instance's private session is refused with `unknown-session`, although the session exists.
+    /// To avoid confusion, the error's detail then names that instance, looked up in `catalog`.
     pub fn refused(why: Refusal, catalog: &Catalog) -> Self {
         let Refusal::UnknownSession(id) = why else { return Self::from(why) };
         let private = catalog.session(id).filter(|session| session.is_private());
@@ -455,9 +459,10 @@ impl ApiError {
         }
     }
 
-    /// Adds the address and host of the process that has the instance's id now to the errors
-    /// `instance-exists` and `stale-incarnation`. `catalog` is this node's newest state. If it lags
-    /// behind and has an older process, the error stays as it is.
+    /// Extends the errors `instance-exists` and `stale-incarnation` with the address and host of
+    /// the process that now holds the instance id. `catalog` is this node's newest state. If
+    /// `catalog` has a different incarnation than the error names, for example because this node
+    /// lags behind, the error is returned unchanged.
     pub fn naming_owner(self, catalog: &Catalog, key: &InstanceKey) -> Self {
         let because_of_it = [Code::InstanceExists, Code::StaleIncarnation];
         let is_due = because_of_it.iter().any(|code| code.word() == self.code());
@@ -474,14 +479,15 @@ impl ApiError {
         self.with(|p| (p.incarnation, p.detail) = (Some(current), detail))
     }
 
-    /// The leader's reply does not fit the command, which is a bug in Roster. The write may have
-    /// taken effect.
+    /// Creates the error for a reply whose type does not match the command, which is a bug in
+    /// Roster. The write may have taken effect.
     pub fn unexpected(reply: &Reply) -> Self {
         let detail = format!("unexpected response type from the leader: {reply:?}");
         Self::new(Code::Timeout, detail).with(|p| p.unknown = true)
     }
 
-    /// Converts the error of a read, which never has an effect.
+    /// Converts the error of a read. A read changes nothing, so its `outcome` is always `none`,
+    /// even after a timeout.
     pub fn of_read(why: Unavailable) -> Self {
         Self::from(why).with(|p| p.unknown = false)
     }
@@ -564,7 +570,7 @@ pub(crate) struct ProblemDocument<'a> {
     title: String,
     /// The HTTP status.
     status: u16,
-    /// The error and what to do about it, for people.
+    /// A human-readable description of the error and of what to do about it.
     detail: &'a str,
     #[schema(schema_with = any_code)]
     code: &'a str,
@@ -575,8 +581,8 @@ pub(crate) struct ProblemDocument<'a> {
     /// The leader's node id, null if none is known.
     #[schema(required)]
     leader: Option<String>,
-    /// The revision at which the request was refused or the state was read, else the last one applied
-    /// by this node.
+    /// The revision at which the request was refused or the state was read; otherwise the last
+    /// revision that this node applied.
     revision: u64,
     request_id: &'a str,
     /// The current incarnation, with `stale-incarnation` and `instance-exists`.
@@ -595,7 +601,8 @@ pub(crate) struct ProblemDocument<'a> {
     errors: &'a [FieldError],
 }
 
-/// The schema of all codes with their meanings, which `openapi::finish` adds.
+/// Returns a reference to the schema that lists all error codes. `openapi::finish` adds that schema
+/// to the document.
 fn any_code() -> Ref {
     Ref::from_schema_name("Code")
 }
@@ -725,7 +732,7 @@ impl From<Refusal> for ApiError {
     }
 }
 
-/// Describes the process behind an instance, for people.
+/// Describes an instance's process for an error message: incarnation, address and host.
 fn described(live: &Instance) -> String {
     let (profile, incarnation) = (&live.profile, live.incarnation);
     let address = match (profile.ip(), profile.port()) {

@@ -111,8 +111,8 @@ fn bad_path(rejection: PathRejection) -> ApiError {
     Invalid::new("path", rejection.body_text()).into()
 }
 
-/// Maximum number of times that a request may repeat a parameter. Clients that need events of more
-/// apps or locks can ask for those of all.
+/// Maximum number of times that a request may repeat a parameter, such as `?app=`. A client that
+/// needs the events of more apps or locks can subscribe to all of them instead.
 pub(crate) const VALUES_MAX: usize = 1_000;
 
 /// The query parameters. A handler takes the parameters that it knows and then calls
@@ -120,13 +120,13 @@ pub(crate) const VALUES_MAX: usize = 1_000;
 pub(crate) struct Params {
     /// Parameters not taken yet.
     left: Vec<(String, String)>,
-    /// Parameters not taken yet whose value may be any bytes.
+    /// Parameters not taken yet whose value need not be UTF-8, see [`BINARY_PARAMETERS`].
     left_bytes: Vec<(String, Vec<u8>)>,
     taken: Vec<String>,
 }
 
-/// Returns true if a parameter's name may appear in an error code. The names of all known
-/// parameters have this form.
+/// Returns true if a parameter's name is safe to use in the error code `invalid-<name>`: only
+/// lower-case letters and underscores, like the names of all known parameters.
 fn is_word(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
 }
@@ -275,8 +275,8 @@ pub enum Arrival {
     AdminSocket,
 }
 
-/// The address of a client, or `unknown`. Stands for the author of a change if the request names
-/// none.
+/// The client's IP address, or `unknown`. The history records it as the author of a change if the
+/// request has neither a token nor `?by=`.
 pub(crate) struct Origin(pub SmolStr);
 
 impl<S: Send + Sync> FromRequestParts<S> for Origin {
@@ -297,11 +297,11 @@ pub(crate) struct Reading {
     pub min_revision: Option<Revision>,
 }
 
-/// Options for reading the present state.
+/// Options for a linearizable read.
 pub(crate) const NOW: Reading =
     Reading { consistency: Consistency::Linearizable, min_revision: None };
 
-/// Options for reading this node's memory at once, however old.
+/// Options for a stale read, which answers from this node's memory without asking the leader.
 pub(crate) const AT_ONCE: Reading = Reading { consistency: Consistency::Stale, min_revision: None };
 
 /// Decodes text from a form or a query, where `+` is a space. `None` if it is not UTF-8.
@@ -381,7 +381,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Encoding {
     }
 }
 
-/// Returns the encoding in `Accept`, else that of the request's body.
+/// Chooses the encoding of the response: the one that `Accept` names, or else the encoding of the
+/// request's body.
 fn encoding(headers: &HeaderMap) -> Encoding {
     let accepts = |wanted: fn(&str) -> bool| {
         let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
@@ -405,8 +406,8 @@ pub(crate) struct Content {
 enum Kind {
     Json,
     Msgpack,
-    /// `application/x-www-form-urlencoded`. `curl -d` sends JSON with this type, too, so operations
-    /// without a form parse such a body as JSON.
+    /// `application/x-www-form-urlencoded`. `curl -d` also sends JSON with this content type, so
+    /// operations that do not expect a form parse such a body as JSON.
     Form,
     Other,
 }
@@ -552,9 +553,10 @@ impl Content {
         if self.is_empty() { Ok(T::default()) } else { self.json_or_msgpack() }
     }
 
-    /// Returns the idempotency key with a digest of the request, if the client sent one. The digest
-    /// includes the caller's name: another caller with the same key must not get the first caller's
-    /// answer, which may have a secret session id.
+    /// Returns the request's idempotency key, if there is one, with a digest that detects reuse of
+    /// the key for a different request. The digest includes the caller's name: another caller with
+    /// the same key must not get the first caller's response, which may contain a secret session
+    /// id.
     pub fn once(&self, caller: Option<TokenName>) -> Result<Option<Once>, Invalid> {
         let Some(key) = &self.idempotency_key else { return Ok(None) };
         let invalid = |why: String| Invalid::new("idempotency-key", why);
@@ -585,7 +587,7 @@ impl Content {
 }
 
 fn from_json<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ApiError> {
-    // serde would accept an array as well, and take its items for the fields in order.
+    // serde would also deserialize a struct from an array, assigning items to fields by position.
     if bytes.trim_ascii_start().starts_with(b"[") {
         return Err(Invalid::new("body", "must be a JSON object").into());
     }
@@ -654,8 +656,8 @@ fn quoted_after(text: &str, before: &str) -> Option<String> {
     rest.split_once('`').map(|(name, _)| name.to_owned())
 }
 
-/// Returns the name of the innermost field on the path to an error. Inside fields with arbitrary
-/// keys, such as `metadata`, it is the name of that field.
+/// Returns the name of the innermost field on the path to a parse error. Stops at fields such as
+/// `metadata`, so that the keys inside them are not reported as field names.
 fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
     let mut name = None;
     for segment in path.iter() {
@@ -669,7 +671,8 @@ fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
     name
 }
 
-/// Parses one item of a batch. Returns the code and detail of an error, which fails only this item.
+/// Parses one item of a batch. On failure, returns the error's code and detail; the other items of
+/// the batch are not affected.
 pub(crate) fn item_from_json<'a, T: Deserialize<'a>>(raw: &'a str) -> Result<T, (String, String)> {
     if raw.starts_with('[') {
         let invalid = Invalid::new("item", "must be a JSON object");

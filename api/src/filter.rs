@@ -1,12 +1,12 @@
-//! Filters for lists: `?filter=`, a CEL expression over the fields of an instance, `?q=`, plain
-//! text, and `?state=`.
+//! Filters for lists: `?filter=` (a CEL expression over the fields of an instance), `?q=` (a
+//! plain-text search) and `?state=`.
 //!
-//! Filters are untrusted, so their cost is bounded before they run: length, nesting of brackets
-//! before parsing, size and depth after parsing, and no nested loops (`all`, `exists`, ...).
-//! Parsing happens on a thread with a large stack, because the parser recurses: on a worker thread,
-//! a malicious expression would overflow the stack and crash the process. Unknown names and
-//! functions are errors with their position. If the evaluation fails for an instance, for example
-//! because a metadata key is missing, the instance does not match.
+//! Filters are untrusted, so their cost is bounded before they run. Length and nesting of brackets
+//! are checked before parsing; size and depth are checked afterwards, and nested loops (`all`,
+//! `exists`, ...) are rejected. The parser is recursive and runs on its own thread with a large
+//! stack: on a worker thread, a malicious expression would overflow the stack and crash the
+//! process. Unknown names and functions are reported with their position. If the evaluation fails
+//! for an instance, for example because a metadata key is missing, the instance does not match.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,7 +29,7 @@ const FILTER_BYTES_MAX: usize = 1024;
 const FILTER_BRACKETS_MAX: usize = 12;
 const FILTER_DEPTH_MAX: usize = 48;
 
-/// Maximum number of nodes in the parsed expression, which bounds the work per instance.
+/// Maximum number of nodes in the syntax tree, which bounds the work per instance.
 const FILTER_NODES_MAX: usize = 256;
 
 /// Maximum length of a search text.
@@ -39,7 +39,8 @@ const SEARCH_BYTES_MAX: usize = 256;
 /// bytes, even in debug builds.
 const PARSER_STACK_BYTES: usize = 16 * 1024 * 1024;
 
-/// Maximum number of nodes that a loop evaluates for each entry of the metadata.
+/// Maximum number of syntax tree nodes in the body of a loop (`all`, `exists`, ...). This limit is
+/// lower than [`FILTER_NODES_MAX`] because the body may run once per metadata entry.
 const LOOP_NODES_MAX: usize = 48;
 
 const METADATA: &str = "metadata";
@@ -171,7 +172,7 @@ fn compile(source: &str) -> Result<Program, Invalid> {
     })
 }
 
-/// Limits the nesting of brackets, since the parser's time grows fast with it.
+/// Rejects deeply nested brackets, since parsing time grows steeply with the nesting depth.
 fn brackets_within(source: &str) -> Result<(), String> {
     let mut depth = 0usize;
     for (at, c) in source.char_indices() {

@@ -43,7 +43,7 @@ pub struct InstanceHeartbeat<'a> {
     /// Renews the instance only if this is its current incarnation.
     #[serde(default, deserialize_with = "incarnation")]
     pub incarnation: Option<Incarnation>,
-    /// The acked epoch of the ring of the instance's app.
+    /// The newest epoch of its app's ring that the instance acknowledges having applied.
     #[serde(default, deserialize_with = "revision")]
     pub acked_epoch: Option<Revision>,
 }
@@ -96,7 +96,8 @@ impl<'a> Batch<'a> {
     /// the request then parses the body again to report the error.
     pub fn read(body: &'a HeartbeatBatchBody) -> Option<Self> {
         let batch: Self = match body.encoding {
-            // serde would accept an array as well, and take its items for the fields in order.
+            // serde would also deserialize a struct from an array, assigning items to fields by
+            // position.
             Encoding::Json if body.bytes.trim_ascii_start().starts_with(b"[") => return None,
             Encoding::Json => serde_json::from_slice(&body.bytes).ok()?,
             Encoding::Msgpack if is_msgpack_array(&body.bytes) => return None,
@@ -146,7 +147,8 @@ impl Summary {
         *shortest = interval.min(*shortest);
     }
 
-    /// Adds the stable epochs of the rings whose epochs a heartbeat acked.
+    /// Adds the stable epoch of each ring for which a heartbeat acknowledged an epoch. A ring's
+    /// stable epoch is the newest one that all of its instances have acknowledged.
     pub fn add_stable_epochs(
         &mut self,
         stable_epochs: impl IntoIterator<Item = (AppName, Revision)>,

@@ -5,8 +5,8 @@
 //! of 4xx. This crate has no access to Raft, disks or other nodes.
 //!
 //! [`service`] is the entry point. `wire` holds the JSON types, `routes` the handlers, one file per
-//! resource, and `state` what they share. Only `error` knows status codes, and `conventions` adds
-//! the common headers to every answer and the body to every error.
+//! resource, and `state` the state that the handlers share. `error` maps errors to status codes,
+//! and `conventions` adds the common headers to every answer and the body to every error.
 
 mod access;
 mod answer;
@@ -46,16 +46,16 @@ pub use wire::sentinel::machine_process;
 use registry::Registry;
 use retry_after::RetryAfter;
 
-/// Creates the service for the whole API, to be served on any listener. Any `Host` header is
-/// accepted, because Sentinel's clients send the name that their DNS resolver returns for the node.
-/// Only a node that serves just its own machine checks the header.
+/// Creates the service for the whole API, to be served on any listener. The `Host` header is only
+/// validated if [`ApiOptions::is_local`] is set. Otherwise any host name is accepted, because
+/// Sentinel's clients send whatever name their DNS resolver returns for the node.
 pub fn service(registry: Arc<dyn Registry>, options: ApiOptions) -> ApiService {
     ApiService::new(registry, options)
 }
 
-/// Returns a function that renders the HTTP/1 answer for a connection over `limit`: an `overloaded`
-/// error, after which the connection is closed. The `Retry-After` differs between the answers, so
-/// that the clients do not all return at once.
+/// Returns a function that renders the raw HTTP/1 response, an `overloaded` error, for a connection
+/// that exceeds `limit`. The caller then closes the connection. `Retry-After` varies between
+/// responses, so that the clients do not all reconnect at the same time.
 pub fn too_many_connections(registry: Arc<dyn Registry>, limit: usize) -> impl Fn() -> Vec<u8> {
     let retry_after = RetryAfter::new();
     move || conventions::too_many_connections(&*registry, limit, &retry_after)

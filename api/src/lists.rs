@@ -32,11 +32,11 @@ use crate::wire::scalar::unix_ms;
 /// Default page size.
 pub(crate) const LIMIT_DEFAULT: usize = 500;
 
-/// Maximum page size; more is `invalid-limit`.
+/// Maximum page size. A larger `?limit=` is refused with `invalid-limit`.
 pub(crate) const LIMIT_MAX: usize = 10_000;
 
-/// Maximum number of versions of the state that are kept for cursors, since each takes memory.
-/// Above it, the least recently used version is dropped, and its cursor gets the error 410
+/// Maximum number of versions of the state that cursors can pin, since each version takes memory.
+/// At the limit, the least recently used version is dropped, and requests with its cursor get 410
 /// `compacted`.
 const PINS_MAX: usize = 256;
 
@@ -47,7 +47,7 @@ const PIN_IDLE: Duration = Duration::from_secs(60);
 /// encodes it again.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Approximate size of an entry of the cache without its name and its list.
+/// Approximate overhead of a cache entry in bytes, excluding the app's name and the encoded list.
 const ENTRY_BYTES: usize = 128;
 
 /// Maximum number of instances, and maximum time, that a search processes before it yields to other
@@ -55,8 +55,8 @@ const ENTRY_BYTES: usize = 128;
 const SEARCH_STEP: usize = 500;
 const SEARCH_STEP_TIME: Duration = Duration::from_millis(5);
 
-/// Maximum time for one page of a search. A search with few matches returns a short page after this
-/// time, because clients give up after some seconds and other searches wait.
+/// Maximum time spent on one page of a search. After this time, the search returns a partial page
+/// with a cursor, so that the client does not time out and queued searches can run.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 
 /// The identity of a list. A cursor is only valid for the list that returned it.
@@ -102,8 +102,8 @@ impl Paging {
         self.cursor.as_deref()
     }
 
-    /// Starts the list after an item, in the newest version. `line` is the item as this list's
-    /// cursors write it.
+    /// Applies `?after=`: the page starts after the given item, in the newest version of the state.
+    /// `line` is the item's key in the format that this list's cursors use.
     pub fn start_after(&mut self, line: Option<String>) -> Result<(), Invalid> {
         if line.is_some() && self.cursor.is_some() {
             return Err(Invalid::new("after", "and cursor exclude each other"));
@@ -112,8 +112,8 @@ impl Paging {
         Ok(())
     }
 
-    /// Checks that this is the first page of a list, for long polls. Later pages show the revision
-    /// of the first one, which never changes.
+    /// Fails unless the request is for the first page of a list. Long polls require this, because a
+    /// cursor pins its pages to one revision, so they would never change.
     pub fn is_first(&self) -> Result<(), Invalid> {
         match self.cursor.as_ref().or(self.after.as_ref()) {
             None => Ok(()),
@@ -174,7 +174,7 @@ impl Page {
         &self.version.catalog
     }
 
-    /// Returns the name to start after.
+    /// Parses the key of the item after which this page starts; `None` for the first page.
     pub fn after<N>(
         &self,
         name: impl Fn(String) -> Result<N, InvalidName>,
@@ -188,7 +188,8 @@ impl Page {
         self.pins.text(number, last)
     }
 
-    /// Returns the cursor for the page after the matches, if there may be more.
+    /// Returns the cursor for the next page of a search, or `None` if the search reached the end of
+    /// the list.
     pub fn cursor_after(&self, matches: &Matches) -> Option<String> {
         matches.continue_after.as_ref().map(|key| self.cursor(&cursor_of_key(key)))
     }
@@ -206,7 +207,8 @@ impl Page {
         (taken, next_cursor)
     }
 
-    /// Answers with a list made of `items`, the cursor for the next page, and the revision.
+    /// Builds the JSON response. `list` creates the body from the items, the cursor for the next
+    /// page and the revision.
     pub fn answer<V, L: Serialize>(
         &self,
         list: impl FnOnce(Vec<V>, Option<String>, Revision) -> L,
@@ -313,8 +315,8 @@ fn read_cursor(cursor: &str) -> Option<(String, u64, String)> {
 /// An instance with its key, as an item of a list of instances or shards.
 type Line<'a> = (&'a AppName, &'a InstanceId, &'a Arc<Instance>);
 
-/// The matching instances of one page, and the instance after which the next page begins, if there
-/// may be more.
+/// One page of search results. `continue_after` is the instance after which the next page starts,
+/// or `None` at the end of the list.
 pub(crate) struct Matches {
     pub keys: Vec<InstanceKey>,
     pub continue_after: Option<InstanceKey>,
@@ -403,8 +405,8 @@ fn of_app<'a>(
     instances.map(move |(id, instance)| (name, id, instance))
 }
 
-/// Encodes an instance for a cursor. The length of the app's name comes first and says where the
-/// name ends. A separator could not, because names may contain any character.
+/// Encodes an instance's key for a cursor. The app's name is prefixed with its length, because any
+/// separator character could also occur in a name.
 pub(crate) fn cursor_of_key(key: &InstanceKey) -> String {
     format!("{}/{}{}", key.app.as_str().len(), key.app, key.id)
 }
@@ -481,8 +483,8 @@ impl ListCache {
     }
 }
 
-/// Encodes the list of an app with the opening bracket and without the closing one, which
-/// [`list_body`] adds.
+/// Encodes the instances of an app as the start of a response, `{"instances":[...`. [`list_body`]
+/// appends the rest, which contains the revision and so cannot be cached.
 pub(crate) fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     let mut bytes = b"{\"instances\":[".to_vec();
     for (at, (id, instance)) in app.instances.iter().enumerate() {
@@ -508,7 +510,7 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    /// None of the frames may be empty.
+    /// Creates a body from `frames`, none of which may be empty.
     pub fn new(frames: Vec<Bytes>) -> Self {
         let bytes = frames.iter().map(|frame| frame.len() as u64).sum();
         Self { left: frames.into_iter(), bytes }

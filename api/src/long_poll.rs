@@ -52,10 +52,10 @@ impl Params {
     }
 }
 
-/// Returns the revision at which an app's policy last changed. Returns `None` if this does not tell
-/// whether the app has changed after `index`; [`Api::await_change`] then reads the events. That is
-/// so for a missing app, which may have been deleted after `index`. It is also so if only instances
-/// have changed, because their number in each state may still be the same.
+/// Returns the revision at which an app's policy last changed. Returns `None` if the state alone
+/// does not show whether the app changed after `index`; [`Api::await_change`] then checks the
+/// events. This happens in two cases: the app is missing, and may have been deleted after `index`;
+/// or only its instances changed, which may or may not have changed the counts per state.
 pub(crate) fn app_changed(version: &Version, name: &AppName, index: Revision) -> Option<Revision> {
     let record = &version.catalog.app(name)?.record;
     let is_known = record.revision > index || record.members_changed <= index;
@@ -71,8 +71,9 @@ pub(crate) fn changes_app(event: &Event) -> bool {
     }
 }
 
-/// Returns the revision at which an app's instances last changed. With a filter, returns `None` if
-/// instances have changed after `index`: the state does not tell whether a matching one did.
+/// Returns the revision at which an app's instances last changed. Returns `None` if the app is
+/// missing, or if the list is filtered and instances changed after `index`: only the events show
+/// whether a changed instance matches the filter.
 pub(crate) fn members_changed(
     version: &Version,
     name: &AppName,
@@ -83,9 +84,9 @@ pub(crate) fn members_changed(
     (wanted.is_all() || changed <= index).then_some(changed)
 }
 
-/// Returns the revision of an instance's last change. Returns `None` if the instance may have been
-/// removed after `index`, or its override may have changed: the state does not tell when this
-/// happened.
+/// Returns the revision of an instance's last change if that is after `index`, or a revision up to
+/// `index` if no instance of the app has changed since. Otherwise returns `None`: the instance may
+/// have been removed or its override changed, and only the events show when.
 pub(crate) fn instance_changed(
     version: &Version,
     key: &InstanceKey,
@@ -113,8 +114,8 @@ pub(crate) fn document_changed(
 }
 
 /// Returns the epoch of the shard set if it is at most `index`, which means that no assignment has
-/// changed since. Otherwise returns `None`: the state does not tell whether a later change affected
-/// this worker, nor when a missing worker left.
+/// changed since. Otherwise, or if the worker is missing, returns `None`: only the events show
+/// whether a change affected this worker, or when the worker left.
 pub(crate) fn worker_changed(
     version: &Version,
     set: &ShardSetName,
@@ -127,9 +128,10 @@ pub(crate) fn worker_changed(
 }
 
 impl Api {
-    /// Waits until an event after the poll's index matches `interest` and `matters`, or until the
-    /// wait is over. Returns early if some events after the index are no longer available. `known`
-    /// returns the revision of the last change, if the state tells it.
+    /// Waits until an event after the poll's index passes both `interest` and `matters`, or until
+    /// the poll times out. Returns early if some events after the index are no longer available.
+    /// `known` is a shortcut that avoids reading old events: it returns the revision of the last
+    /// relevant change, or `None` if the state alone does not show that revision.
     pub async fn await_change(
         &self,
         poll: Poll,
@@ -152,8 +154,8 @@ impl Api {
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
         let mut feed = match self.registry.follow(interest.clone(), after, poll.wait).await? {
             Ok(feed) => feed,
-            // Some changes are no longer available. The caller reads the current state after this
-            // function in any case.
+            // Some changes are no longer available, so assume that the result has changed. The
+            // caller then answers with the current state.
             Err(SubscribeError::Compacted { .. }) => return Ok(()),
             Err(why) => return Err(ApiError::not_followed(why, after)),
         };
@@ -175,8 +177,8 @@ impl Api {
     }
 }
 
-/// Returns true if an event changes the list of an app's documents, or of its matching instances. A
-/// new policy of the app changes neither.
+/// Returns true if an event changes an app's list of documents, or its list of instances filtered
+/// by `wanted`. A change of the app's policy affects neither list.
 pub(crate) fn changes_list(event: &Event, wanted: &Wanted) -> bool {
     let policy = matches!(event, Event::AppPut { created: false, .. });
     !policy && matching(event, wanted).is_some()

@@ -1,6 +1,6 @@
-//! Refused heartbeats of Sentinel's transports, which are the clients that report machines to
-//! Sentinel's dashboard. Refusals have status 200, which transports take for success. So only this
-//! node's log and metrics say why a machine is missing.
+//! Counts and logs refused heartbeats from Sentinel's transports, the client libraries that report
+//! machines to Sentinel's dashboard. A refusal has HTTP status 200, which a transport treats as
+//! success. So only this node's log and metrics show why a machine is missing.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,15 +12,16 @@ use smol_str::SmolStr;
 /// Time after which the same refusal of a machine is logged again.
 const LOGGED_EVERY: Duration = Duration::from_secs(60 * 60);
 
-/// Maximum number of refusals that are remembered as logged. Above it, new refusals are counted but
-/// not logged, until some of the remembered ones are older than [`LOGGED_EVERY`].
+/// Maximum number of logged refusals that are remembered to suppress duplicate log lines. At the
+/// limit, new refusals are counted but not logged until older entries expire after
+/// [`LOGGED_EVERY`].
 const LOGGED_MAX: usize = 1_000;
 
 /// The reason why a heartbeat was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MachineRefusal {
     InvalidApp,
-    /// The transport sent a host name or another text that is no IP address.
+    /// The transport sent a host name, or some other text that is not an IP address.
     InvalidIp,
     InvalidPort,
     /// The transport sent port -1, because its command port is not open yet.

@@ -1,8 +1,8 @@
-//! The OpenAPI document, generated from the code. The descriptions of operations are in the
-//! comments of their handlers, those of schemas at the types of bodies, those of parameters at
-//! their extractors, and those of errors in the table of codes in `error`.
+//! The OpenAPI document, generated from the code. Operations are described in the doc comments of
+//! their handlers, schemas on the body types, parameters in `parameters`, and errors in the table
+//! of codes in `error`.
 //!
-//! `routes` registers each route together with its description, so there is none without the other.
+//! `routes` registers each route together with its description, so every route is documented.
 //! `finish` adds the parts that all operations have in common: headers and error answers.
 
 mod finish;
@@ -30,7 +30,7 @@ use refusals::{OVERLOADED, Refused};
 use schemas::{Name, Number, ReasonText, Replicas, SessionText, ShardText, Tag, TokenText};
 use shapes::WatchLine;
 
-/// The general part of the document.
+/// The top-level parts of the document: title, description, tags and shared schemas.
 #[derive(OpenApi)]
 #[openapi(
     info(

@@ -11,8 +11,8 @@ pub enum Authentication {
     /// Everybody may do everything.
     #[default]
     Off,
-    /// Requests without a token may do everything; requests with a token need its grants. Meant for
-    /// open clusters until all of their clients have tokens.
+    /// Requests without a token may do everything; requests with a token are limited to its grants.
+    /// Meant as a transition while the clients of a cluster are being given tokens.
     Optional,
     /// Requests without a token only have the grants of the token `anonymous`, if there is one.
     Required,
@@ -22,9 +22,9 @@ pub enum Authentication {
 #[derive(Clone, Debug)]
 pub struct ApiOptions {
     pub authentication: Authentication,
-    /// True if the node listens only for clients on its own machine. It then refuses requests whose
-    /// `Host` is another name, since a web page may have sent them through a browser (DNS
-    /// rebinding).
+    /// True if the node listens only for clients on its own machine. The node then refuses requests
+    /// without a token unless their `Host` is `localhost` or an IP address, because a malicious web
+    /// page could send such requests through a browser (DNS rebinding).
     pub is_local: bool,
     /// Maximum size of a request body in bytes; larger ones get 413 `too-large`.
     pub body_bytes_max: usize,
@@ -58,9 +58,9 @@ impl Default for ApiOptions {
     }
 }
 
-/// The settings of Sentinel's dashboard that affect its HTTP answers, in milliseconds. Sentinel's
-/// dashboard also uses them to remove machines; in Roster, machines are only removed after their
-/// TTL.
+/// The settings of Sentinel's dashboard that affect its HTTP answers. All are durations in
+/// milliseconds. Sentinel's dashboard also uses these settings to remove machines, whereas Roster
+/// removes a machine only when its TTL expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentinelSettings {
     /// `sentinel.dashboard.unhealthyMachineMillis`
@@ -147,8 +147,8 @@ impl SentinelSettings {
         !self.app_rule(newest_ago_ms, self.remove_app_no_machine_ms)
     }
 
-    /// Returns false for an app without machines, true for one with a healthy machine, and
-    /// otherwise whether the latest heartbeat is newer than the threshold.
+    /// Returns whether an app counts as active: it has machines, and either `threshold_ms` is 0
+    /// (off), a machine is healthy, or the latest heartbeat is less than `threshold_ms` old.
     fn app_rule(&self, newest_ago_ms: Option<u64>, threshold_ms: u64) -> bool {
         newest_ago_ms
             .is_some_and(|ago| threshold_ms == 0 || self.healthy(ago) || ago < threshold_ms)

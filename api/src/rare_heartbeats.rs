@@ -1,7 +1,7 @@
-//! Finds Sentinel machines that send heartbeats less often than their TTL requires. Such a machine
-//! is evicted after each heartbeat and registered again by the next one. The time between its
-//! registrations is its heartbeat interval, from which a sufficient TTL follows. Ordinary
-//! heartbeats cost nothing extra.
+//! Detects Sentinel machines whose heartbeat interval is longer than their TTL. Such a machine is
+//! evicted after each heartbeat and registered again by the next one. The time between its
+//! registrations therefore equals its heartbeat interval, from which this module computes a TTL
+//! that is long enough. Only registrations are tracked, so ordinary heartbeats cost nothing extra.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -19,8 +19,8 @@ const REMEMBERED: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of machines that are remembered. New ones are ignored until some are forgotten.
 const MACHINES_MAX: usize = 10_000;
 
-/// The last registration of each machine. A transport always sends its heartbeats to the same node,
-/// so each node sees all registrations of its machines.
+/// The last registration of each machine. This table need not be replicated: a Sentinel client
+/// always sends its heartbeats to the same node, so that node sees all of its registrations.
 #[derive(Default)]
 pub(crate) struct RareHeartbeats(Mutex<HashMap<InstanceKey, LastRegistration>>);
 
@@ -30,7 +30,7 @@ struct LastRegistration {
     interval: Option<Duration>,
 }
 
-/// The regular interval at which a machine registers again and again.
+/// The heartbeat interval of a machine that keeps being evicted and registered again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RareInterval {
     pub interval: Duration,
@@ -40,9 +40,9 @@ pub(crate) struct RareInterval {
 }
 
 impl RareHeartbeats {
-    /// Records that an unknown machine has registered. Returns the interval between its
-    /// registrations if that is regular, which means that the last two intervals differ by less
-    /// than a tenth.
+    /// Records that a heartbeat registered a machine that was not in the registry. Returns the
+    /// interval between the machine's registrations if the interval is regular, that is, if the
+    /// last two intervals differ by less than 10 %.
     pub fn registered(&self, key: &InstanceKey, now: Instant) -> Option<RareInterval> {
         let mut machines = self.0.lock();
         if machines.len() >= MACHINES_MAX {

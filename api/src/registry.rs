@@ -56,7 +56,8 @@ pub trait Registry: Node {
         min_revision: Option<Revision>,
     ) -> Result<Arc<Version>, Unavailable>;
 
-    /// Returns this node's newest version at once, even if it lags behind the leader.
+    /// Returns this node's newest version of the state without waiting. The version may lag behind
+    /// the leader.
     fn newest(&self) -> Arc<Version>;
 
     /// Renews one session. Between receiving the heartbeat and answering `Ok`, the leader confirms
@@ -92,9 +93,9 @@ pub trait Registry: Node {
 /// method needs a grant.
 #[async_trait]
 pub trait Node: Send + Sync + 'static {
-    /// Returns the newest tokens that this node knows, or `None` on a new node without state. Works
-    /// without a leader and while the state is loading. Cheap. Each change of a token gives another
-    /// `Arc`, so comparing pointers finds changes.
+    /// Returns the newest tokens that this node knows, or `None` on a new node without state. The
+    /// call is cheap, and works without a leader and while the state is loading. Every change to a
+    /// token creates a new `Arc`, so callers can detect changes with `Arc::ptr_eq`.
     fn access(&self) -> Option<Arc<Access>>;
 
     /// Asks the leader for the last heartbeat of each session. The answers are in the order of the
@@ -104,14 +105,14 @@ pub trait Node: Send + Sync + 'static {
         sessions: Vec<SessionId>,
     ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable>;
 
-    /// Returns the ranges of revisions in which this node has every change, each as its first and
-    /// last revision, in ascending order.
+    /// Returns the revision ranges for which this node's event history is complete, as pairs of
+    /// first and last revision in ascending order.
     async fn covered(&self) -> Vec<(Revision, Revision)>;
 
-    /// Returns the revision after which the history has all changes since a wall-clock time, given
-    /// in milliseconds since 1970; 0 if no kept change is that old. The clocks of successive
-    /// leaders may differ by minutes, so a change counts as at least as late as all changes before
-    /// it.
+    /// Returns the revision to start after in order to read all changes since `wall_ms`
+    /// (milliseconds since 1970), or 0 if the history has no change that old. The clocks of
+    /// successive leaders may differ by minutes, so timestamps can go back. A change with an older
+    /// timestamp than an earlier change is treated as having that earlier change's timestamp.
     async fn revision_since(&self, wall_ms: u64) -> Revision;
 
     /// Returns the last revision in the history whose time is before a wall-clock time, given in
@@ -145,17 +146,18 @@ pub trait Node: Send + Sync + 'static {
     /// Expensive: never call it on a thread that serves heartbeats.
     fn metrics(&self, form: Exposition) -> String;
 
-    /// Returns the thresholds at which this node would slow evictions down if it led.
+    /// Returns this node's self-preservation thresholds, which only take effect while it is the
+    /// leader.
     fn self_preservation_settings(&self) -> SelfPreservationSettings;
 
     /// Returns the status of all members, after asking each with a short timeout.
     async fn cluster(&self) -> ClusterStatus;
 
-    /// Returns samples of the cluster's load, oldest first, as far as this node remembers.
+    /// Returns the recent samples of the cluster's load that this node keeps, oldest first.
     fn samples(&self) -> Vec<Sample>;
 
-    /// Returns the changes of the desired number of workers of a shard set, oldest first, as far as
-    /// this node remembers.
+    /// Returns the recent changes of a shard set's desired number of workers that this node keeps,
+    /// oldest first.
     fn desired_workers(&self, set: &ShardSetName) -> Vec<DesiredWorkers>;
 }
 
@@ -182,8 +184,8 @@ impl Exposition {
 pub enum IfBusy {
     /// Waits briefly if the queue is short, else fails with [`Unavailable::Overloaded`].
     Refuse,
-    /// Waits in the queue however long it is, because the work belongs to an answer whose beginning
-    /// was already sent.
+    /// Waits regardless of the queue's length. Meant for work on a response that is already being
+    /// streamed and can no longer be refused with an error status.
     Wait,
 }
 
@@ -245,9 +247,9 @@ pub struct HistoryPage {
     /// Changes in the requested order, each with at least one event that matches the filter. May be
     /// empty although there are more.
     pub changes: Vec<Arc<Change>>,
-    /// The revision up to which this call has read, inclusive. With `newest_first`, the revision
-    /// down to which it has read, exclusive. If this is where the call started, the next changes
-    /// are still being written: call again.
+    /// The position at which the next call continues: the revision up to which this call has read
+    /// (inclusive) or, with `newest_first`, down to which it has read (exclusive). If the position
+    /// has not moved, the next changes are still being written, and the caller should try again.
     pub reached: Revision,
 }
 
@@ -276,13 +278,13 @@ pub struct Heartbeat {
     /// A number that the client sends, which the leader stores with the time of the heartbeat.
     /// Sentinel's dashboard shows it as `heartbeatVersion`.
     pub mark: Option<i64>,
-    /// For each ring, the newest epoch that the sender has applied. The sender no longer uses any
-    /// key that belongs to another instance at this epoch.
+    /// For each ring, the newest epoch that the sender has applied. By acknowledging an epoch, the
+    /// sender confirms that it has stopped working on keys that other instances own at that epoch.
     #[serde(default)]
     pub acked_epochs: Vec<(AppName, Revision)>,
-    /// The process that sent the heartbeat, if it describes itself. The leader uses the description
-    /// to notice when several processes use the same instance id. Nodes encode heartbeats without
-    /// field names, so only the last field may be left out.
+    /// The process that sent the heartbeat, if it identifies itself. The leader uses this to detect
+    /// several processes that share one instance id. This field must stay last: nodes encode
+    /// heartbeats without field names, so only the last field can be omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sender: Option<Box<Sender>>,
 }
@@ -312,8 +314,9 @@ pub enum HeartbeatTarget {
         key: InstanceKey,
         incarnation: Option<Incarnation>,
     },
-    /// The session of an instance, renewed by another process that has reached the instance. Such a
-    /// heartbeat does not change the instance's `last_heartbeat`.
+    /// The session of an instance, renewed on the instance's behalf by another process that was
+    /// able to reach it (`observed=true`). Such a heartbeat does not change the instance's
+    /// `last_heartbeat`.
     Observed {
         key: InstanceKey,
         incarnation: Option<Incarnation>,
@@ -344,19 +347,20 @@ pub struct HeartbeatBatchBody {
     pub encoding: Encoding,
     #[serde(serialize_with = "write_bytes", deserialize_with = "read_bytes")]
     pub bytes: Bytes,
-    /// The token whose grants the leader checks; `None` if the caller may do everything. Nodes
-    /// encode this struct without field names, so only the last field may be left out.
+    /// The token whose grants the leader checks; `None` if the caller may do everything. This field
+    /// must stay last: nodes encode the struct without field names, so only the last field can be
+    /// omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caller: Option<TokenName>,
 }
 
 impl HeartbeatBatchBody {
-    /// Returns true if the first byte is that of a JSON object or a MessagePack map. This cheap
-    /// check keeps other bodies away from the leader.
+    /// Returns true if the body starts like a JSON object or a MessagePack map. This cheap check
+    /// avoids forwarding obviously invalid bodies to the leader.
     pub(crate) fn begins_as_a_batch(&self) -> bool {
         match self.encoding {
             Encoding::Json => self.bytes.trim_ascii_start().starts_with(b"{"),
-            // The first bytes of maps: small ones, and those whose length takes two or four bytes.
+            // The MessagePack markers fixmap, map 16 and map 32.
             Encoding::Msgpack => matches!(self.bytes.first(), Some(0x80..=0x8f | 0xde | 0xdf)),
         }
     }
@@ -385,12 +389,13 @@ pub struct Renewed {
     pub session: SessionId,
     /// The TTL advertised to the client, with the leader's TTL scaling applied.
     pub ttl_ms: u64,
-    /// Stable epochs of the rings whose epochs the heartbeat acked. All instances of a ring have
-    /// acked its stable epoch, so an instance may use the keys that it owns since then.
+    /// The stable epoch of each ring for which the heartbeat acknowledged an epoch. The stable
+    /// epoch is the newest one that all instances of the ring have acknowledged. An instance that
+    /// gained a key at epoch E may use the key once the stable epoch is at least E.
     #[serde(default)]
     pub stable_epochs: Vec<(AppName, Revision)>,
-    /// True if several processes send heartbeats for this instance. Only noticed for processes that
-    /// describe themselves.
+    /// True if several processes send heartbeats for this instance. The leader can only detect this
+    /// if the heartbeats include [`Heartbeat::sender`].
     #[serde(default)]
     pub is_shared: bool,
 }
@@ -415,13 +420,14 @@ pub enum HeartbeatError {
     Forbidden(String),
 }
 
-/// The leader's record of the last heartbeat that a session sent itself.
+/// The leader's record of a session's last heartbeat, not counting heartbeats that other processes
+/// sent on its behalf (`observed=true`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastHeartbeat {
-    /// Time of the last heartbeat by the leader's wall clock, milliseconds since 1970. A new leader
-    /// reports the time of its election until the first heartbeat.
+    /// Time of the last heartbeat, in milliseconds since 1970 on the leader's wall clock. Until a
+    /// new leader receives a heartbeat for the session, it reports the time of its election.
     pub wall_ms: u64,
-    /// Time since the last heartbeat by the leader's monotonic clock, milliseconds.
+    /// Milliseconds since the last heartbeat, measured on the leader's monotonic clock.
     pub ago_ms: u64,
     /// The number that the client sent with that heartbeat, see [`Heartbeat::mark`].
     pub mark: Option<i64>,
@@ -431,14 +437,15 @@ pub struct LastHeartbeat {
     pub is_observed: bool,
 }
 
-/// Reasons why a node could not serve. Always 503 or 504, except [`Unavailable::TooLarge`].
+/// Reasons why a node could not serve a request. The HTTP status is 503 or 504, except for
+/// [`Unavailable::TooLarge`] (413) and [`Unavailable::NeedsUpgrade`] (409).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// Nothing was done, because there is no leader to ask.
     #[error("no leader is known or reachable: {0}")]
     NoLeader(String),
-    /// Nothing was done. The node is starting or joining, or the other nodes do not accept its
-    /// vote.
+    /// Nothing was done, because the node cannot serve at the moment, for example while it is
+    /// starting, joining or stopping.
     #[error("this node is not ready: {0}")]
     NotReady(String),
     /// Nothing was done, because the node is overloaded.
@@ -451,7 +458,8 @@ pub enum Unavailable {
     /// Nothing was done, because some nodes have versions that cannot read the command.
     #[error("{0}")]
     NeedsUpgrade(String),
-    /// The leader changed or the connection broke: the command may still take effect, once.
+    /// The leader changed or the connection broke. The command may still take effect, but at most
+    /// once.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
     /// No answer in time; the outcome of a write is unknown.
@@ -497,7 +505,7 @@ pub enum Role {
     Outside,
 }
 
-/// A change of a node's part in the cluster.
+/// An operator's change to a node's role or membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeChange {
     /// Makes the node the leader.
@@ -506,12 +514,13 @@ pub enum NodeChange {
     Remove { shrink: bool },
 }
 
-/// The reason why a change of a node's part in the cluster was refused.
+/// The reason why a [`NodeChange`] or a drain was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum NodeRefusal {
     #[error("the cluster has no node {0}")]
     UnknownNode(NodeId),
-    /// With this change, the cluster would stop at once or when one more node fails.
+    /// With this change, the cluster would lose its majority immediately or when one more node
+    /// fails.
     #[error("{0}")]
     QuorumAtRisk(String),
     /// The node is a standby, drained, stopping or catching up, or its disk is full.
@@ -540,16 +549,17 @@ pub struct NodeStatus {
     pub commit: u64,
     pub applied: u64,
     pub state_hash: u64,
-    /// Log index and state hash, for the last indexes divisible by 1,024, oldest first.
+    /// Recent pairs of log index and state hash, oldest first. A hash is recorded at every index
+    /// divisible by 1,024, so that nodes can be compared at the same index (invariant S9).
     pub state_hashes: Vec<(u64, u64)>,
     pub version: &'static str,
     /// The checks of `/readyz`; the node is ready if all are `Ok`.
     pub checks: Vec<Check>,
-    /// CPU time of this process so far, seconds.
+    /// CPU time in seconds that this process has used so far.
     pub cpu_seconds: f64,
-    /// Resident memory of this process, bytes.
+    /// Resident memory of this process in bytes.
     pub memory_bytes: u64,
-    /// Progress of loading the state after a start, as text for people.
+    /// Human-readable progress of loading the state after a start.
     pub loading: Option<String>,
 }
 
@@ -576,8 +586,8 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// Returns whether the cluster can go on without a node: a majority of the voters would remain
-    /// that answer and are not drained.
+    /// Returns whether the cluster keeps its majority if node `id` stops. Only the other voters
+    /// that respond and are not drained count towards the majority.
     pub fn may_stop(&self, id: NodeId) -> bool {
         let voters = || self.nodes.iter().filter(|node| node.votes);
         let is_up = |node: &ClusterNode| node.answer.as_ref().is_some_and(|a| !a.is_drained);
@@ -609,7 +619,7 @@ pub struct ClusterNodeAnswer {
     pub level: u32,
     #[serde(default)]
     pub is_drained: bool,
-    /// Wall clock when the node last sent a complete backup, milliseconds since 1970; `None` if it
+    /// Time at which the node last sent a complete backup, in milliseconds since 1970; `None` if it
     /// has sent none since its start.
     #[serde(default)]
     pub backup_served_at_ms: Option<u64>,
@@ -625,7 +635,8 @@ pub struct SelfPreservationSettings {
     /// within the window.
     pub app_threshold_percent: u64,
     pub window_ms: u64,
-    /// Number of instances of one app that may expire within the window, whatever their percentage.
+    /// Number of instances of one app that may expire within the window without starting
+    /// self-preservation, even if they exceed `app_threshold_percent`.
     pub min_instances: u64,
     /// Time within which all expired instances are evicted during self-preservation.
     pub evict_within_ms: u64,
@@ -634,8 +645,8 @@ pub struct SelfPreservationSettings {
 }
 
 impl SelfPreservationSettings {
-    /// Number of instances of all apps together that may expire within the window, whatever their
-    /// percentage.
+    /// Returns the number of instances across all apps that may expire within the window without
+    /// starting self-preservation, even if they exceed `threshold_percent`.
     pub fn min_instances_of_all(&self) -> u64 {
         self.min_instances * 3
     }
@@ -680,7 +691,7 @@ pub struct Alarm {
     pub code: SmolStr,
     /// Wall clock, milliseconds since 1970.
     pub since_ms: u64,
-    /// The cause, the place and the remedy, for people.
+    /// A human-readable description of what is wrong, where, and how to fix it.
     pub detail: String,
 }
 

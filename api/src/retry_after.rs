@@ -1,39 +1,43 @@
 //! The `Retry-After` of refused requests.
 //!
-//! With equal delays, clients that were refused at the same moment would all return at the same
-//! moment. So their delays are spread over some seconds. The more clients were refused recently,
-//! the more seconds, so that a node can cheaply refuse all those that return within one second. The
-//! longest delay stays below the TTL, because clients must return before their leases expire.
+//! With equal delays, clients that were refused at the same moment would all retry at the same
+//! moment. So the delays are spread over several seconds. The more clients were refused recently,
+//! the wider the spread, which keeps the retries per second low enough for the node to handle. The
+//! longest delay stays below the default TTL, because clients must retry before their leases
+//! expire.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use roster_registry::limits::TTL_MS_DEFAULT;
 
-/// Maximum number of clients told to return within one second.
+/// Target rate of retries: the spread of the delays grows by one second for this many refused
+/// clients.
 const PER_SECOND: u64 = 5_000;
 
 /// The delays are spread over at least this many seconds. Most temporary conditions are over by
 /// then.
 const SPAN_MIN: u64 = 2;
 
-/// Maximum delay in seconds. Any refused request may be a heartbeat. After an outage, each lease
-/// gets its full TTL from the election of the new leader on, so clients that were refused just
-/// before must return well within the TTL. Otherwise they would all expire at once.
+/// Maximum delay in seconds. Any refused request may be a heartbeat. After an outage, the new
+/// leader gives every lease one full TTL, counted from its election. Clients that were refused just
+/// before the election must retry well within that TTL, or their leases would all expire together.
 const SPAN_MAX: u64 = 12;
 
 const _: () = assert!(SPAN_MAX * 1_000 < TTL_MS_DEFAULT, "waiting this long would lose the lease");
 
-/// The golden ratio as a fraction of 2^64. Consecutive multiples of it are spread evenly over the
-/// whole range, wherever they start.
+/// The fractional part of the golden ratio, scaled to 2^64. Any run of consecutive multiples of
+/// this number (wrapping) is spread evenly over the range of `u64`, which spreads the delays evenly
+/// without a random number generator.
 const GOLDEN_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Chooses the delays for the clients that a node refuses. Each node has one.
 #[derive(Debug)]
 pub(crate) struct RetryAfter {
     since: Instant,
-    /// The time at which the last refused client would return if [`PER_SECOND`] of them returned
-    /// each second. Counted from `since` in steps of 1 / `PER_SECOND` seconds.
+    /// The end of an imaginary queue of refused clients that drains at [`PER_SECOND`]: the time at
+    /// which the last client would leave the queue, in units of 1 / `PER_SECOND` seconds after
+    /// `since`. The queue's length in seconds determines the spread of the delays.
     last: AtomicU64,
     count: AtomicU64,
 }
@@ -68,7 +72,8 @@ mod tests {
 
     use super::*;
 
-    /// Refuses `crowd` clients at once, and returns the number of clients for each delay.
+    /// Refuses `crowd` clients at the same instant, and returns the number of clients for each
+    /// delay.
     fn told(retry_after: &RetryAfter, now: u64, crowd: u64) -> BTreeMap<u64, u64> {
         (0..crowd).fold(BTreeMap::new(), |mut told, _| {
             *told.entry(retry_after.next_at(now)).or_default() += 1;

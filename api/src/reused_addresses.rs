@@ -2,8 +2,9 @@
 //! address cannot tell which of the instances answered, so heartbeats with `observed=true` are
 //! refused for all of them.
 //!
-//! The search goes through all instances in the background, and only runs when such heartbeats
-//! arrive. An index would cost memory and time with every registration.
+//! The search scans all instances in the background, and only runs when heartbeats with
+//! `observed=true` arrive. An index by address would instead cost memory and time on every
+//! registration.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -19,7 +20,8 @@ use crate::background::{TimeLimitExceeded, YieldTimer};
 use crate::error::ApiError;
 use crate::state::Api;
 
-/// Time between two searches, as a multiple of the time that the last one took.
+/// Minimum pause between two searches, as a multiple of the last search's duration. This limits the
+/// searches to about 5 % of one thread.
 const PAUSE_FACTOR: u32 = 20;
 
 /// The result of the last search.
@@ -30,7 +32,8 @@ struct Search {
     revision: Revision,
     ended: Instant,
     took: Duration,
-    /// For each address that several apps have in common, one instance each of two of these apps.
+    /// Each address that several apps share, with two instances from different apps. Two are enough
+    /// to name an instance of another app, whichever app asks.
     found: HashMap<Address, [InstanceKey; 2]>,
 }
 
@@ -41,8 +44,8 @@ impl Search {
 }
 
 impl Api {
-    /// Returns an instance of another app at the same address, if there is one. An instance that
-    /// has just registered may be missed, since the last search may be older.
+    /// Returns an instance of another app at the same address, if there is one. The result may come
+    /// from a cached search, which misses instances that registered since.
     pub async fn at_same_address(
         &self,
         key: &InstanceKey,

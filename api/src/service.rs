@@ -71,8 +71,8 @@ impl ApiService {
         service
     }
 
-    /// Returns the counters for heartbeats of instances or of sessions, with the path of their
-    /// route.
+    /// Returns the context and the path template of the route that a fast-path heartbeat bypasses,
+    /// so that metrics and logs still attribute the heartbeat to that route.
     fn place(&self, target: &HeartbeatTarget) -> (&Arc<RouteContext>, &'static str) {
         match target {
             HeartbeatTarget::Instance { .. } | HeartbeatTarget::Observed { .. } => {
@@ -155,8 +155,8 @@ fn take_token_from_path<B>(request: &mut Request<B>) {
     }
 }
 
-/// Returns a URI of Eureka's API without the slash at its end; `None` for other URIs. Only some
-/// clients write that slash.
+/// Strips the trailing slash that some Eureka clients add to their paths. Returns `None` if the URI
+/// is not one of Eureka's or has no trailing slash.
 fn without_slash(uri: &Uri) -> Option<Uri> {
     let path = uri.path().strip_suffix('/').filter(|path| path.starts_with(EUREKA_PATHS))?;
     with_path(uri, path)
@@ -170,9 +170,9 @@ fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
     Uri::from_parts(parts).ok()
 }
 
-/// Removes the path before [`MACHINE`] from the URI of a Sentinel heartbeat; returns `None` if
-/// there is none. Sentinel's clients send such a path if they were configured for a dashboard below
-/// it (`csp.sentinel.heartbeat.api.path`).
+/// Strips any path prefix before [`MACHINE`] from the URI of a Sentinel heartbeat; returns `None`
+/// if there is no prefix. Sentinel's clients send a prefix if they were configured for a dashboard
+/// under a servlet context path (`csp.sentinel.heartbeat.api.path`).
 fn without_context_path(uri: &Uri) -> Option<Uri> {
     let context = uri.path().strip_suffix(MACHINE)?;
     if context.is_empty() || uri.path().starts_with("/v1/") {

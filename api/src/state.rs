@@ -1,4 +1,5 @@
-//! The state shared by all handlers, and the API as one caller may use it.
+//! The state shared by all handlers, and [`Api`], the handle through which a handler acts with its
+//! caller's grants.
 
 use std::future::Future;
 use std::ops::Deref;
@@ -58,8 +59,8 @@ impl ApiState {
         }
     }
 
-    /// Returns the node's only cache of this type, which is created at its first use. So a cache
-    /// that only one module needs stays private to it.
+    /// Returns this node's single cache of type `T`, creating it on first use. Looking caches up by
+    /// type lets each module keep its cache type private.
     pub fn cache<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.caches.lock().get_or_insert_default::<Arc<T>>().clone()
     }
@@ -77,7 +78,8 @@ impl ApiState {
     ) -> Result<Api, ApiError> {
         let access = self.registry.access();
         let caller = Caller::of(headers, extensions, &self.options, access).map_err(|refused| {
-            // After a restart, a node does not know the newest tokens until it has caught up.
+            // After a restart, a node does not know the newest tokens until it has caught up. The
+            // token may be valid, so answer `not-ready`, which clients retry, instead of 401.
             let is_behind =
                 refused.status() == StatusCode::UNAUTHORIZED && !self.registry.is_ready();
             match is_behind {
@@ -156,8 +158,9 @@ impl Api {
         Ok(Page::new(listed, version, reading.consistency, paging, self.pins.clone()))
     }
 
-    /// Runs long work in the background; fails with `overloaded` if too much is waiting. The work
-    /// must not wait for the leader or for a change, because other work waits until it is done.
+    /// Runs long work in the background; fails with `overloaded` if the queue is full. The work
+    /// must not wait for the leader or for a change, because it would block the queued work
+    /// meanwhile.
     pub async fn run_in_background<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

@@ -19,8 +19,9 @@ use crate::wire::scalar::unix_ms;
 
 const MS: u64 = 1_000_000;
 
-/// Upper bounds of the latency histogram in nanoseconds. Latencies are measured until the answer
-/// begins, so long polls and lock requests include the wait that the client asked for.
+/// Upper bounds of the latency histogram's buckets in nanoseconds. Latency is measured until the
+/// response headers are ready, so for long polls and lock requests it includes the wait that the
+/// client asked for.
 const BOUNDS: &[u64] = &[
     MS / 4,
     MS / 2,
@@ -111,19 +112,19 @@ struct Shared {
     routes: RwLock<BTreeMap<String, Arc<Route>>>,
     machine_refusals: MachineRefusals,
     access: [AtomicU64; AccessIssue::ALL.len()],
-    /// Wall clock when the last complete backup was sent, milliseconds since 1970; 0 if none was.
+    /// Time at which the last complete backup was sent, in milliseconds since 1970; 0 if none was.
     backup_served_at_ms: AtomicU64,
 }
 
-/// A request that was refused for a missing token or grant, or that would be refused if the node
-/// required TLS and tokens.
+/// A security issue of a request, counted for metrics: the request was refused for a missing token
+/// or grant, or would be refused if the node required TLS and tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessIssue {
-    /// Served although the connection was without TLS.
+    /// Served although the connection did not use TLS.
     Plain,
     /// Served although it had no token.
     NoToken,
-    /// Refused without a valid token.
+    /// Refused because it had no valid token.
     Unauthenticated,
     /// Refused because its token lacks a grant.
     Forbidden,
@@ -157,7 +158,7 @@ pub struct Requests {
     pub method: &'static str,
     /// Number of requests per outcome; outcomes that did not occur are left out.
     pub answered: Vec<(RequestOutcome, u64)>,
-    /// Time until the answer began, nanoseconds.
+    /// Latencies in nanoseconds, measured until the response headers were ready.
     pub times: Distribution,
 }
 
@@ -175,7 +176,7 @@ impl Traffic {
         routes.iter().flat_map(|route| route.places().map(|place| place.read(route))).collect()
     }
 
-    /// Returns the number of refused heartbeats of Sentinel's transports by reason.
+    /// Returns the number of refused heartbeats from Sentinel's clients for each reason.
     pub fn refused_machines(&self) -> impl Iterator<Item = (MachineRefusal, u64)> + '_ {
         self.0.machine_refusals.counts()
     }

@@ -35,9 +35,9 @@ use crate::wire::event::{Format, Frames, Mark, Pick, open_event, pick};
 /// has all changes.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 
-/// The bookmark intervals of consecutive watches differ by this step. With equal intervals,
-/// thousands of watchers that reconnected together would get all their bookmarks at the same
-/// moments.
+/// Jitter for bookmarks: each watch shortens [`BOOKMARK_EVERY`] by a multiple of this step. With
+/// equal intervals, thousands of watchers that reconnected together would all get their bookmarks
+/// at the same time.
 const BOOKMARK_STEP: Duration = Duration::from_millis(50);
 const BOOKMARK_STEPS: u32 = 32;
 
@@ -125,12 +125,11 @@ struct Position {
     id: Option<InstanceId>,
     document: Option<DocumentName>,
     work: Work,
-    /// Locks and elections follow after all apps. These are the last one that was sent, and its
-    /// requests that are not sent yet.
+    /// The lock or election that is being sent; `lock_requests` holds its unsent requests. Locks
+    /// and elections are sent after all apps.
     lock: Option<LockKey>,
     lock_requests: VecDeque<(LockKey, Arc<LockRequest>)>,
-    /// Alarms and then tokens follow at the end. These are the scope of the last alarm that was
-    /// sent, and the name of the last token.
+    /// The scope of the last alarm that was sent. Alarms are sent after locks, and tokens last.
     alarm: Option<Scope>,
     token: Option<TokenName>,
 }
@@ -190,8 +189,8 @@ impl WatchStream {
         Some(self.frames.take())
     }
 
-    /// Writes the next chunk on the low-priority threads, since thousands may request the initial
-    /// state at once.
+    /// Writes the next chunk of the initial state. This runs on the low-priority threads, since
+    /// thousands of watchers may request the initial state at the same time.
     async fn continue_initial_state(&mut self) {
         let Phase::Snapshot { version, position, .. } = &mut self.phase else { return };
         let (options, version, position) = (self.options.clone(), version.clone(), take(position));
@@ -240,8 +239,8 @@ impl WatchStream {
                 let last = changes.last().map(|change| change.at.revision);
                 following.changes.extend(changes);
                 following.send(&self.options, &mut self.frames).await;
-                // Bookmarks must also be sent if changes arrive without a pause, whether they match
-                // the filter or not.
+                // Under a steady flow of changes the feed never returns `UpTo`, so a due bookmark
+                // must also be sent here, even if no change matched the filter.
                 if let Some(last) = last.filter(|_| following.all_sent())
                     && self.bookmark_due <= Instant::now()
                 {
@@ -341,7 +340,8 @@ impl<'a> InitialState<'a> {
         apps.range::<AppName, _>((from, Unbounded)).find_map(|name| self.catalog.app_entry(name))
     }
 
-    /// Writes the next app itself; returns false if there is none.
+    /// Moves to the next app and writes its `AppPut` event if the watch includes app events;
+    /// returns false if there is no next app.
     fn write_next_app(&mut self) -> bool {
         if !self.options.interest.kinds.has_any_of_apps() {
             return false;
@@ -426,8 +426,8 @@ impl<'a> InitialState<'a> {
         }
         loop {
             if let Some((lock, lock_request)) = self.position.lock_requests.pop_front() {
-                // The last change of a lock request: the revision at which its owner got the lock
-                // or, while the owner waits, that of the request.
+                // The event's revision is the request's last change: when its owner acquired the
+                // lock or, for a waiter, when it joined the queue.
                 let revision = lock_request.fencing_token.unwrap_or(lock_request.since);
                 let kind = lock.kind.into();
                 let put = Event::LockRequestPut { lock, lock_request };

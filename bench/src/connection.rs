@@ -1,5 +1,5 @@
-//! A small HTTP client with one connection and no pool. A request costs it 16 µs of CPU time, and
-//! reqwest 36 µs, which leaves more of the machine to the servers that are measured.
+//! A small HTTP client with one connection and no pool. A request takes 16 µs of CPU time, compared
+//! with 36 µs in reqwest. That leaves more of the machine to the servers being measured.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -24,7 +24,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 pub struct Request {
     method: Method,
     path: String,
-    /// Not sent if empty.
+    /// The `Content-Type` header, which is omitted if empty.
     content_type: &'static str,
     body: Bytes,
 }

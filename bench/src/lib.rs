@@ -34,7 +34,7 @@ use crate::load::{Job, Load, Measured, connect, run_load};
 /// Connections used by loads with many clients.
 const MANY: usize = 64;
 
-/// Instances of the app for list requests.
+/// Number of instances in the app that the list loads read.
 const LISTED: usize = 100;
 
 /// Heartbeats per batch.
@@ -115,7 +115,7 @@ struct Runner<'a> {
     nodes: &'a [String],
     /// Duration of each load.
     duration: Duration,
-    /// Text in the names of the loads to run.
+    /// The value of `--only`: only loads whose names contain this text are run.
     only: Option<&'a str>,
     /// Cancelled by a signal.
     stop: CancellationToken,
@@ -140,7 +140,7 @@ impl Runner<'_> {
                 continue;
             }
             let measured = async {
-                // The CPU time of TLS handshakes is not part of a load.
+                // Connect before reading the CPU time, so that TLS handshakes do not count.
                 let connections = connect(self.nodes, &load).await?;
                 let before = cpu_seconds(self.nodes).await?;
                 let running = run_load(connections, &load, self.duration, &self.stop);

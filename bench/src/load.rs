@@ -65,8 +65,8 @@ pub async fn connect(nodes: &[String], load: &Load) -> Result<Vec<Connection>, S
     Ok(connections)
 }
 
-/// Runs a load. When `stop` is cancelled, each connection completes its round, so that nothing is
-/// created afterwards.
+/// Runs a load. When `stop` is cancelled, each connection still completes its round, so that no
+/// request in flight can create anything after the caller has cleaned up.
 pub async fn run_load(
     connections: Vec<Connection>,
     load: &Load,

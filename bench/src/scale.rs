@@ -2,7 +2,7 @@
 //! goals.
 //!
 //! The benchmark starts three nodes with default settings and durable storage, and deletes them at
-//! the end. The load generator runs on the same machine, so CPU figures include only the servers.
+//! the end. The load generator runs on the same machine, but CPU figures count only the servers.
 
 mod figures;
 mod fill;
@@ -37,7 +37,8 @@ use crate::scale::roster::{HEARTBEATS_AT_ONCE, REGISTERED_AT_ONCE, Roster};
 use crate::scale::servers::Servers;
 use crate::{MANY, delete_app, prepare, register_job};
 
-/// Number of instances in the smaller fleet, with which some figures are measured as well.
+/// Number of instances at which memory and restart time are measured a first time, before the rest
+/// of the fleet is registered.
 const SMALL: usize = 100_000;
 
 const FLEET_MIN: u64 = 1_000;
@@ -218,7 +219,8 @@ impl Sink {
     }
 }
 
-/// Prints text. After the terminal was closed, the results still go to the JSON file.
+/// Prints a line. Ignores errors, so that the results still reach the JSON file after the terminal
+/// was closed.
 fn say(text: &str) {
     let _ = write_line(text);
 }
@@ -455,7 +457,8 @@ async fn list(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
 }
 
 /// Measures batches of heartbeats that the nodes have already parsed once, which is the usual case,
-/// since clients send the same batch again and again. The note has the rate for new batches.
+/// since clients send the same batch again and again. The rate for batches that are sent for the
+/// first time goes into the figure's note.
 async fn batches(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
     servers.ensure_up().await?;
     let calls = servers.roster.all_heartbeats();

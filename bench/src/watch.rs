@@ -14,13 +14,13 @@ use tokio::time::{sleep, timeout};
 use crate::connection::{Connection, Request, send};
 use crate::{INTERRUPTED, Runner, cpu_seconds, delete_app, registration};
 
-/// Watchers that get every change, on all nodes together.
+/// Number of watchers in the fan-out measurement, spread over all nodes. Each gets every change.
 const FANNED_OUT: usize = 200;
 
-/// Idle watchers on one node.
+/// Number of watchers in the idle measurement, all on one node.
 const IDLE: usize = 10_000;
 
-/// Connections opened at the same time.
+/// Maximum number of watches that are being opened at the same time.
 const OPENING: usize = 64;
 
 /// Maximum time for a change to reach all watchers.
@@ -29,7 +29,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a node's memory to settle after connections were opened or closed.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Runs both measurements.
+/// Runs the fan-out measurement and the measurement with idle watchers.
 pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
     let app = format!("bench-watch-{}", std::process::id());
     let wanted = |name: &str| {

@@ -27,7 +27,8 @@ enum AppCommand {
     /// Show an app, its policy and its number of instances by state
     #[command(visible_alias = "get", after_help = "Example: roster app show pay -o wide")]
     Show(Show),
-    /// Create an app or replace its policy; options that are left out get their defaults
+    /// Create an app or replace its policy (its settings); omitted options are reset to their
+    /// defaults
     #[command(
         visible_alias = "create",
         after_help = "Example: roster app put pay --ttl 30s --remove-when-empty-after 1h"
@@ -36,10 +37,10 @@ enum AppCommand {
     /// Delete an app that has no instances; with --cascade, its instances are deleted as well
     #[command(after_help = "Example: roster app delete pay --cascade --yes")]
     Delete(Delete),
-    /// Show all documents of an app
+    /// List the documents (named JSON values) of an app
     #[command(after_help = "Example: roster app documents pay")]
     Documents(Documents),
-    /// Show, write or delete one document of an app
+    /// Show, write or delete one document (a named JSON value) of an app
     #[command(visible_alias = "doc")]
     Document(Document),
 }
@@ -49,7 +50,8 @@ struct List {
     /// Only apps whose names contain this text
     #[arg(short, value_name = "TEXT")]
     q: Option<String>,
-    /// Only apps with an instance in this state: up, suspect, draining or maintenance
+    /// Only apps with an instance in this state: up, suspect (expired but not evicted yet),
+    /// draining or maintenance
     #[arg(long, value_name = "STATE")]
     state: Option<String>,
     #[command(flatten)]
@@ -72,10 +74,11 @@ struct Show {
 struct Put {
     /// Name of the app
     app: String,
-    /// Application type for Sentinel agents
+    /// App type that Alibaba Sentinel's agents report; not needed without Sentinel
     #[arg(long, default_value_t = 0, value_name = "NUMBER", allow_negative_numbers = true)]
     kind: i32,
-    /// TTL of instances that register without one [default: 15s]
+    /// Time without heartbeats after which an instance is evicted, for instances that register
+    /// without their own TTL [default: 15s]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<Span>,
     /// Shortest TTL that an instance may request [default: 1s]
@@ -87,13 +90,14 @@ struct Put {
     /// Delete the app after it has had no instances for this long [default: never]
     #[arg(long, value_name = "DURATION")]
     remove_when_empty_after: Option<Span>,
-    /// Add the number of the app's instances to the metrics of all nodes, for alerts
+    /// Export the app's instance count in /metrics on every node, for use in alerts
     #[arg(long)]
     metrics: bool,
     /// Fail if the app exists already
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
-    /// Fail unless the policy was last changed at this revision
+    /// Fail unless the policy was last changed at this revision, as shown by
+    /// `roster app show -o wide`
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<Revision>,
     #[command(flatten)]
@@ -107,7 +111,7 @@ struct Delete {
     /// Also delete the app's instances, documents and ring
     #[arg(long)]
     cascade: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation of --cascade
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -162,7 +166,8 @@ struct DocumentPut {
     /// Fail if the document exists already
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
-    /// Fail unless the document was last changed at this revision
+    /// Fail unless the document was last changed at this revision, as shown by
+    /// `roster app documents`
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<Revision>,
     /// Author of the change, shown in listings
@@ -174,7 +179,8 @@ struct DocumentPut {
 struct DocumentDelete {
     #[command(flatten)]
     of: DocumentName,
-    /// Fail unless the document was last changed at this revision
+    /// Fail unless the document was last changed at this revision, as shown by
+    /// `roster app documents`
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<Revision>,
 }
@@ -245,7 +251,7 @@ fn row(grid: &mut Table, app: &Value) {
     ]);
 }
 
-/// The number of all instances, then of those in each state.
+/// Returns the app's total number of instances, followed by the number in each state.
 fn counts(app: &Value) -> [u64; 5] {
     let states = ["up", "suspect", "draining", "maintenance"].map(|state| count(app, state));
     let [up, suspect, draining, maintenance] = states;
@@ -261,7 +267,8 @@ fn source<'a>(target: &'a Target, call: Call, items: Option<&'static str>) -> So
     Source { target, call, items, columns: &COLUMNS, row, name, limit: None }
 }
 
-/// Watches apps and their instances, since an app's row has instance counts.
+/// Returns a watch request for the apps and their instances. Changes of instances matter because an
+/// app's row shows instance counts.
 fn of_apps(apps: Vec<String>) -> WatchRequest {
     WatchRequest { apps, ..changes_of(&["app", "instance"]) }
 }
@@ -354,7 +361,8 @@ impl Delete {
     }
 }
 
-/// Replaces the name of the API's query parameter in an error by the flag of this command.
+/// Rewrites `?cascade=true` in the API's error message to `--cascade`, which is what the user has
+/// to type.
 fn by_flag(mut error: Error) -> Error {
     if let Error::Refused(problem) = &mut error {
         problem.detail = problem.detail.replace("?cascade=true", "--cascade");
@@ -389,7 +397,7 @@ impl DocumentName {
         app_path(&self.app, &["documents", &self.name])
     }
 
-    /// With `-o table`, prints only the document itself, as it was written.
+    /// Prints the document. The table formats print only its JSON value, as it was written.
     async fn show(self) -> Result<(), CommandError> {
         #[derive(serde::Deserialize)]
         struct Shown {
@@ -403,7 +411,8 @@ impl DocumentName {
     }
 }
 
-/// Size limit of documents, which every node enforces. Larger ones are not sent.
+/// Size limit of a document. The nodes enforce the same limit; checking it here avoids sending a
+/// document that they would refuse.
 const DOCUMENT_BYTES_MAX: u64 = 128 * 1024;
 
 /// Reads a document from a file, or from standard input for `-`.

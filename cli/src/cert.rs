@@ -28,7 +28,7 @@ pub const NODE_NAME: &str = "node.roster";
 /// Hosts in every node's certificate, for programs on the node's own machine.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Mode of files without secrets.
+/// Unix permissions of files that contain no secrets.
 const PUBLIC: u32 = 0o644;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -37,8 +37,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CA_LIFETIME: Duration = DAY.saturating_mul(3_652);
 const NODE_LIFETIME: Duration = DAY.saturating_mul(1_826);
 
-/// New certificates are already valid this long before their creation, because the clocks of
-/// machines differ.
+/// Time by which new certificates are backdated, so that a machine whose clock is behind accepts
+/// them immediately.
 const CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, clap::Args)]
@@ -49,11 +49,12 @@ pub struct Cert {
 
 #[derive(Debug, clap::Subcommand)]
 enum CertCommand {
-    /// Create a certificate for each node, and a CA if there is none yet
+    /// Create a TLS certificate for each node, and a certificate authority (CA) if DIR has none
     ///
-    /// DIR gets ca.crt, ca.key and a directory for each node, such as DIR/1, which is ready for
-    /// `roster serve --certs`. The CA is valid for 10 years, a node's certificate for 5. ca.key signs
-    /// certificates for further nodes; keep this file where no node can read it.
+    /// Writes ca.crt, ca.key and one directory per node, such as DIR/1, into DIR. Pass a node's
+    /// directory to `roster serve --certs`. The CA is valid for 10 years, a node's certificate for
+    /// 5 years. You need ca.key to create more certificates later; keep it where no node can
+    /// read it.
     #[command(
         after_help = "Example: roster cert create certs 1=a.example 2=b.example 3=c.example,10.0.0.3"
     )]
@@ -66,13 +67,14 @@ enum CertCommand {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// Directory of the CA
+    /// Directory for the CA and the nodes' certificates; created if missing
     #[arg(value_name = "DIR")]
     folder: PathBuf,
-    /// Node ids with the host names or addresses that clients use
+    /// Id of a node, and the host names or IP addresses at which clients reach it; one argument per
+    /// node
     #[arg(required = true, value_name = "ID=HOST,…")]
     nodes: Vec<NodeHosts>,
-    /// Replace the certificates and keys of nodes that have them; the CA is kept
+    /// Overwrite the existing certificates and keys of these nodes; the CA is kept
     #[arg(long)]
     replace: bool,
 }
@@ -120,12 +122,13 @@ fn host(text: &str) -> Result<SanType, String> {
     }
 }
 
-/// Creates a directory with ca.crt, tls.crt and tls.key in `folder` for each node, signed by the CA
-/// in `folder`, which is created if there is none. Returns a line for each certificate.
+/// Creates a subdirectory of `folder` for each node, with ca.crt, tls.crt and tls.key. Signs with
+/// the CA in `folder`, and creates that CA first if there is none. Returns one message for the user
+/// per new certificate.
 ///
 /// # Errors
-/// A node has a certificate and `replace` is false; nothing was written then. The CA cannot be
-/// used, or a file cannot be written.
+/// Fails without writing anything if a node already has a certificate and `replace` is false. Also
+/// fails if the CA cannot be used or a file cannot be written.
 pub fn create(folder: &Path, nodes: &[NodeHosts], replace: bool) -> Result<Vec<String>, String> {
     for (index, node) in nodes.iter().enumerate() {
         if nodes[..index].iter().any(|earlier| earlier.id == node.id) {
@@ -213,7 +216,8 @@ impl Ca {
         Ok(Self { issuer: Issuer::new(params, key), pem, end })
     }
 
-    /// Writes the directory of a node and returns a line about it.
+    /// Issues a certificate for a node and writes it to the node's directory. Returns a message for
+    /// the user.
     fn issue(&self, folder: &Path, node: &NodeHosts) -> Result<String, String> {
         let mut params = named(&format!("Roster node {}", node.id));
         params.not_after = self.end.min(OffsetDateTime::now_utc() + NODE_LIFETIME);

@@ -1,10 +1,10 @@
 //! Ensures that a command does not outlive the process that holds a lock for it.
 //!
-//! A process that gets SIGKILL, for example for lack of memory, cannot clean up, so two helper
-//! processes are started in advance. [`RunFor`] asks the kernel for a SIGKILL when its parent dies,
-//! and then replaces itself by the command. [`Guard`] leads the command's process group. When the
-//! process that holds the lock dies, the guard's standard input ends, and the guard kills the whole
-//! group.
+//! The lock holder cannot stop its command if it gets SIGKILL itself, for example from the OOM
+//! killer. So it starts two helper processes in advance. [`RunFor`] asks the kernel for a SIGKILL
+//! when its parent dies, and then execs the command. [`Guard`] leads the command's process group
+//! and reads a pipe from the lock holder. When the holder dies, the pipe closes, and the guard
+//! kills the whole group.
 
 use std::ffi::OsString;
 use std::fs;
@@ -23,12 +23,14 @@ use crate::output::{FAILED, USAGE, fail};
 use crate::program::{run_error_code, run_error_text};
 use crate::shutdown::Signals;
 
-/// Number of searches for descendants that are still alive, and the pause between them. Killed
-/// processes usually end at once, but not while they are inside a system call.
+/// Maximum number of rounds in which `kill_descendants` kills the remaining descendants, and the
+/// pause between rounds. A killed process usually exits immediately, but may be stuck in a system
+/// call for a while.
 const POLLS_MAX: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Number of checks whether killed processes have ended. Servers with much memory take longer.
+/// Maximum number of times that `kill_and_wait` checks whether the killed processes have exited.
+/// The limit is high because a server that uses a lot of memory is slow to exit.
 const KILL_POLLS_MAX: u32 = 1_000;
 
 #[derive(Debug, clap::Args)]
@@ -41,14 +43,15 @@ pub struct RunFor {
 }
 
 impl RunFor {
-    /// Replaces this process by the command, so it returns only on failure. The kernel still kills
-    /// the command when its parent dies, unless the program changes its user, as `sudo` does.
+    /// Execs the command, and so returns only on failure. The request for a SIGKILL on the parent's
+    /// death survives the exec, unless the program changes its user, as `sudo` does.
     pub fn run(self) -> ExitCode {
         #[cfg(target_os = "linux")]
         if let Err(e) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
             return fail(FAILED, &format!("cannot request a signal for the parent's death: {e}"));
         }
-        // If the parent died before this request, no signal comes.
+        // The kernel sends no signal if the parent died before the request above, so check that the
+        // parent is still there.
         if getppid().map(pid_number) != Some(self.parent) {
             return fail(FAILED, &"the parent process is gone");
         }
@@ -84,7 +87,8 @@ pub struct GuardGroup {}
 
 impl GuardGroup {
     pub async fn run(self) -> Result<(), CommandError> {
-        // Ignore signals that are sent to the whole group.
+        // Signals meant for the command go to the whole group. Catch them, so that they do not end
+        // the guard.
         let _caught = Signals::to_pass_on()?;
         let group = getpgrp();
         if group != getpid() {
@@ -100,8 +104,8 @@ impl GuardGroup {
 /// the system cannot give the group's id to other processes.
 #[derive(Debug)]
 pub struct Guard {
-    /// Has the write end of the guard's standard input, which the kernel closes when this process
-    /// dies.
+    /// The guard process. This handle owns the write end of the guard's standard input, which the
+    /// kernel closes when this process dies.
     process: Child,
     group: Pid,
 }
@@ -134,8 +138,8 @@ impl Guard {
         let _ = kill_process_group(self.group, signal);
     }
 
-    /// Kills the guard alone. Call this after the command has finished, so that background
-    /// processes that it started survive.
+    /// Kills only the guard, not its group. Call this after the command has finished, so that the
+    /// command's background processes survive.
     pub fn dismiss(&mut self) {
         drop(self.process.start_kill());
     }
@@ -203,8 +207,8 @@ fn processes() -> Vec<(Pid, Pid)> {
     folders.flatten().filter_map(stat).collect()
 }
 
-/// Parses `/proc/<pid>/stat`: id, name in brackets, which may contain any character, state, parent.
-/// Returns `None` for processes that have ended.
+/// Returns the parent's id from the contents of `/proc/<pid>/stat`, or `None` if the process has
+/// exited. The format is `pid (name) state parent …`, and the name may itself contain `)`.
 fn parent_in(stat: &str) -> Option<Pid> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut words = rest.split_whitespace();

@@ -19,17 +19,21 @@ pub struct Cluster {
 
 #[derive(Debug, clap::Subcommand)]
 enum ClusterCommand {
-    /// Ask all nodes: show them, the leader, active alarms, and what differs between the nodes
+    /// Query all nodes and show their roles, the leader, active alarms, and any disagreements
     ///
-    /// The exit code is 0 if writes succeed, and 5 if they do not.
+    /// The exit code is 0 if the cluster accepts writes, and 5 if it does not.
     #[command(after_help = "Example: roster cluster show -o wide")]
     Show(Target),
-    /// Raise the level of the cluster after all nodes were upgraded
+    /// Enable the features of a new Roster version, after all nodes have been upgraded to it
     ///
-    /// The level decides which features the cluster uses. Older versions cannot join it afterwards.
+    /// This raises the cluster's level, the version of the data format that all nodes use.
+    /// Afterwards, nodes that run an older version can no longer join the cluster.
     Upgrade(Target),
-    /// Show whether evictions are slowed down because many instances expired at once; suspend
-    /// evictions, or allow all of them
+    /// Show and control evictions, the removal of instances whose heartbeats have stopped
+    ///
+    /// If many instances expire within a short time, the cause may be a network failure, so the
+    /// cluster slows evictions down. This is called self-preservation. Without a subcommand, shows
+    /// whether it is active.
     Evictions(evictions::Evictions),
 }
 
@@ -92,7 +96,7 @@ fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle)
     }
     let writes = match writable {
         Ok(()) => "writes succeed".to_owned(),
-        // The table of alarms has the reason.
+        // The table of alarms below shows the reason, so do not repeat it here.
         Err(_) if status.outage().is_some() => "writes fail".to_owned(),
         Err(e) => format!("writes fail: {}", escaped(&reason(e))),
     };

@@ -9,6 +9,7 @@ use crate::output::CommandError;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: roster completion bash > /etc/bash_completion.d/roster")]
 pub struct Completion {
+    /// Shell to print the script for
     #[arg(value_enum)]
     shell: Shell,
 }
@@ -18,7 +19,8 @@ pub struct Completion {
                         roster man --all | man --local-file -\n\
                         roster man lock run > /usr/local/share/man/man1/roster-lock-run.1")]
 pub struct Manual {
-    /// Command to describe; without it, `roster` itself, with exit codes and environment variables
+    /// Command to describe, such as `lock run`; if omitted, prints the main page, which lists exit
+    /// codes and environment variables
     #[arg(value_name = "COMMAND")]
     command: Vec<String>,
     /// Include the pages of all subcommands
@@ -89,7 +91,7 @@ If not empty, output is not coloured.
 "#;
 
 impl Completion {
-    /// Prints the completion script for `cli`, the whole command line.
+    /// Prints the completion script. `cli` is the definition of the top-level `roster` command.
     pub fn run(self, mut cli: clap::Command) -> Result<(), CommandError> {
         let mut text = Vec::new();
         clap_complete::generate(self.shell, &mut cli, "roster", &mut text);
@@ -98,7 +100,8 @@ impl Completion {
 }
 
 impl Manual {
-    /// Prints pages of the manual of `cli`, the whole command line.
+    /// Prints the requested manual pages. `cli` is the definition of the top-level `roster`
+    /// command.
     pub fn run(self, mut cli: clap::Command) -> Result<(), CommandError> {
         cli.build();
         let mut command = &cli;

@@ -10,18 +10,29 @@ use crate::login::Login;
 /// The API addresses of the nodes that `roster dev` starts by default.
 const DEV_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
 
-/// The variables for the token. There are no flags for it, since other users of the machine can
-/// read the arguments of a process.
+/// Environment variables that supply the token. There is no flag for the token, since other users
+/// of the machine can read the arguments of a process.
 const TOKEN_FILE: &str = "ROSTER_TOKEN_FILE";
 const TOKEN: &str = "ROSTER_TOKEN";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectionOptions {
     /// API addresses of the nodes, HOST:PORT,… or https://HOST:PORT,…; if one does not answer, the
-    /// next is tried. `roster serve` listens on port 7400 [env: ROSTER_ENDPOINT] [default: the
-    /// cluster of `roster login`, else that of `roster dev`]. On a node's machine,
-    /// ROSTER_DATA_DIR is enough: without a token and this option, commands use the admin socket
-    /// in that folder, with all rights
+    /// next is tried. `roster serve` listens on port 7400 by default. This option overrides
+    /// ROSTER_DATA_DIR and ROSTER_ENDPOINT. If both variables are set, ROSTER_DATA_DIR wins, unless
+    /// ROSTER_TOKEN or ROSTER_TOKEN_FILE is set or the directory has no admin.sock
+    ///
+    /// Without this option, commands use the first of these that applies:
+    ///
+    /// (1) The admin socket of a node on this machine, which gives full access without a token:
+    /// ROSTER_ADMIN_SOCKET if set, otherwise admin.sock in ROSTER_DATA_DIR. Skipped if the socket
+    /// does not exist, or if ROSTER_TOKEN or ROSTER_TOKEN_FILE is set.
+    ///
+    /// (2) The addresses in ROSTER_ENDPOINT.
+    ///
+    /// (3) The addresses stored by `roster login`.
+    ///
+    /// (4) The default addresses of `roster dev`, ports 7401 to 7403 on 127.0.0.1.
     #[arg(long, value_name = "LIST")]
     endpoint: Option<String>,
     #[command(flatten)]
@@ -31,7 +42,7 @@ pub struct ConnectionOptions {
 #[derive(Clone, Debug, clap::Args)]
 pub struct CaOptions {
     /// PEM file with the CA that issued the nodes' certificates [env: ROSTER_CA_FILE] [default: the
-    /// CAs of the system]
+    /// file stored by `roster login`, otherwise the system's CAs]
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
 }
@@ -48,9 +59,8 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl ConnectionOptions {
-    /// Returns the connection that flags, variables and `roster login` describe. If the environment
-    /// has the settings of a node on this machine, and neither `--endpoint` nor a token is given,
-    /// this is the node's admin socket, which needs no token.
+    /// Returns the connection that flags, environment variables and `roster login` describe. The
+    /// help of `--endpoint` gives their order of precedence.
     ///
     /// # Errors
     /// The file of `roster login` cannot be read.
@@ -67,7 +77,8 @@ impl ConnectionOptions {
             return Ok(Connection::open(format!("unix://{}", socket.display())));
         }
         let given = self.endpoint.clone().or_else(|| variable("ROSTER_ENDPOINT"));
-        // The stored token must not be sent to other clusters.
+        // Ignore the stored login if the user names other nodes, so that its token is never sent to
+        // another cluster.
         let login = Login::read()?.filter(|login| given.as_ref().is_none_or(|at| login.is_for(at)));
         let (known, login_ca, login_token) = match login {
             Some(Login { endpoint, ca_file, token }) => {
@@ -87,9 +98,9 @@ impl ConnectionOptions {
     }
 }
 
-/// Returns the admin socket of a node on this machine, if the environment has the node's settings,
-/// as in the node's container. If this user may not access the socket, it is returned as well,
-/// because the failing connection then tells the user the reason.
+/// Returns the path of a local node's admin socket, if the environment names one (as in the node's
+/// container) and the socket exists. Also returns the path if this user may not check whether it
+/// exists, so that connecting fails with an error that tells the user why.
 fn admin_socket() -> Option<PathBuf> {
     let socket = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from);
     let in_data = || Some(PathBuf::from(variable("ROSTER_DATA_DIR")?).join("admin.sock"));
@@ -99,9 +110,10 @@ fn admin_socket() -> Option<PathBuf> {
 /// The addresses of nodes, with the CA file and token for requests to them.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// Separated by commas.
+    /// The addresses of the nodes, separated by commas.
     pub endpoints: String,
-    /// True if neither flags nor variables nor `roster login` name a cluster.
+    /// True if no flag, variable or stored login names a cluster, so that `endpoints` holds the
+    /// default addresses of `roster dev`.
     pub is_default: bool,
     pub ca_file: Option<PathBuf>,
     pub token: Option<Token>,
@@ -119,7 +131,7 @@ impl Connection {
         Self { endpoints, ..self.clone() }
     }
 
-    /// Returns the addresses, one by one.
+    /// Returns the addresses as a list.
     pub fn nodes(&self) -> Vec<String> {
         let all = self.endpoints.split(',').map(str::trim).filter(|one| !one.is_empty());
         all.map(str::to_owned).collect()
@@ -133,7 +145,8 @@ impl Connection {
         self.client_with(Options::default())
     }
 
-    /// Creates a client with other time limits.
+    /// Creates a client with custom options, such as timeouts. The connection's CA file and token
+    /// replace those in `options`.
     ///
     /// # Errors
     /// See [`Connection::client`].

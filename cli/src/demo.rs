@@ -28,15 +28,10 @@ use crate::nodes::find_nodes;
 use crate::output::{CommandError, print};
 use crate::shutdown::{self, StopSignals};
 
-/// Time for a running cluster to answer before the demo starts one of its own.
+/// Time to wait for an answer from a `roster dev` cluster before the demo starts its own cluster.
 const FIND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Run a demo: workers share shards and take over from workers that die
-///
-/// After this scripted part, the demo keeps generating changes until Ctrl-C: instances register,
-/// leave and die, the number of workers follows the scaling signal, a ring changes, and instances
-/// are drained now and then, so that the dashboard has something to show. Everything that was
-/// created is deleted at the end. If no cluster is named and none runs, the demo starts its own.
+/// Options of `roster demo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: roster demo --rate 120 --duration 5m")]
 pub struct Demo {
@@ -45,19 +40,21 @@ pub struct Demo {
     /// Start a temporary cluster, even if --endpoint is set or a cluster is running
     #[arg(long)]
     own_cluster: bool,
-    /// Number of instances; each one is a shard
+    /// Number of instances to register; each one is a shard, a unit of work for the workers
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(10..=5_000))]
     instances: u16,
     /// Number of workers that share the shards
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(2..=50))]
     workers: u16,
-    /// Duration of the changes after the scripted part, 0s for none; until Ctrl-C by default
+    /// Time to keep making random changes after the scripted part, 0s for none [default: until
+    /// Ctrl-C]
     #[arg(long, value_name = "DURATION")]
     duration: Option<Span>,
-    /// Number of changes per minute after the scripted part
+    /// Number of random changes per minute after the scripted part
     #[arg(long, default_value_t = 60, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=600))]
     rate: u16,
-    /// Seed for the random changes; they also depend on the cluster's answers
+    /// Seed for the random changes; runs with the same seed can still differ, because the changes
+    /// also depend on the cluster's answers
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
 }
@@ -151,7 +148,7 @@ const INTERRUPTED: &str = "stopped before the end of the scripted part";
 
 /// The cluster that the demo runs on.
 struct Cluster {
-    /// Has the addresses of all nodes.
+    /// A connection with the addresses of all nodes.
     connection: Connection,
     own: Option<LocalCluster>,
 }

@@ -32,10 +32,10 @@ use crate::output::{CommandError, note, write_line};
 use crate::shutdown;
 use crate::token::{new_token, sha256};
 
-/// API port of node 1; the others use the following ones.
+/// Default API port of node 1. The other nodes use the following ports.
 const API_PORT: u16 = 7401;
 
-/// The first peer port is the first API port plus this, unless `--peer-port` is given.
+/// Offset from the first API port to the first peer port, unless `--peer-port` is given.
 const TO_PEER_PORT: u16 = 100;
 
 const NODES_MAX: u16 = 9;
@@ -47,7 +47,8 @@ const TEMPORARY: &str = "roster-dev-";
 /// use.
 const LOCK: &str = "lock";
 
-/// Names in the data directory of a secured cluster.
+/// Names of the certificate directory and the token file in the data directory of a `--secure`
+/// cluster.
 const CERTS: &str = "certs";
 const TOKEN_FILE: &str = "token";
 
@@ -66,20 +67,21 @@ pub struct Dev {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
     nodes: u16,
-    /// Require TLS and a token. The certificates and the token for this cluster are created
+    /// Require TLS and an access token; creates the certificates and the token, and prints how to
+    /// use them
     #[arg(long)]
     secure: bool,
     /// Directory for the nodes' data [default: a temporary one, deleted at the end]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Log level or filter for the nodes
+    /// Log level of the nodes, such as warn or debug, or a filter as for `roster serve --log`
     #[arg(long, default_value = "info", value_name = "FILTER")]
     log: String,
-    /// API port of node 1, the other nodes use the following ports; 0 for free ports
+    /// HTTP API port of node 1; the other nodes use the following ports. 0 picks free ports
     #[arg(long, default_value_t = API_PORT, value_name = "PORT")]
     api_port: u16,
-    /// Peer port of node 1, the other nodes use the following ports; 0 for free ports [default:
-    /// --api-port plus 100, or 0 with --api-port 0]
+    /// Port of node 1 for traffic between nodes; the other nodes use the following ports. 0 picks
+    /// free ports [default: --api-port plus 100, or 0 with --api-port 0]
     #[arg(long, value_name = "PORT")]
     peer_port: Option<u16>,
 }
@@ -164,8 +166,8 @@ impl LocalCluster {
         let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             let is_ready = self.is_ready().await;
-            // Check after the nodes have answered that all processes still run. Otherwise another
-            // process on the port of a dead node could have answered.
+            // Check that the processes still run only after asking for readiness. If a node has
+            // exited, the answer may have come from another process on its port.
             for node in &mut self.nodes {
                 if let Ok(Some(status)) = node.process.try_wait() {
                     let why = format!("node {} exited ({status}); see its log above", node.id);
@@ -186,7 +188,8 @@ impl LocalCluster {
     async fn is_ready(&self) -> bool {
         for (index, node) in self.nodes.iter().enumerate() {
             let folder = node_folder(self.folder.path(), node.id);
-            // A secured node only tells its id to callers with a token, or over its admin socket.
+            // The readiness check needs the node's id. A secured node reveals it only to callers
+            // with a token, which may not exist yet, or over its admin socket.
             let connection = match self.dev.secure {
                 true => admin_socket(&folder),
                 false => Connection::open(address(&self.dev, index)),
@@ -228,7 +231,7 @@ impl LocalCluster {
     }
 
     /// Stops all nodes and deletes the temporary directory. Kills nodes that do not stop in time.
-    /// If `force` is cancelled, kills all nodes at once and returns false.
+    /// If `force` is cancelled, kills all nodes immediately and returns false.
     pub async fn stop(mut self, force: &CancellationToken) -> bool {
         let was_in_time = tokio::select! {
             () = stop_all(&mut self.nodes) => true,
@@ -252,7 +255,8 @@ impl Drop for LocalCluster {
 /// The directory for the nodes' data.
 enum Folder {
     Kept(PathBuf),
-    /// Deleted on drop. The file is locked until then.
+    /// A directory that is deleted on drop, and its lock file. The lock tells other `roster dev`
+    /// processes that the directory is still in use.
     Temporary(TempDir, #[expect(dead_code, reason = "holds the lock")] File),
 }
 
@@ -271,8 +275,8 @@ impl Folder {
 
     fn temporary() -> io::Result<Self> {
         let folder = tempfile::Builder::new().prefix(TEMPORARY).tempdir()?;
-        // The lock file is locked first and then renamed. If it had its name before, another
-        // process could take the directory for abandoned and delete it.
+        // Lock the file under a temporary name, then rename it. If an unlocked file had the final
+        // name, `delete_abandoned` in another process could delete the directory.
         let (new, named) = (folder.path().join("new-lock"), folder.path().join(LOCK));
         let lock = File::create(&new)?;
         lock.lock()?;
@@ -383,8 +387,8 @@ fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNo
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // Ctrl-C sends a signal to this program's whole process group. The nodes have groups of
-        // their own, because this program stops them in order.
+        // Ctrl-C signals this program's whole process group. Give each node its own group, so that
+        // this program alone decides when and how the nodes stop.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
@@ -437,8 +441,8 @@ struct NodeAnswer {
     cluster_id: Option<String>,
 }
 
-/// Returns true if the node with this data directory is ready at this address. A node of another
-/// cluster may listen there instead.
+/// Returns true if the node at `connection` is ready and has the identity stored in `folder`. The
+/// identity is compared because a node of another cluster may be listening at that address.
 async fn is_ready(connection: &Connection, folder: &Path) -> bool {
     let asked = async {
         let client = asking_once(connection)?;
@@ -457,8 +461,8 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster) {
     let (first, last) = (url(&addresses[0]), url(&addresses[nodes.len() - 1]));
     let endpoints = addresses.join(",");
     let program = invocation(std::env::var_os("CARGO").is_some());
-    // Without `--endpoint`, a stored login or ROSTER_ENDPOINT could lead to another cluster. For a
-    // secured one, the line to paste sets ROSTER_ENDPOINT.
+    // The suggested commands get `--endpoint`, since a stored login or ROSTER_ENDPOINT could point
+    // to another cluster. With `--secure`, the `export` line below sets the addresses.
     let at = if dev.secure { "".into() } else { format!(" --endpoint {endpoints}") };
     let mut text = "\nRoster is ready.\n\n".to_owned();
     let mut curl = "curl";
@@ -489,7 +493,7 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster) {
          {curl} {last}/v1/apps/pay/instances\n\n\
          Data: {folder}. Stop with Ctrl-C.\n"
     );
-    // If the output is closed, the cluster runs nevertheless.
+    // Keep the cluster running even if standard output is closed.
     let _ = write_line(&text);
 }
 

@@ -37,13 +37,14 @@ const CAUSES_SHOWN: usize = 3;
 /// changes.
 const EVICTIONS_MIN: usize = 3;
 
-/// Larger differences between the clocks of two nodes are reported.
+/// Largest difference between the clocks of two nodes that is not reported as a problem.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: roster diagnose --endpoint a:7400 --out /tmp/roster.json")]
 pub struct Diagnose {
-    /// New file for all answers [default: roster-diagnosis-TIME.json in this directory]
+    /// File to write the collected information to; must not exist yet
+    /// [default: roster-diagnosis-TIME.json in the current directory]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
@@ -123,8 +124,8 @@ impl Collected {
         let Ok(client) = client(&report.at) else {
             return Self { endpoint, answers: BTreeMap::new(), clock: None };
         };
-        // This request is sent alone, because its answer has the node's time, and other requests
-        // would delay it.
+        // Send this request before the others. Its answer contains the node's time, and concurrent
+        // requests would delay it and make the estimate of the clock offset less precise.
         let begin = SystemTime::now();
         let diagnostics = get(&client, DIAGNOSTICS).await;
         let took = begin.elapsed().unwrap_or_default();
@@ -206,8 +207,8 @@ fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String>
     };
     let mut causes = alarms(cluster, |code| code == "read-only");
     causes.extend(survey.failures());
-    // These alarms often only follow from one of the causes above. List them if there is no other
-    // cause.
+    // A missing quorum or leader is usually just a consequence of the causes above, so list these
+    // two alarms only if no cause was found yet.
     let follows = |code: &str| ["no-quorum", "no-leader"].contains(&code);
     if causes.is_empty() {
         causes.extend(alarms(cluster, follows));
@@ -233,7 +234,8 @@ fn alarms(cluster: &Cluster, wanted: impl Fn(&str) -> bool) -> Vec<String> {
     wanted.map(|alarm| format!("{} (since {})", alarm.detail, alarm.since)).collect()
 }
 
-/// The instance that was evicted most often lately.
+/// Describes the instance with the most evictions in `events`, if it has at least
+/// [`EVICTIONS_MIN`].
 fn unstable(events: &[Event]) -> Option<String> {
     let mut evictions = BTreeMap::<(&str, &str), usize>::new();
     let evicted = |event: &&Event| {
@@ -253,7 +255,8 @@ fn unstable(events: &[Event]) -> Option<String> {
     })
 }
 
-/// The two clocks that differ most.
+/// Describes the two nodes whose clocks differ most, if the difference exceeds
+/// [`CLOCK_DIFFERENCE_MAX`] plus the measurement error.
 fn clocks(nodes: &[Collected]) -> Option<String> {
     let known = || nodes.iter().filter_map(|node| Some((node.clock?, node.endpoint.as_str())));
     let ((first, first_error), behind) = known().min_by(|a, b| a.0.0.total_cmp(&b.0.0))?;

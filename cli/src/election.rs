@@ -1,4 +1,4 @@
-//! `roster election`: shows leaders and runs for election.
+//! `roster election`: shows elections, campaigns in them, and removes leaders.
 
 use std::ffi::OsString;
 
@@ -35,16 +35,16 @@ enum ElectionCommand {
         after_help = "Example: roster election show scheduler"
     )]
     Get(Get),
-    /// Run for election until Ctrl-C, or run a command once elected
+    /// Become a candidate and wait to be elected; then run a command, or stay leader until Ctrl-C
     ///
     /// Without a command, prints a line when elected and stays the leader until stopped; if
     /// leadership is lost, the exit code is 4.
     ///
-    /// A command gets the variables ROSTER_ELECTION_NAME and ROSTER_FENCING_TOKEN, the fencing
-    /// token. Before leadership can pass to another candidate, the command and the processes it
-    /// started get SIGTERM, and SIGKILL a tenth of the TTL later; the exit code is then 4,
-    /// otherwise the command's. Signals are passed on to the command. For what happens when this
-    /// process itself is killed, see `roster lock run`.
+    /// The command gets the environment variables ROSTER_ELECTION_NAME and ROSTER_FENCING_TOKEN (a
+    /// number that is higher for each new leader). Signals are passed on to the command, and its
+    /// exit code is returned. If leadership may be lost, the command and the processes it started
+    /// get SIGTERM, then SIGKILL a tenth of the TTL later, and the exit code is 4. For what happens
+    /// when this process itself is killed, see `roster lock run --help`.
     #[command(
         after_help = "Example: roster election campaign scheduler --value 10.0.0.1:8719 -- ./scheduler"
     )]
@@ -52,7 +52,7 @@ enum ElectionCommand {
     /// Give up leadership, or withdraw a candidate
     #[command(after_help = "Example: roster election resign scheduler --fencing-token 813")]
     Resign(Resign),
-    /// Remove the leader; the next candidate becomes the leader
+    /// Force the current leader out, even if it is still working; the next candidate takes over
     #[command(after_help = "Example: roster election step-down scheduler --fencing-token 813")]
     StepDown(StepDown),
 }
@@ -88,10 +88,10 @@ struct Campaign {
 struct Resign {
     /// Name of the election
     name: String,
-    /// Fencing token of the leader
+    /// Fencing token of the leader, as shown by `roster election show`
     #[arg(long, value_name = "REVISION", required_unless_present = "session")]
     fencing_token: Option<Revision>,
-    /// Session of the leader or candidate
+    /// Session id of the leader or candidate, as shown by `roster election show`
     #[arg(long, value_name = "ID", conflicts_with = "fencing_token")]
     session: Option<String>,
     #[command(flatten)]
@@ -102,7 +102,8 @@ struct Resign {
 struct StepDown {
     /// Name of the election
     name: String,
-    /// Fail unless the leader has this fencing token
+    /// Fail unless the leader has this fencing token, so that a newer leader is not removed by
+    /// mistake
     #[arg(long, value_name = "REVISION")]
     fencing_token: Option<Revision>,
     /// Reason, shown to other operators
@@ -194,7 +195,8 @@ impl Campaign {
         command.run(held, &mut signals).await
     }
 
-    /// Stays the leader until it is stopped, which is a success, or until leadership is lost.
+    /// Holds leadership until a signal arrives, which counts as success, or until leadership is
+    /// lost.
     async fn lead(&self, mut held: HeldLock, signals: &mut Signals) -> Result<(), CommandError> {
         let (fencing_token, session) = (held.fencing_token(), held.session());
         let printed = match self.target.output {

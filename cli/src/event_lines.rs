@@ -123,7 +123,7 @@ fn deleted_shard_details(event: &Event) -> String {
     held.collect::<Vec<_>>().join("  ")
 }
 
-/// The reason of a change and its details.
+/// Returns the reason for a change and its detail as `reason: detail`.
 pub(super) fn cause(event: &Event) -> String {
     let parts = [event.reason.as_deref(), event.detail.as_deref()];
     parts.into_iter().flatten().collect::<Vec<_>>().join(": ")
@@ -170,7 +170,8 @@ pub fn escaped(text: &str) -> String {
     safe
 }
 
-/// Escapes the same characters as [`escaped`] in JSON, without changing its meaning.
+/// Escapes the same characters as [`escaped`], but as JSON escapes, so that the text still parses
+/// to the same value.
 pub fn escaped_json(json: &str) -> String {
     let mut safe = String::with_capacity(json.len());
     for c in json.chars() {

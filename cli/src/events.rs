@@ -17,24 +17,25 @@ pub struct Events {
     /// Only changes of this instance
     #[arg(long, value_name = "ID")]
     instance: Option<String>,
-    /// Only changes made with this token
+    /// Only changes made with the access token of this name
     #[arg(long, value_name = "TOKEN")]
     by: Option<String>,
-    /// Only this lock; can be repeated
+    /// Only changes of this lock; can be repeated
     #[arg(long, value_name = "NAME")]
     lock: Vec<String>,
-    /// Only this election; can be repeated
+    /// Only changes of this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Only this kind: app, instance, shard, document, ring, worker, lock, election, alarm or token;
-    /// can be repeated [default: all except token]
+    /// Only changes of this kind of object: app, instance, shard, document, ring, worker (shard
+    /// assignments), lock, election, alarm or token; can be repeated [default: all except token]
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
     /// Only changes with this reason: expired, deregistered, operator, replaced, released,
     /// worker-left, recovered or evicted; can be repeated
     #[arg(long, value_name = "REASON")]
     reason: Vec<String>,
-    /// Only changes after this revision or time (2026-11-21T20:36:17Z)
+    /// Only changes after this time (2026-11-21T20:36:17Z) or revision (the number in the REVISION
+    /// column)
     #[arg(long, value_name = "WHEN")]
     since: Option<String>,
     /// Only changes up to this revision or time
@@ -122,7 +123,8 @@ fn report_missing(missing: &[(Revision, Revision)], reported: &mut Vec<(Revision
     ));
 }
 
-/// Maximum number of ranges listed, the newest ones. Many gaps occur only if a disk is failing.
+/// Maximum number of missing ranges to list; the newest ones are shown. A node has many gaps only
+/// if its disk is failing.
 const RANGES_SHOWN_MAX: usize = 20;
 
 fn ranges(ranges: &[(Revision, Revision)]) -> String {

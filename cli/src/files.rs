@@ -1,4 +1,5 @@
-//! Writes files under another name and renames them, so that nobody ever sees an incomplete file.
+//! Writes files atomically: under a temporary name first, then renamed, so that no reader sees an
+//! incomplete file.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Write};
@@ -37,8 +38,8 @@ impl<'a> UnnamedFile<'a> {
         Ok(Self { path, file, replaces })
     }
 
-    /// Gives the file the owner, group and mode of the one that it replaces, if there is one, so
-    /// that whoever reads that file can also read the new one.
+    /// Copies the owner, group and mode from the file that will be replaced, if there is one, so
+    /// that everyone who could read the old file can read the new one.
     pub fn with_access_of_replaced(self) -> Result<Self, String> {
         if let Ok(replaced) = fs::metadata(self.path) {
             copy_access(&replaced, self.file.as_file()).map_err(|e| problem(self.path, &e))?;
@@ -67,7 +68,7 @@ fn problem(path: &Path, e: &io::Error) -> String {
     format!("cannot write {}: {e}", path.display())
 }
 
-/// Writes a file in one step. An existing one is an error unless `replaces` is set.
+/// Writes a file atomically. Fails if the file exists, unless `replaces` is set.
 pub(crate) fn write(path: &Path, mode: u32, text: &str, replaces: bool) -> Result<(), String> {
     UnnamedFile::write(path, mode, text, replaces)?.name()
 }
@@ -87,7 +88,7 @@ pub(crate) fn set_aside(path: &Path) -> Option<PathBuf> {
     fs::rename(path, &old).ok().map(|()| old)
 }
 
-/// Creates a directory and those above it.
+/// Creates a directory and any missing parents.
 pub(crate) fn create_folder(path: &Path) -> Result<(), String> {
     fs::create_dir_all(path).map_err(|e| format!("cannot create {}: {e}", path.display()))
 }

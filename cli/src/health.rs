@@ -16,7 +16,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: roster health --endpoint 127.0.0.1:7400")]
 pub struct Health {
-    /// Check only whether the process is alive
+    /// Check only whether each node's process is alive, even if it cannot serve requests
     #[arg(long)]
     live: bool,
     #[command(flatten)]

@@ -26,7 +26,8 @@ enum InstanceCommand {
     /// Show the instances of one app or of all apps
     #[command(after_help = "Example: roster instance list pay --filter 'zone == \"a\"' --watch")]
     List(List),
-    /// Show an instance, its metadata and its override; or when and why it left
+    /// Show an instance, its metadata and any drain or maintenance; if it is gone, when and why it
+    /// left
     #[command(
         visible_alias = "get",
         after_help = "Example: roster instance show pay 10.0.0.1:8719"
@@ -34,14 +35,15 @@ enum InstanceCommand {
     Show(Show),
     /// Register or update an instance, or many from a file
     ///
-    /// An instance that sends no heartbeat for its TTL is evicted. With --keep, this command sends
-    /// the heartbeats until Ctrl-C and then deregisters the instance; if another process takes over
-    /// the id, the exit code is 4.
+    /// An instance that sends no heartbeat for its TTL is evicted (removed). With --keep, this
+    /// command sends the heartbeats until Ctrl-C and then deregisters the instance; if another
+    /// process registers the same id in the meantime, the exit code is 4.
     ///
-    /// A file has one JSON object per line:
-    /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. The fields are those of the
-    /// API's instances:batch, without `op`. Instances are sent in batches of 5,000. Refused lines
-    /// are reported with their number and the exit code is 4; all others are registered.
+    /// The file for --file has one JSON object per line, such as
+    /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. The fields are those of POST
+    /// /v1/instances:batch in the HTTP API, without `op`. Instances are sent in batches of up to
+    /// 5,000. If lines are refused, their line numbers are reported and the exit code is 4; the
+    /// other lines are still registered.
     #[command(
         after_help = "Example: roster instance register pay a --ip 10.0.0.1 --port 8080 --keep\n\
                       roster instance register --file instances.ndjson"
@@ -59,13 +61,14 @@ enum InstanceCommand {
     /// Change the weight or metadata of an instance
     #[command(after_help = "Example: roster instance update pay a --weight 2 --metadata build=48")]
     Update(Update),
-    /// Move an instance's ring keys and shards to other workers; the instance stays registered
+    /// Take an instance out of service: it stays registered with the state `draining`, and its ring
+    /// keys and shards move to other instances
     #[command(after_help = "Example: roster instance drain pay 10.0.0.1:8719 --expires 2h")]
     Drain(Override),
-    /// Take an instance out of service as `drain` does, with the state `maintenance`
+    /// Take an instance out of service like `drain`, but with the state `maintenance`
     #[command(after_help = "Example: roster instance maintenance pay a --reason 'new disk'")]
     Maintenance(Override),
-    /// Remove the override set by `drain` or `maintenance`
+    /// Return an instance to service after `drain` or `maintenance`
     #[command(
         visible_alias = "undrain",
         after_help = "Example: roster instance resume pay 10.0.0.1:8719"
@@ -111,13 +114,15 @@ impl InstanceRef {
 struct List {
     /// App whose instances are shown [default: all apps]
     app: Option<String>,
-    /// Only instances that match this CEL expression, such as 'zone == "a"'
+    /// Only instances that match this CEL (Common Expression Language) expression, such as 'zone ==
+    /// "a"'
     #[arg(long, value_name = "EXPRESSION")]
     filter: Option<String>,
     /// Only instances with this text in their id, address or metadata
     #[arg(short, value_name = "TEXT")]
     q: Option<String>,
-    /// Only instances in these states: up, suspect, draining or maintenance, separated by commas
+    /// Only instances in these states, separated by commas: up, suspect (expired but not evicted
+    /// yet), draining or maintenance
     #[arg(long, value_name = "STATES")]
     state: Option<String>,
     #[command(flatten)]
@@ -140,7 +145,8 @@ struct Show {
 struct Heartbeat {
     #[command(flatten)]
     which: InstanceRef,
-    /// Fail unless the instance has this incarnation
+    /// Fail unless the instance has this incarnation, the number that `register` prints to identify
+    /// one registration of the id
     #[arg(long, value_name = "REVISION")]
     incarnation: Option<Incarnation>,
     #[command(flatten)]
@@ -173,7 +179,7 @@ struct Override {
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
     /// Duration (2h) or time (2026-11-21T20:00:00Z) after which the instance returns to service
-    /// [default: after `roster instance resume`]
+    /// [default: only with `roster instance resume`]
     #[arg(long, value_name = "DURATION")]
     expires: Option<String>,
     #[command(flatten)]
@@ -207,8 +213,8 @@ impl Instance {
             InstanceCommand::Deregister(deregister) => deregister.run().await,
             InstanceCommand::Heartbeat(heartbeat) => heartbeat.run().await,
             InstanceCommand::Update(update) => update.run().await,
-            InstanceCommand::Drain(word) => word.set_override("draining").await,
-            InstanceCommand::Maintenance(word) => word.set_override("maintenance").await,
+            InstanceCommand::Drain(args) => args.set_override("draining").await,
+            InstanceCommand::Maintenance(args) => args.set_override("maintenance").await,
             InstanceCommand::Resume(resume) => resume.run().await,
         }
     }
@@ -293,7 +299,8 @@ impl List {
         if let Some(states) = &self.state {
             call = call.query("state", states);
         }
-        // In a watched list, each heartbeat would count as a change.
+        // Only `-o wide` shows the time of the last heartbeat. Omit it with `--watch`, where every
+        // heartbeat would print the row again.
         if self.target.output == Output::Wide && !self.paging.follow.watch {
             call = call.query("heartbeats", true);
         }
@@ -304,7 +311,8 @@ impl List {
             restart: true,
             ..WatchRequest::default()
         };
-        // A watch is the cheapest way, but the API cannot filter watches by text or state.
+        // Printing the events of a watch is cheapest, but the API cannot filter a watch by text or
+        // state. With those filters, read the whole list again after each change.
         match self.paging.follow.watch && self.q.is_none() && self.state.is_none() {
             true => self.follow(request).await,
             false => {
@@ -373,8 +381,8 @@ impl List {
     }
 }
 
-/// A row for an instance that was deleted or no longer matches the filter, with the reason as its
-/// state.
+/// Returns a placeholder for an instance that was deleted or no longer matches the filter. Its
+/// state contains the reason.
 fn gone(event: &Event) -> Value {
     let reason = event.reason.as_deref().unwrap_or("deleted");
     let state = format!("deleted, {reason}");
@@ -497,8 +505,8 @@ impl Override {
         if let Some(expires) = &self.expires {
             body["expires"] = expires.as_str().into();
         }
-        // The API accepts overrides for unknown instances. On the command line, an unknown name is
-        // most likely a typing error.
+        // Check first that the instance exists. The API accepts overrides for unknown instances,
+        // but on the command line an unknown name is most likely a typo.
         let instance = Call::get(self.which.path(&[])?).query("consistency", "stale");
         self.target.client()?.send(instance).await?;
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;

@@ -1,7 +1,7 @@
-//! The commands that call a cluster, a cluster in one terminal (`roster dev`) and its demo.
+//! The client commands of `roster`, the local test cluster (`roster dev`) and `roster demo`.
 //!
-//! `roster serve` and `roster bench` are in other packages; the program that has them all is
-//! `src/commands.rs` of the package `roster`.
+//! `roster serve` and `roster bench` are in other packages. `src/commands.rs` in the package
+//! `roster` combines all commands into one program.
 
 mod app;
 pub mod cert;
@@ -45,14 +45,32 @@ use crate::output::{CommandError, exit};
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Run a cluster on this machine for trying Roster out
+    ///
+    /// Starts the nodes, prints their addresses, and runs until Ctrl-C. With the default ports,
+    /// other commands use this cluster unless you name a different one.
     Dev(dev::Dev),
-    /// Run a demo: workers share shards while some of them crash
+    /// Run a demo: workers share out work and take over from a worker that crashes
+    ///
+    /// After this scripted part, the demo keeps making random changes until Ctrl-C, so that the
+    /// dashboard has something to show. At the end, it deletes everything that it created. If you
+    /// name no cluster and `roster dev` is not running, the demo starts a temporary cluster.
     Demo(demo::Demo),
     /// Show, create and delete apps and their documents
+    ///
+    /// An app is a named group of instances, like a service in other registries. Its policy has
+    /// settings such as the default TTL of its instances. A document is a small JSON value stored
+    /// with an app, such as configuration.
     App(app::App),
     /// Show, register, drain and deregister instances
+    ///
+    /// An instance is a member of an app, usually one running process, with an id, an address and
+    /// metadata. If it sends no heartbeat for its TTL (time to live), the cluster evicts (removes)
+    /// it.
     Instance(instance::Instance),
     /// Open, renew, show and close sessions
+    ///
+    /// A session is a lease that heartbeats renew. Instances, locks and election candidates belong
+    /// to a session, and are removed when the session expires or is closed.
     Session(session::Session),
     /// Show the current state, then every change, until Ctrl-C
     ///
@@ -66,18 +84,29 @@ pub enum Command {
     Top(top::Top),
     /// Show past changes and their reasons
     ///
-    /// The changes come from the history that the answering node keeps on its disk.
+    /// The changes come from the event history on the disk of the node that answers.
     Events(events::Events),
     /// Show which worker owns a key on an app's hash ring; create and delete rings
+    ///
+    /// A ring maps any key to one of the app's live instances, called workers, by consistent
+    /// hashing. When a worker joins or leaves, most keys keep their owner.
     Ring(ring::Ring),
     /// Show which worker holds which shard; create and change shard sets
     ///
-    /// A shard is a unit of work, and there is one for each registered instance. For example, a shard
+    /// A shard is the work to be done for one registered instance, such as polling it. A shard set
+    /// assigns each shard to a worker, which is an instance of another app. For example, a shard
     /// set divides the polling of 1,000 instances among 10 workers.
     Shards(shards::Shards),
     /// Run a command while holding a lock; show, acquire and release locks
+    ///
+    /// Each holder of a lock gets a fencing token: a number that is higher for later holders, so
+    /// that other systems can reject requests from an earlier holder.
     Lock(lock::Lock),
-    /// Run a command while being the elected leader; show and watch leaders
+    /// Run a command as the leader of an election; show and watch elections
+    ///
+    /// An election picks one leader among your own processes; the other candidates wait in a queue.
+    /// These elections are separate from the choice of the cluster's leader (see
+    /// `roster node lead`).
     Election(election::Election),
     /// Show the nodes, the leader and active alarms; control evictions
     Cluster(cluster::Cluster),
@@ -85,29 +114,32 @@ pub enum Command {
     ///
     /// To add a node, start it with `roster serve --join`.
     Node(node::Node),
-    /// Create and show certificates for the nodes
+    /// Create and show TLS certificates for the nodes
     Cert(cert::Cert),
-    /// Create, show, replace and revoke tokens
+    /// Create, show, rotate and revoke access tokens
     Token(token::TokenCommands),
-    /// Store the address of a cluster and a token for all further commands
+    /// Store a cluster's addresses and an access token as the default for later commands
     ///
     /// The token is read from the terminal, or from standard input. It is stored in
     /// ~/.config/roster/login.toml, which only its owner can read.
     Login(login::LoginCommand),
-    /// Delete what `roster login` stored
+    /// Delete the addresses and token that `roster login` stored; the token stays valid
     Logout,
-    /// Show the name and the grants of the token in use
+    /// Show the name and the grants (permissions) of the access token in use
     Whoami(token::Whoami),
     /// Show the OpenStack services that are registered
     Service(service::Service),
     /// Find out what is wrong with a cluster, and collect all information in one file
     ///
-    /// Asks all nodes, shows the most likely causes with the next step for each, and writes all answers
-    /// into one file: states, metrics, settings, log lines and recent changes. The file names apps,
-    /// instances and addresses, but contains no tokens, metadata, payloads or documents. In a secured
-    /// cluster, settings and log lines need a token with the grant `admin *`.
+    /// Queries all nodes and prints the most likely causes, each with what to do next. Also writes
+    /// the nodes' states, metrics, settings, log lines and recent changes to a file. The file names
+    /// apps, instances and addresses, but contains no tokens, metadata, payloads or documents. In a
+    /// secured cluster, collecting settings and log lines needs a token with the grant `admin *`.
     Diagnose(diagnose::Diagnose),
-    /// Check whether each of the given nodes is ready
+    /// Check whether nodes are ready to serve requests
+    ///
+    /// Checks each address in --endpoint separately. The exit code is 0 if all of these nodes are
+    /// ready.
     Health(health::Health),
     /// Run a command that is killed when its parent process ends
     #[command(hide = true)]
@@ -149,7 +181,8 @@ impl Command {
     }
 }
 
-/// Runs a command on `threads` threads, by default one per core.
+/// Runs `command` on a new tokio runtime with `threads` worker threads, by default one per core.
+/// Prints the error, if any, and returns the exit code.
 pub fn run(
     threads: Option<usize>,
     command: impl Future<Output = Result<(), CommandError>>,

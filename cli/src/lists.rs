@@ -18,10 +18,12 @@ use crate::table::Table;
 /// the list is watched.
 const PAGE: usize = 10_000;
 
-/// Maximum number of times that a list is started again.
+/// Maximum number of times that a list restarts from its first page because a node rejected the
+/// cursor. See [`each_page`].
 const RESTARTS_MAX: usize = 3;
 
-/// Changes within this time are shown together.
+/// Time to wait after a change before reading again, so that a burst of changes causes only one
+/// read.
 const CHANGES_DELAY: Duration = Duration::from_millis(200);
 
 /// The delay before a failed read is retried while watching.
@@ -75,7 +77,8 @@ pub(super) struct Follow {
 }
 
 impl Source<'_> {
-    /// Shows the current objects, with `follow` also the changes that `request` reports.
+    /// Prints the current objects. With `--watch`, then prints the objects that change; `request`
+    /// selects the events that trigger a new read.
     pub async fn show(self, follow: Follow, request: WatchRequest) -> Result<(), CommandError> {
         let client = self.target.client()?;
         let mut grid = self.target.grid(self.columns);
@@ -184,13 +187,13 @@ impl Source<'_> {
     }
 }
 
-/// Sends a list request for each page of at most `limit` objects, and calls `each` until it returns
-/// false. `items` is the field with the list; `None` if the answer is a single object. Returns the
-/// revision of the first page.
+/// Fetches a list page by page, up to `limit` objects in total, and calls `each` for every page
+/// until it returns false. `items` names the field that holds the list; `None` if the answer is a
+/// single object. Returns the revision of the first page.
 ///
-/// Only the node that sent the first page can continue the list. If another one is asked for the
-/// next page, the list starts again at a newer revision, without the objects that `each` got before.
-/// `name` tells them apart.
+/// A cursor is valid only on the node that issued it. If the client fails over to another node, the
+/// list restarts from the first page at a newer revision. Objects that `each` has already received
+/// are then skipped; `name` identifies them.
 pub(super) async fn each_page(
     client: &Client,
     call: &Call,
@@ -204,7 +207,8 @@ pub(super) async fn each_page(
     loop {
         let mut call = call.clone();
         if items.is_some() {
-            // After a restart, pages begin with objects that do not count.
+            // After a restart, request full pages, since objects that were already seen are dropped
+            // and do not count towards the limit.
             let size = left.filter(|_| restarts == 0).unwrap_or(PAGE);
             call = call.query("limit", size.min(PAGE));
         }
@@ -239,8 +243,8 @@ pub(super) async fn each_page(
     }
 }
 
-/// Shows an answer that is not a list. With `follow`, shows it again whenever it has changed.
-/// `request` selects the events after which it is read again at once.
+/// Shows an answer that is not a list. With `--watch`, shows it again whenever it changes.
+/// `request` selects the events that trigger a new read.
 pub(super) async fn show_and_watch(
     target: &Target,
     follow: Follow,
@@ -319,7 +323,8 @@ fn is_gone(error: &Error) -> bool {
     error.code().starts_with("unknown-")
 }
 
-/// The cells of an object, which may have several rows.
+/// The table rows of one object, each a list of cells. An object can have several rows, such as a
+/// lock with several holders.
 type Rows = Vec<Vec<String>>;
 
 /// Returns the last row of a deleted object, with "deleted" in its STATE column. In a table without

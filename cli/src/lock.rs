@@ -37,14 +37,17 @@ enum LockCommand {
     Get(Named),
     /// Acquire a lock and print its fencing token
     ///
-    /// Without --session, the lock is held until it is released or until --ttl is over. With
-    /// --session, it is held while that session is kept alive.
+    /// The lock stays held after this command exits. Without --session, it is held until you
+    /// release it or until --ttl has passed. With --session, it is held until you release it or the
+    /// session ends. The fencing token is a number that is higher for each new holder;
+    /// `roster lock release` takes it.
     #[command(after_help = "Example: roster lock acquire backup/db1 --ttl 10m --wait 30s")]
     Acquire(Acquire),
     /// Release a lock
     #[command(after_help = "Example: roster lock release backup/db1 --fencing-token 813")]
     Release(Release),
-    /// Take a lock away from its holder, which may still be working; the next waiter gets it
+    /// Force the release of a lock, even though its holder may still be working; the next waiter
+    /// gets the lock
     #[command(
         name = "break",
         after_help = "Example: roster lock break backup/db1 --fencing-token 813 --reason 'hangs'"
@@ -52,20 +55,21 @@ enum LockCommand {
     Break(Break),
     /// Run a command while holding a lock, and exit with its exit code
     ///
-    /// The command gets the variables ROSTER_LOCK_NAME and ROSTER_FENCING_TOKEN. If no node can be
-    /// reached for 80 % of the TTL, or an operator breaks the lock, the lock counts as lost: the
-    /// command and the processes it started get SIGTERM. Those that still run a tenth of the TTL
-    /// later, or when the command has ended, get SIGKILL.
+    /// The command gets the environment variables ROSTER_LOCK_NAME and ROSTER_FENCING_TOKEN (a
+    /// number that is higher for each new holder). If no node can be reached for 80 % of the TTL,
+    /// or an operator breaks the lock, the lock counts as lost: the command and the processes it
+    /// started get SIGTERM. Any that remain get SIGKILL a tenth of the TTL later, or as soon as the
+    /// command exits.
     ///
-    /// The exit code is 4 if the lock was lost or not free in time, 5 if the cluster became
-    /// unavailable while waiting, 3 if the session was ended while waiting. Signals are passed on.
-    /// Unless standard input is a terminal, the command runs in its own process group, and signals
-    /// go to the whole group.
+    /// The exit code is 4 if the lock was lost or did not become free within --wait, 5 if the
+    /// cluster became unavailable while waiting, and 3 if this process's session was ended while
+    /// waiting. Signals are passed on to the command. Unless standard input is a terminal, the
+    /// command runs in its own process group, and signals go to the whole group.
     ///
     /// If this process itself is killed (SIGKILL, out of memory), the command and its process group
-    /// get SIGKILL at once. At a terminal there is no such group, so only the command itself is
-    /// killed. Not killed are detached daemons and programs that change their user (sudo). If only
-    /// this process is stopped (SIGSTOP), the command goes on.
+    /// get SIGKILL immediately. At a terminal, the command has no group of its own, so only the
+    /// command is killed. Detached daemons and programs that change their user (sudo) are not
+    /// killed. If only this process is suspended (SIGSTOP), the command keeps running.
     #[command(
         after_help = "Example: roster lock run backup/db1 --wait 30s -- pg_dump -f db1.sql db1"
     )]
@@ -86,10 +90,12 @@ struct Named {
 struct Acquire {
     /// Name of the lock
     name: String,
-    /// Session that holds the lock; another process must keep it alive
+    /// Existing session that will hold the lock; keep it alive separately, for example with
+    /// `roster session keep`
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// Owner within the session; acquiring again with the same owner returns the same fencing token
+    /// Name that tells holders in the same session apart; acquiring again with the same session and
+    /// owner returns the same fencing token
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     owner: String,
     /// Time after which the lock is released automatically
@@ -112,11 +118,11 @@ struct Release {
     /// Fencing token printed by `acquire`
     #[arg(long, value_name = "REVISION", required_unless_present = "session")]
     fencing_token: Option<Revision>,
-    /// Session of the holder. Without --fencing-token, a waiter of this session is removed from the
-    /// queue, too
+    /// Session of the holder. Without --fencing-token, this also cancels the session's request if
+    /// it is still waiting for the lock
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// Owner within the session
+    /// Owner that was given to `acquire`
     #[arg(long, value_name = "TEXT", requires = "session")]
     owner: Option<String>,
     #[command(flatten)]
@@ -127,7 +133,8 @@ struct Release {
 struct Break {
     /// Name of the lock
     name: String,
-    /// Fail unless the lock is held with this fencing token
+    /// Fail unless the lock is held with this fencing token, so that a newer holder is not removed
+    /// by mistake
     #[arg(long, value_name = "REVISION")]
     fencing_token: Option<Revision>,
     /// Reason, shown to other operators
@@ -239,8 +246,8 @@ impl Acquire {
         client.acquire_lock(&self.name, session, &self.owner, mode, wait).await
     }
 
-    /// Acquires the lock in a new session, which is kept alive while waiting and then lives for its
-    /// TTL.
+    /// Acquires the lock in a new session. Heartbeats renew the session only while waiting, so the
+    /// lock expires about one TTL after this function returns.
     async fn acquire_with_own(
         &self,
         client: &Client,
@@ -259,8 +266,8 @@ pub(super) fn session_settings(name: &str, Span(ttl): Span) -> SessionSettings {
     SessionSettings { name: format!("{name}, pid {}", std::process::id()), ttl: Some(ttl) }
 }
 
-/// Releases a lock or ends a candidacy. `path` is the API's path for this, and `done` the message
-/// after it.
+/// Releases a lock or ends a candidacy by posting `body` to the API path `path`. On success, prints
+/// the message `done` with the revision.
 pub(super) async fn release(
     target: &Target,
     path: String,
@@ -274,8 +281,9 @@ pub(super) async fn release(
         .await
 }
 
-/// Takes a lock or leadership away from its holders. `what` begins the message about it. Without a
-/// fencing token, the call must not be repeated, since the next holder would lose the lock, too.
+/// Takes a lock or leadership away from its holders. `what` starts the success message: "lock" or
+/// "leadership of". Without a fencing token, the call is not retried, since a second attempt could
+/// take the lock from the next holder.
 pub(super) async fn take_away(
     target: &Target,
     path: String,

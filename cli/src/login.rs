@@ -47,8 +47,8 @@ impl Login {
         }
     }
 
-    /// Returns whether the login is for all of these nodes. Addresses without a scheme count as
-    /// `https://`, as they do for `roster login`.
+    /// Returns true if every address in `endpoints` is one of the stored addresses. Addresses
+    /// without a scheme count as `https://`, as they do for `roster login`.
     pub fn is_for(&self, endpoints: &str) -> bool {
         let known = Connection::open(self.endpoint.clone()).nodes();
         Connection::open(with_tls(endpoints)).nodes().iter().all(|node| known.contains(node))

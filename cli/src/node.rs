@@ -16,28 +16,29 @@ pub struct Node {
 
 #[derive(Debug, clap::Subcommand)]
 enum NodeCommand {
-    /// List the nodes, and whether the cluster goes on if one of them stops
+    /// List the nodes, and for each whether the cluster keeps working if that node stops
     List(Target),
     /// Set how many nodes vote; the others are standbys
     ///
-    /// A majority of the voters elects the leader and stores each write. Standbys have all data and
-    /// serve requests, and take the place of a voter that does not answer for a long time.
+    /// A majority of the voters elects the leader and stores each write. Standbys also have all
+    /// data and serve requests. If a voter is unreachable for a long time, a standby takes its
+    /// place.
     #[command(after_help = "Example: roster node voters 5")]
     Voters(Voters),
-    /// Remove a node from the cluster for good
+    /// Remove a node from the cluster permanently
     ///
-    /// If the node votes, a standby takes its place. The node stops by itself, and can only return
-    /// with an empty data folder.
+    /// If the node is a voter, a standby (a non-voting node) takes its place, if there is one. The
+    /// removed node shuts down, and can rejoin only with an empty data directory.
     #[command(after_help = "Example: roster node remove 3 --yes")]
     Remove(Remove),
-    /// Make a node the leader
+    /// Transfer the leadership of the cluster to a node
     Lead(One),
     /// Prepare a node for maintenance: it gives up leadership and reports that it is not ready
     ///
-    /// The node still votes and stores all data. This ends when the node restarts, or with `roster
-    /// node resume`.
+    /// The node still votes and stores all data. It stays drained until it restarts or you run
+    /// `roster node resume`.
     Drain(Drain),
-    /// End the maintenance of a node
+    /// Return a node to service after `drain`
     Resume(One),
 }
 
@@ -51,9 +52,9 @@ struct One {
 
 #[derive(Debug, clap::Args)]
 struct Voters {
-    /// 1, 3, 5 or 7
+    /// Number of voting nodes: 1, 3, 5 or 7
     count: u32,
-    /// Allow fewer than three voters, so that the loss of one node can stop the cluster
+    /// Allow fewer than three voters, although the loss of one node can then stop the cluster
     #[arg(long)]
     shrink: bool,
     #[command(flatten)]
@@ -64,7 +65,8 @@ struct Voters {
 struct Remove {
     /// Id of the node
     node: u64,
-    /// Allow fewer than three voters, so that the loss of one more node can stop the cluster
+    /// Allow fewer than three voters to remain, although the loss of one more node can then stop
+    /// the cluster
     #[arg(long)]
     shrink: bool,
     /// Do not ask for confirmation
@@ -78,7 +80,7 @@ struct Remove {
 struct Drain {
     /// Id of the node
     node: u64,
-    /// Drain the node even if the cluster could not go on without it
+    /// Drain the node even if stopping it would leave the cluster without a majority of its voters
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -107,8 +109,8 @@ impl Node {
     }
 }
 
-/// Sends a change of a node. The client may send it again after an error, since a repetition has no
-/// further effect.
+/// Sends a request that changes a node, and prints "node {node} {now}". The request is idempotent,
+/// so the client may retry it.
 async fn change(target: &Target, call: Call, node: u64, now: &str) -> Result<(), CommandError> {
     let text = |_: Value| format!("node {node} {now}");
     target.send(call.repeatable(), &node.to_string(), text).await

@@ -1,4 +1,4 @@
-//! The nodes of a cluster, found from one of them.
+//! Discovers all nodes of a cluster by asking one of them.
 
 use std::time::Duration;
 
@@ -30,15 +30,16 @@ pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
     }
 }
 
-/// Like [`find_nodes`], with followers and standbys first and the leader last.
+/// Returns a connection to all nodes at the addresses that the cluster reports, with followers and
+/// standbys first and the leader last. A connection through an admin socket is returned unchanged.
 pub async fn find_followers(connection: &Connection) -> Result<Connection, Error> {
     let mut cluster: Cluster = read_cluster(connection).await?.json()?;
     cluster.nodes.sort_by_key(burden);
     to_members(connection, cluster)
 }
 
-/// Returns the rank of a node among those that could do long work: the leader has the highest one,
-/// because the whole cluster waits for it.
+/// Returns the sort key for choosing a node for expensive work, such as a backup. The leader sorts
+/// last, because slowing it down slows down the whole cluster.
 fn burden(node: &Member) -> u8 {
     match node.role.as_deref() {
         Some("follower" | "standby") => 0,
@@ -66,8 +67,9 @@ fn to_members(connection: &Connection, cluster: Cluster) -> Result<Connection, E
     }
 }
 
-/// Reads `/v1/cluster`. A node that is starting or has a new disk does not know the other nodes.
-/// Its answer is only used if no other node answers.
+/// Reads `/v1/cluster`. A node that is starting or has a new disk answers with an empty list of
+/// nodes. In that case, asks each given node, and returns the empty answer only if none of them
+/// knows the members.
 async fn read_cluster(connection: &Connection) -> Result<Answer, Error> {
     let call = || Call::get("/v1/cluster".into());
     let has_members = |answer: &Answer| answer.json().is_ok_and(|c: Cluster| !c.nodes.is_empty());
@@ -83,7 +85,7 @@ async fn read_cluster(connection: &Connection) -> Result<Answer, Error> {
     Ok(first)
 }
 
-/// A client that asks each node once.
+/// Creates a client that tries each node once and does not retry.
 pub fn asking_once(connection: &Connection) -> Result<Client, Error> {
     connection.client_with(Options { retry_timeout: Duration::ZERO, ..Options::default() })
 }

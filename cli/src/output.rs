@@ -69,8 +69,8 @@ impl Target {
         self.connection()?.client()
     }
 
-    /// Sends a call about the object `name` and prints its answer: as received for JSON, as `text`
-    /// for tables.
+    /// Sends a call and prints the answer: unchanged for `-o json`, only `name` for `-o name`, and
+    /// formatted by `text` otherwise.
     pub async fn send<T: DeserializeOwned>(
         &self,
         call: Call,
@@ -84,7 +84,7 @@ impl Target {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// Table for people
+    /// Human-readable table
     Table,
     /// Table with all columns
     Wide,
@@ -114,13 +114,14 @@ pub enum CommandError {
     TimedOut(String),
     /// An invalid setting or argument; the text may have several lines.
     Usage(String),
-    /// Some of the requested changes were refused; the output lists which.
+    /// The cluster refused some of the requested changes, or the user declined a confirmation. The
+    /// text is printed, and the exit code is 4.
     PartlyRefused(&'static str),
     Output(io::Error),
     Signals(io::Error),
     /// The exit status of a child process cannot be read.
     Waiting(io::Error),
-    /// The exit code of a child process, passed on. Everything has been printed.
+    /// An exit code to return without printing anything more, such as that of a child process.
     Code(u8),
 }
 
@@ -160,7 +161,8 @@ pub fn exit(result: Result<(), CommandError>) -> ExitCode {
         Err(CommandError::Failed(why)) => fail(FAILED, &escaped(&why)),
         Err(CommandError::TimedOut(why)) => fail(UNAVAILABLE, &escaped(&why)),
         Err(CommandError::Code(code)) => ExitCode::from(code),
-        // The message shows the offending line of the settings file, so it has several lines.
+        // The message may span several lines, for example to quote a settings file, so keep its
+        // line breaks.
         Err(CommandError::Usage(why)) => fail(USAGE, &by_line(&why)),
         Err(CommandError::PartlyRefused(what)) => fail(CONFLICT, &what),
         Err(CommandError::Output(e)) => fail(FAILED, &format!("cannot write the output: {e}")),
@@ -211,7 +213,7 @@ pub const USAGE: u8 = 2;
 /// Exit code: an object does not exist.
 const NOT_FOUND: u8 = 3;
 
-/// Exit code: another state of the cluster prevents the change.
+/// Exit code: the change conflicts with the current state of the cluster, or a lock may be lost.
 pub(crate) const CONFLICT: u8 = 4;
 
 /// Exit code: no leader, no answer in time or overload; retrying later may help.
@@ -248,7 +250,8 @@ pub fn write_line(line: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Prints an answer about the object `name`: as received for JSON, as `text` for tables.
+/// Prints an answer: unchanged for `-o json`, only `name` for `-o name`, and the result of `text`
+/// otherwise.
 pub(crate) fn print_answer(
     output: Output,
     answer: &Answer,
@@ -288,7 +291,8 @@ pub(crate) fn qualified(app: &str, id: &str) -> String {
     format!("{app}/{id}")
 }
 
-/// Asks the user to confirm `what`, an imperative. Without a terminal, `--yes` is required.
+/// Asks the user to confirm the action `what`, such as "delete app pay", unless `yes` is set. Fails
+/// if the user declines, or if there is no terminal to ask on.
 pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), CommandError> {
     if yes {
         return Ok(());
@@ -311,8 +315,8 @@ pub fn note(text: &str) {
     let _ = writeln!(io::stderr(), "roster: {}", escaped(text));
 }
 
-/// Returns true if the reader of standard output has closed it. Commands that rarely print
-/// something call this, since they would otherwise notice it late.
+/// Returns true if the reader of standard output has closed it. Commands that rarely print poll
+/// this function, since they would otherwise notice only at their next write.
 pub(crate) fn output_closed() -> bool {
     let out = io::stdout();
     let mut fds = [PollFd::new(&out, PollFlags::empty())];

@@ -17,7 +17,8 @@ pub(crate) const NOT_RUN: u8 = 126;
 /// The search path if PATH is not set.
 const PATH: &str = "/bin:/usr/bin";
 
-/// Checks that the command exists, so that nobody waits for a lock in vain.
+/// Checks that the command exists and is executable, so that a typo is reported before waiting for
+/// the lock.
 pub(crate) fn check_command(command: &[OsString]) -> Result<(), CommandError> {
     let Some(program) = command.first() else { return Ok(()) };
     find(program).map_err(|e| {

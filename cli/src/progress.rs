@@ -47,7 +47,7 @@ impl Progress {
     }
 }
 
-/// Runs `work` and shows the elapsed part of the time it is expected to take.
+/// Runs `work` and shows a progress bar of the elapsed time relative to `expected`.
 pub async fn during<T>(what: &str, expected: Duration, work: impl Future<Output = T>) -> T {
     let begun = Instant::now();
     let mut progress = Progress::of(what, expected.as_millis() as u64);

@@ -20,27 +20,27 @@ pub struct Ring {
 
 #[derive(Debug, clap::Subcommand)]
 enum RingCommand {
-    /// Show a ring: its workers and their shares
+    /// Show a ring's workers and the share of the keys that each one owns
     #[command(
         name = "show",
         visible_alias = "get",
         after_help = "Example: roster ring show fetchers"
     )]
     Get(Get),
-    /// Show the owners of keys
+    /// Show which workers own the given keys
     #[command(after_help = "Example: roster ring lookup fetchers disk-17 disk-18 --replicas 2")]
     Lookup(Lookup),
     /// Show which keys would move if workers left or joined, without changing anything
     #[command(after_help = "Example: roster ring simulate fetchers --leave f1 --join f9=2")]
     Simulate(Simulate),
-    /// Create a ring, or change its number of replicas
+    /// Create a ring for an app, or change its number of replicas (owners per key)
     #[command(after_help = "Example: roster ring create fetchers --replicas 2")]
     Create(Create),
     /// Delete a ring; the app and its instances stay
     #[command(after_help = "Example: roster ring delete fetchers")]
     Delete(App),
-    /// Remove vacant slots from a ring, which makes lookups faster after many workers have left for
-    /// good; moves many keys
+    /// Speed up lookups on a ring that has lost many workers, by removing the slots they left
+    /// vacant; many keys get a new owner
     #[command(after_help = "Example: roster ring compact fetchers")]
     Compact(App),
 }
@@ -82,13 +82,13 @@ struct Lookup {
 struct Simulate {
     /// App whose live instances are the workers
     app: String,
-    /// Worker that leaves; can be repeated
+    /// Simulate that this worker leaves; can be repeated
     #[arg(long, value_name = "ID")]
     leave: Vec<String>,
-    /// Worker that joins or changes its weight; can be repeated
+    /// Simulate that this worker joins or changes its weight; can be repeated
     #[arg(long, value_name = "ID[=WEIGHT]")]
     join: Vec<Joiner>,
-    /// Key to check instead of 10,000 generated ones; can be repeated
+    /// Key to check; can be repeated [default: a sample of 10,000 generated keys]
     #[arg(long = "key", value_name = "KEY")]
     keys: Vec<String>,
     #[command(flatten)]
@@ -99,7 +99,7 @@ struct Simulate {
 struct Create {
     /// App whose live instances are the workers
     app: String,
-    /// Seed of the hash function; cannot be changed later
+    /// Seed of the hash function; cannot be changed later [default: 0]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
     /// Number of workers that own each key [default: 1 for a new ring, otherwise unchanged]
@@ -272,7 +272,8 @@ impl Lookup {
     }
 }
 
-/// Applies the nodes' limit to the local computation.
+/// Checks `--replicas` against the limit that the nodes enforce, so that `--local` refuses the same
+/// values.
 fn replicas_within_limits(replicas: u64) -> Result<u8, Error> {
     let within = u8::try_from(replicas).ok().filter(|n| (1..=RING_REPLICAS_MAX).contains(n));
     within.ok_or_else(|| {

@@ -17,9 +17,9 @@ use crate::output::{CONFLICT, CommandError, note};
 use crate::program::NOT_RUN;
 use crate::shutdown::{SIGNAL_OFFSET, Signals};
 
-/// When the lock may be lost, the command gets SIGTERM, and SIGKILL after the TTL divided by this
-/// number. After the loss of a connection, the cluster keeps the lock for twice that time, so the
-/// command has ended before another process gets the lock.
+/// Divisor for the grace period: when the lock may be lost, the command gets SIGTERM, and SIGKILL a
+/// tenth of the TTL later. A disconnected client reports the loss a fifth of the TTL before its
+/// session can expire, so the command is dead before another process can get the lock.
 const TTL_FRACTION_TO_END: u32 = 10;
 
 /// The command, and the environment that describes the lock.
@@ -67,7 +67,7 @@ impl LockedCommand<'_> {
             }
         };
         if killed_at.is_some() {
-            // Processes that the command started must not go on either.
+            // The lock may be lost, so also kill the processes that the command left behind.
             process.signal_all(Signal::KILL);
             kill_descendants().await;
             return Err(CommandError::Code(CONFLICT));
@@ -131,8 +131,8 @@ struct Process {
 }
 
 impl Process {
-    /// Passes a signal on to the command. Signals from the keyboard, such as Ctrl-C, are left out
-    /// at a terminal, which has already sent them to the command.
+    /// Passes a signal on to the command. At a terminal, skips SIGINT and SIGQUIT, because the
+    /// terminal already sends these (Ctrl-C, Ctrl-\) to the command.
     fn pass_on(&self, signal: Signal) {
         let from_keyboard =
             self.guard.is_none() && (signal == Signal::INT || signal == Signal::QUIT);

@@ -23,9 +23,9 @@ pub struct Service {
 enum ServiceCommand {
     /// Show Nova services in the format of `nova-manage service list`, one row per binary and host
     ///
-    /// Only services with running processes are registered, so State is always ":-)", even if an
-    /// operator drains a service or has it in maintenance. Status is always "-": only Nova's
-    /// database knows which services are disabled.
+    /// Only services with running processes are registered, so the State column always shows ":-)"
+    /// (up), even for a service that is draining or in maintenance. The Status column always shows
+    /// "-", because only Nova's database knows which services are disabled.
     #[command(after_help = "Example: roster service list --prefix nova.comp")]
     List(List),
 }
@@ -67,7 +67,7 @@ impl List {
         }
     }
 
-    /// Reads all pages and keeps only the rows.
+    /// Reads all Nova instances page by page, and merges them into one row per binary and host.
     async fn rows(&self, client: &Client) -> Result<Rows, Error> {
         let call = Call::get("/v1/instances".into()).query("filter", NOVA_FILTER);
         let mut rows = Rows::new();

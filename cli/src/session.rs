@@ -26,13 +26,14 @@ enum SessionCommand {
     /// Open a session and print its id; it expires after its TTL unless it is renewed
     #[command(after_help = "Example: id=$(roster session create --ttl 1m -o name)")]
     Create(Create),
-    /// Show all sessions, except the private ones of single instances
+    /// List sessions, except those created automatically for a single instance
     #[command(after_help = "Example: roster session list")]
     List(List),
     /// Show a session and the instances, locks and elections that depend on it
     #[command(visible_alias = "get", after_help = "Example: roster session show 17")]
     Show(Show),
-    /// Renew a session until Ctrl-C; without an id, open a new one and close it at the end
+    /// Send heartbeats for a session until Ctrl-C; without an id, open a new session and close it
+    /// on exit
     #[command(
         visible_alias = "keep-alive",
         after_help = "Example: roster session keep --ttl 10s --name worker-1"
@@ -282,8 +283,8 @@ impl Keep {
     }
 }
 
-/// Reports failing and recovered heartbeats. A session can survive an outage longer than its TTL,
-/// since a new leader gives every session its full TTL again.
+/// Tells the user that heartbeats have started to fail, or succeed again. Retrying is worthwhile
+/// even after the TTL has passed, since a new leader gives every session its full TTL again.
 pub(super) fn report_heartbeats(session: &str, hearing: HeartbeatStatus) {
     let session = session_number(session);
     note(&match hearing {

@@ -22,7 +22,7 @@ pub struct Shards {
 
 #[derive(Debug, clap::Subcommand)]
 enum ShardsCommand {
-    /// Show the shards of a set and their holders
+    /// Show the shards of a set, and the worker that holds (is assigned) each one
     #[command(after_help = "Example: roster shards list polling --worker f1")]
     List(List),
     /// Show the workers of a set and their load
@@ -34,11 +34,12 @@ enum ShardsCommand {
     /// Show which shards would move if workers joined or left, without changing anything
     #[command(after_help = "Example: roster shards plan polling --leave f1")]
     Plan(Plan),
-    /// Take shards away from their holders, which may still be working, and assign them anew
+    /// Take shards away from the workers that hold them, which may still be working, and reassign
+    /// them
     ///
-    /// A holder in service may get them again. If it hangs, drain it first with `roster instance
-    /// drain`: then its shards go to others by themselves, or with this command if it does not
-    /// release them.
+    /// A worker that is still in service may get the same shards back. If a worker hangs, first run
+    /// `roster instance drain` on it, which asks it to hand its shards over. If it does not, use
+    /// this command to force the handover.
     #[command(after_help = "Example: roster shards release polling pay/10.0.0.1:8719")]
     Release(Release),
     /// Show a shard set and how many of its shards are assigned
@@ -51,12 +52,13 @@ enum ShardsCommand {
     /// Create or change a shard set, which divides the instances of some apps among workers
     ///
     /// Each instance of --apps is a shard. Each shard is assigned to one instance of --workers, and
-    /// moves to another one when that leaves.
+    /// is reassigned when that worker leaves. For an existing set, omitted options are reset to
+    /// their defaults.
     #[command(
         after_help = "Example: roster shards create polling --workers fetchers --apps pay,cart"
     )]
     Create(Create),
-    /// Delete a shard set; its shards and workers stay registered as instances
+    /// Delete a shard set; the instances and workers that it covered stay registered
     #[command(after_help = "Example: roster shards delete polling")]
     Delete(Set),
     /// Show the recommended number of workers for a set, and the reason
@@ -100,7 +102,7 @@ struct List {
     /// Only shards of this app
     #[arg(long, value_name = "APP")]
     app: Option<String>,
-    /// Include deleted shards that their holder has not released yet
+    /// Include shards whose instance is gone, but which their worker has not released yet
     #[arg(long)]
     deleted: bool,
     #[command(flatten)]
@@ -113,10 +115,10 @@ struct List {
 struct Plan {
     /// Name of the shard set
     set: String,
-    /// Worker that joins or changes its weight; can be repeated
+    /// Simulate that this worker joins or changes its weight; can be repeated
     #[arg(long, value_name = "ID[=WEIGHT]")]
     join: Vec<Joiner>,
-    /// Worker that leaves; can be repeated
+    /// Simulate that this worker leaves; can be repeated
     #[arg(long, value_name = "ID")]
     leave: Vec<String>,
     #[command(flatten)]
@@ -130,7 +132,8 @@ struct Release {
     /// Names of the shards, as printed by `roster shards list`
     #[arg(required = true, value_name = "SHARD")]
     shards: Vec<String>,
-    /// Release only shards held with this fencing token; without it, the current ones are read first
+    /// Release only shards held with this fencing token (column TOKEN of `roster shards list`)
+    /// [default: each shard's current token]
     #[arg(long, value_name = "REVISION")]
     fencing_token: Option<Revision>,
     #[command(flatten)]
@@ -147,23 +150,26 @@ struct Create {
     /// Apps whose instances are the shards; '*' for all except the workers' app
     #[arg(long, required = true, value_delimiter = ',', value_name = "APP,…")]
     apps: Vec<String>,
-    /// Only instances with this metadata key, and with this value if one is given, are shards; can
-    /// be repeated
+    /// Include only instances that have this metadata key and, if given, this value; can be
+    /// repeated
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = wanted_metadata)]
     metadata: Vec<(String, Option<String>)>,
-    /// Number of workers for each shard: its holder and its standbys
+    /// Number of workers per shard: one holds the shard, the rest are standbys for taking over
+    /// [default: 1]
     #[arg(long, value_name = "COUNT")]
     copies: Option<u16>,
-    /// Recommend one worker for this many shards; see `roster shards scaling`
+    /// Number of shards that one worker should handle; `roster shards scaling` recommends a number
+    /// of workers based on it
     #[arg(long, value_name = "COUNT", requires = "max")]
     shards_per_worker: Option<u32>,
-    /// Minimum number of workers to recommend
+    /// Minimum number of workers to recommend [default: 1]
     #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
     min: Option<u32>,
     /// Maximum number of workers to recommend
     #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
     max: Option<u32>,
     /// Recommend fewer workers only after the smaller number has been enough for this long
+    /// [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "shards_per_worker")]
     cooldown: Option<Span>,
     #[command(flatten)]
@@ -486,8 +492,8 @@ impl Release {
         }
     }
 
-    /// Prints an empty result as JSON, because none of the shards has a holder. This was already
-    /// reported for each shard.
+    /// Prints an empty result list for `-o json` when none of the shards has a holder. Other
+    /// formats print nothing, since `read_fencing_tokens` has already reported each shard.
     fn print_no_results(&self) -> Result<(), CommandError> {
         match self.target.output {
             Output::Json => print_json(&json!({"results": []}).to_string()),

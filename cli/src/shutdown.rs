@@ -1,5 +1,5 @@
-//! Handles the signals that ask a process to stop: Ctrl-C, SIGTERM, and SIGHUP at the end of the
-//! terminal. A second signal ends the process without further waiting.
+//! Handles the signals that ask a process to stop: Ctrl-C, SIGTERM, and SIGHUP when the terminal
+//! closes. A second signal ends the process without further waiting.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -12,15 +12,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::output::CommandError;
 
-/// Shells report a command that was ended by a signal with this exit code plus the signal's number.
+/// Offset for exit codes: shells report a command that was killed by a signal as 128 plus the
+/// signal's number.
 pub(crate) const SIGNAL_OFFSET: u8 = 128;
 
-/// Signals within this time count as one: `timeout` signals both the process and its group, a
-/// closing terminal and its shell both send SIGHUP, and keys may bounce.
+/// Time within which repeated signals count as one. A single stop request often arrives twice:
+/// `timeout` signals both the process and its group, a closing terminal and its shell both send
+/// SIGHUP, and keys may bounce.
 const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Returns a token that the first signal cancels. Another signal more than a second later ends the
-/// process at once.
+/// process immediately.
 pub fn on_signal() -> io::Result<CancellationToken> {
     let StopSignals { stop, force } = on_signals()?;
     tokio::spawn(async move {
@@ -47,7 +49,7 @@ pub struct StopSignals {
     /// Cancelled by the first signal.
     pub stop: CancellationToken,
     /// Cancelled by another signal more than a second after the first one. The process must then
-    /// skip what takes long, but still clean up.
+    /// skip slow steps, such as a graceful shutdown, but still clean up.
     pub force: CancellationToken,
 }
 
@@ -58,15 +60,15 @@ pub struct StopSignals {
 pub fn on_signals() -> io::Result<StopSignals> {
     let asked = StopSignals::default();
     let mut signals = Signals::to_stop()?;
-    let told = asked.clone();
+    let tokens = asked.clone();
     tokio::spawn(async move {
         signals.next().await;
         let first = Instant::now();
-        told.stop.cancel();
+        tokens.stop.cancel();
         loop {
             signals.next().await;
             if first.elapsed() >= DEBOUNCE {
-                told.force.cancel();
+                tokens.force.cancel();
             }
         }
     });
@@ -107,8 +109,8 @@ impl Signals {
         .await
     }
 
-    /// Waits for a signal that arrives before the command is started, and returns the exit code for
-    /// it.
+    /// Waits for a signal and returns an error with the exit code 128 plus the signal's number.
+    /// Used while no child command is running that could receive the signal.
     pub async fn ended(&mut self) -> CommandError {
         let signal = u8::try_from(self.next().await.as_raw()).unwrap_or(0);
         CommandError::Code(SIGNAL_OFFSET.saturating_add(signal))
@@ -120,6 +122,6 @@ impl Signals {
 fn ignores_hangups() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // Hexadecimal; the lowest bit is that of signal 1, SIGHUP.
+    // `SigIgn` is a hexadecimal bit mask. Its lowest bit stands for signal 1, SIGHUP.
     ignored.and_then(|all| u64::from_str_radix(all.trim(), 16).ok()).is_some_and(|all| all & 1 == 1)
 }

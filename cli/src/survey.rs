@@ -29,8 +29,8 @@ pub(crate) struct Cluster {
     pub can_upgrade: bool,
 }
 
-/// A node of the cluster. The optional fields come from the node itself. They are missing if it did
-/// not answer the node that reports them.
+/// A node, as listed in `/v1/cluster`. The answering node collects the optional fields from the
+/// listed node, so they are `None` if that node did not respond.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Member {
     pub id: String,
@@ -143,8 +143,8 @@ impl Survey {
         Self(reports)
     }
 
-    /// Returns the cluster's state from the best answer: one of a node that serves requests, or
-    /// else of a node that at least belongs to the cluster.
+    /// Returns the most reliable answer to `/v1/cluster`. Prefers nodes that know the cluster's
+    /// members, and among those, nodes that are ready.
     ///
     /// # Errors
     /// The first error, if no node answers.
@@ -157,20 +157,22 @@ impl Survey {
         }
     }
 
-    /// Checks whether writes succeed, which is so if clients can reach a node that accepts writes.
+    /// Checks whether at least one reachable node accepts writes, judging by `/readyz`. Does not
+    /// send a write.
     ///
     /// # Errors
-    /// The reason of a node that does not accept writes.
+    /// If no node accepts writes, returns the error of one of them.
     pub fn writable(&self) -> Result<(), Error> {
         let mut refused = None;
         for report in &self.0 {
             match &report.ready {
                 Ok(()) => return Ok(()),
-                // A drained node accepts writes. Its reason begins with this check only if no other
-                // has failed, since it is the last one.
+                // A drained node fails `/readyz` but still accepts writes. `in_service` is the last
+                // readiness check, so a reason that starts with it means that all other checks
+                // passed.
                 Err(e) if reason(e).starts_with("in_service: ") => return Ok(()),
-                // The reason that one node gives is more useful than the missing answer of another
-                // node.
+                // Prefer a node's explicit refusal, which explains more than a connection error
+                // from another node.
                 Err(e @ Error::Refused(_)) => refused = Some(e),
                 Err(e) => refused = refused.or(Some(e)),
             }
@@ -178,16 +180,17 @@ impl Survey {
         refused.map_or(Ok(()), |e| Err(e.clone()))
     }
 
-    /// Describes each node that does not take part in the cluster, with the next step.
+    /// Describes nodes whose states have diverged, that belong to another cluster, or that do not
+    /// answer, each with advice on what to do.
     pub fn failures(&self) -> Vec<String> {
         let Ok((cluster, _)) = self.cluster() else { return Vec::new() };
         let silent = cluster.nodes.iter().filter_map(|member| self.silent(member));
         self.diverged().into_iter().chain(self.foreign(cluster)).chain(silent).collect()
     }
 
-    /// Describes faults and differences between nodes that [`Survey::failures`] does not report,
-    /// the gravest first, each with the next step. Leaves out failed readiness checks that only
-    /// repeat an alarm, and a missing leader, which all nodes report.
+    /// Describes the problems that [`Survey::failures`] does not report, the most serious first.
+    /// Omits failed readiness checks that add nothing new: those that repeat an alarm, and those
+    /// about the leader when the cluster has none.
     pub fn differences(&self) -> Vec<String> {
         let Ok((cluster, _)) = self.cluster() else { return Vec::new() };
         let is_alarm =
@@ -233,7 +236,7 @@ impl Survey {
         }
     }
 
-    /// Describes a node that answers this machine, but not another node.
+    /// Describes a node that this machine can reach but some other nodes cannot.
     fn cut_off(&self, member: &Member) -> Option<String> {
         self.report(member)?;
         let is_silent = |of: &&Report| {
@@ -302,11 +305,11 @@ impl Survey {
             Some(leader) => format!("node {leader} (according to {})", nodes(ids)),
             None => format!("nobody (according to {})", nodes(ids)),
         };
-        let told = || views.iter().map(view).collect::<Vec<_>>().join(", ");
+        let list = || views.iter().map(view).collect::<Vec<_>>().join(", ");
         (views.len() > 1).then(|| {
             format!(
                 "the nodes disagree about the leader: {}. This is normal for some seconds",
-                told()
+                list()
             )
         })
     }
@@ -317,8 +320,8 @@ fn versions(cluster: &Cluster) -> Option<String> {
         cluster.nodes.iter().filter_map(|node| Some((node.version.as_ref()?, node.id.as_str())));
     let versions = grouped(known);
     let of = |(version, ids): (&&String, &Vec<&str>)| format!("{version} on {}", nodes(ids));
-    let told = || versions.iter().map(of).collect::<Vec<_>>().join(", ");
-    (versions.len() > 1).then(|| format!("the versions differ: {}. Finish the upgrade", told()))
+    let list = || versions.iter().map(of).collect::<Vec<_>>().join(", ");
+    (versions.len() > 1).then(|| format!("the versions differ: {}. Finish the upgrade", list()))
 }
 
 fn grouped<'a, K: Ord>(pairs: impl Iterator<Item = (K, &'a str)>) -> BTreeMap<K, Vec<&'a str>> {
@@ -327,7 +330,7 @@ fn grouped<'a, K: Ord>(pairs: impl Iterator<Item = (K, &'a str)>) -> BTreeMap<K,
     groups
 }
 
-/// Names nodes in a sentence.
+/// Formats node ids as "node 1" or "nodes 1, 2".
 fn nodes(ids: &[&str]) -> String {
     let word = if ids.len() == 1 { "node" } else { "nodes" };
     format!("{word} {}", ids.join(", "))

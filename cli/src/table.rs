@@ -26,7 +26,7 @@ pub(crate) struct Table {
     columns: Vec<Column>,
     rows: Vec<Vec<String>>,
     style: TableStyle,
-    /// The header has been printed.
+    /// True once `next_text` has been called, so that the header is printed only once.
     begun: bool,
     widths: Vec<usize>,
 }
@@ -129,7 +129,7 @@ impl Table {
     }
 }
 
-/// Returns a string value, "-" for anything else.
+/// Returns the text of a JSON string, or "-" for any other JSON value.
 pub(crate) fn word(value: &Value) -> &str {
     value.as_str().unwrap_or("-")
 }

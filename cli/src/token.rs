@@ -32,11 +32,15 @@ pub struct TokenCommands {
 enum TokenCommand {
     /// Create a token and print it
     ///
-    /// A grant is a level and a name, the beginning of names (`pay-*`) or `*`. The levels are `read`,
-    /// `join` (register, take locks), `operate` (change what others registered) and `admin`; each
-    /// includes those before it. The token is printed once, since the cluster knows only its hash.
+    /// A grant is a permission such as 'join pay-*': an access level, then the names of the apps,
+    /// shard sets, locks and elections that it covers. Give one name, a prefix (`pay-*`), or `*`
+    /// for all. The levels are `read`, `join` (register instances, take locks), `operate`
+    /// (configure, and change what others registered) and `admin` (manage tokens and nodes; only
+    /// with `*`); each includes those before it. The token is shown only once, since the cluster
+    /// stores only its hash.
     ///
-    /// The token `anonymous` has no secret: its grants are those of requests without a token.
+    /// The name `anonymous` is special: that token has no secret, and its grants apply to requests
+    /// without a token.
     #[command(
         after_help = "Example: roster token create ci --grant 'join pay-*' --grant 'read *' --expires 90d"
     )]
@@ -45,16 +49,16 @@ enum TokenCommand {
     List(Target),
     /// Show a token and its grants
     Show(Named),
-    /// Change the grants of a token
+    /// Replace the grants (permissions) of a token; `roster token create --help` explains grants
     #[command(after_help = "Example: roster token update ci --grant 'join pay-*'")]
     Update(Update),
-    /// Give a token another secret and print it
+    /// Give a token a new secret and print the new token
     ///
-    /// The new secret is valid for as long as the last one was, unless --expires is given. If the
-    /// last one has expired, --expires is required.
+    /// The new secret gets the same lifetime as the previous one, unless --expires is given. If the
+    /// previous secret has expired, --expires is required.
     #[command(after_help = "Example: roster token rotate ci --overlap 1h --out /etc/roster/token")]
     Rotate(Rotate),
-    /// Revoke a token at once
+    /// Revoke a token, with immediate effect
     Revoke(Named),
 }
 
@@ -62,14 +66,14 @@ enum TokenCommand {
 struct Create {
     /// Name of the token: lower-case letters, digits and `-`
     name: TokenName,
-    /// Grant, such as 'join pay-*'; can be repeated. Without one, the token may read only
+    /// Permission, such as 'join pay-*'; can be repeated. A token without grants may read only
     /// /metrics and the state of the nodes, which is enough for Prometheus
     #[arg(long = "grant", value_name = "GRANT")]
     grants: Vec<Grant>,
-    /// Duration or time after which the token is no longer valid [default: never]
+    /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the token expires [default: never]
     #[arg(long, value_name = "DURATION")]
     expires: Option<String>,
-    /// Description for people
+    /// Free-form description, shown by `roster token list`
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
     /// Write the token to this new file, which only its owner can read, instead of printing it
@@ -91,7 +95,7 @@ struct Named {
 struct Update {
     /// Name of the token
     name: TokenName,
-    /// New grant, such as 'join pay-*'; replaces the present ones, and can be repeated
+    /// New grant, such as 'join pay-*'; can be repeated. All existing grants are removed
     #[arg(long = "grant", required = true, value_name = "GRANT")]
     grants: Vec<Grant>,
     #[command(flatten)]
@@ -102,14 +106,14 @@ struct Update {
 struct Rotate {
     /// Name of the token
     name: TokenName,
-    /// Time for which the last secret stays valid
+    /// Time for which the previous secret stays valid, so that clients can switch over
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     overlap: Span,
-    /// Duration or time after which the new secret is no longer valid
+    /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the new secret expires
     #[arg(long, value_name = "DURATION")]
     expires: Option<String>,
-    /// Write the token to this file instead of printing it. Only its owner can read a new file; one
-    /// that is replaced keeps its owner, group and mode
+    /// Write the token to this file instead of printing it. A new file is readable only by its
+    /// owner; an existing file is replaced and keeps its owner, group and mode
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
@@ -133,7 +137,8 @@ struct Secret {
 }
 
 impl Secret {
-    /// Returns the time for which the secret is valid, for the API; `None` if it does not expire.
+    /// Returns the secret's total lifetime, from creation to expiry, in the API's duration format;
+    /// `None` if the secret does not expire.
     fn lifetime(&self) -> Option<String> {
         let time = |text: &str| parse_rfc3339(text).unwrap_or(SystemTime::UNIX_EPOCH);
         let lifetime =
@@ -308,8 +313,9 @@ impl<'a> NewToken<'a> {
         }
     }
 
-    /// Hands the token out although it is unknown whether the cluster has taken it. The last one
-    /// may still be valid, so a file that is replaced is kept under another name.
+    /// Prints or saves the new token after a request whose outcome is unknown. If the cluster did
+    /// not store the new token, the previous one is still valid, so an existing token file is
+    /// renamed instead of overwritten.
     fn hand_out_in_doubt(self) -> Result<(), CommandError> {
         let name = self.name;
         let old = self.out.as_ref().and_then(|(path, _)| set_aside(path));

@@ -110,9 +110,8 @@ impl LiveView {
         Frame { reading, view: &self.view, colours }.lines(width, height)
     }
 
-    /// Polls the node when the interval is over. If this future is dropped because a key was
-    /// pressed, the next call waits for the same answer, so the time limit of the request does not
-    /// start again.
+    /// Polls the node once the interval has passed. Cancel safe: if a key press drops this future,
+    /// the next call continues the same request, so key presses do not restart its timeout.
     async fn read_when_due(&mut self) {
         if self.view.is_paused {
             return std::future::pending().await;

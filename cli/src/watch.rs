@@ -14,21 +14,22 @@ pub struct Watch {
     /// Only changes of this app; can be repeated
     #[arg(long, value_name = "APP")]
     app: Vec<String>,
-    /// Only this lock; can be repeated
+    /// Only changes of this lock; can be repeated
     #[arg(long, value_name = "NAME")]
     lock: Vec<String>,
-    /// Only this election; can be repeated
+    /// Only changes of this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Only this kind: app, instance, shard, document, ring, worker, lock, election or alarm; can
-    /// be repeated
+    /// Only changes of this kind of object: app, instance, shard, document, ring, worker (shard
+    /// assignments), lock, election or alarm; can be repeated
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
-    /// Only instances that match this CEL expression, such as 'zone == "a"'
+    /// Only instances that match this CEL (Common Expression Language) expression, such as 'zone ==
+    /// "a"'
     #[arg(long, value_name = "EXPRESSION")]
     filter: Option<String>,
-    /// Skip the current state and show every change after this revision; fails if some are no
-    /// longer stored
+    /// Skip the current state and show every change after this revision (the number in the REVISION
+    /// column); fails if some of these changes are no longer stored
     #[arg(long, value_name = "REVISION")]
     from: Option<Revision>,
     #[command(flatten)]
@@ -68,8 +69,8 @@ impl Watch {
     }
 }
 
-/// Prints changes and markers to standard output, and messages about the connection to standard
-/// error.
+/// Prints a change, or a marker such as the end of the initial state, to standard output.
+/// [`report`] prints the messages about the connection.
 fn show(item: &Item, output: Output, coloured: bool) -> Result<(), CommandError> {
     match (output, item) {
         (

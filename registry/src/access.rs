@@ -1,7 +1,7 @@
 //! Access control: tokens with their grants, and the grants that each command needs.
 //!
-//! Apps, shard sets, locks and elections share one space of names here, so a grant for `pay` covers
-//! everything that is called `pay`.
+//! Grants do not distinguish between apps, shard sets, locks and elections: a grant for `pay`
+//! covers everything that is called `pay`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,7 +33,7 @@ pub enum Level {
 impl Level {
     const ALL: [Self; 4] = [Self::Read, Self::Join, Self::Operate, Self::Admin];
 
-    /// The word in a grant.
+    /// Returns the level as it is written in a grant.
     pub fn word(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -49,7 +49,7 @@ impl Level {
 #[serde(try_from = "SmolStr", into = "SmolStr")]
 pub struct Grant {
     level: Level,
-    /// A name, or the beginning of names.
+    /// A full name, or a prefix if `is_prefix` is set.
     name: SmolStr,
     /// True if all names that begin with `name` are covered, written with a `*` at the end.
     is_prefix: bool,
@@ -271,7 +271,7 @@ impl BatchItem {
     }
 }
 
-/// The grants of a token, and the secrets that are valid. Its name is the key in [`Access::tokens`].
+/// A token's grants and its valid secrets. The token's name is its key in [`Access::tokens`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     pub grants: Grants,
@@ -281,20 +281,22 @@ pub struct Token {
     pub secrets: Vec<Secret>,
     /// The token's last change, which is its `ETag`.
     pub revision: Revision,
-    /// The last change that replaced the grants or made a secret invalid at once.
+    /// The revision of the last change that replaced the grants or immediately invalidated a
+    /// secret. Commands that were authorized against an older version of the token are refused.
     pub restricted_at: Revision,
 }
 
-/// The token under which a command was requested.
+/// The token of the client that sent a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Author {
     /// `local` for callers through the admin socket, who need no token.
     pub name: TokenName,
-    /// The revision of the token that the node knew when it checked the command against the grants.
+    /// The token's revision on the node that authorized the command. If the token was restricted
+    /// after this revision, the command is refused when it is applied.
     pub known_at: Revision,
 }
 
-/// The name of callers through a node's admin socket. No token has it.
+/// The author name for callers that use a node's admin socket. No token can have this name.
 pub const LOCAL: &str = "local";
 
 /// A secret of a token.
@@ -320,8 +322,8 @@ impl fmt::Debug for Digest {
 }
 
 impl Token {
-    /// Adds a secret. Earlier ones stay valid for `overlap_ms` at most. Returns whether an earlier
-    /// secret became invalid at once.
+    /// Adds a secret. Earlier secrets stay valid for at most `overlap_ms`. `now` is (cluster time,
+    /// wall clock). Returns whether an earlier secret became invalid immediately.
     pub(crate) fn rotate(&mut self, secret: Secret, now: (u64, u64), overlap_ms: u64) -> bool {
         let ((cluster_ms, wall_ms), count) = (now, self.secrets.len());
         if overlap_ms == 0 {
@@ -350,9 +352,9 @@ impl Access {
     /// Refuses a command if its author's token was revoked or restricted after
     /// [`Author::known_at`]. The node that checked the command did not know of that change yet.
     pub(crate) fn confirm(&self, author: &Author) -> Result<(), Refusal> {
-        let is_as_judged = |token: &Arc<Token>| token.restricted_at <= author.known_at;
+        let is_unchanged = |token: &Arc<Token>| token.restricted_at <= author.known_at;
         match author.name.as_str() == LOCAL
-            || self.tokens.get(&author.name).is_some_and(is_as_judged)
+            || self.tokens.get(&author.name).is_some_and(is_unchanged)
         {
             true => Ok(()),
             false => Err(Refusal::TokenRestricted(author.name.clone())),
@@ -360,8 +362,8 @@ impl Access {
     }
 }
 
-/// All tokens, and the key that signs session ids. Every node also keeps a copy in a file, so that it can
-/// authenticate heartbeats before its state is loaded.
+/// All tokens, and the key that signs session ids. Every node also keeps a copy in a file, so that
+/// it can authenticate heartbeats before its state is loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub tokens: BTreeMap<TokenName, Arc<Token>>,

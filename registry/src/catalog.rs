@@ -63,11 +63,12 @@ pub struct Catalog {
     access: Arc<Access>,
     /// Hash of the records in the maps above. The clock is added when the hash is read.
     hash: StateHash,
-    /// (log index, state hash), oldest first.
+    /// Recent state hashes as (log index, hash), oldest first. They are published so that nodes can
+    /// be compared.
     hash_marks: Vector<(u64, u64)>,
     // The following fields are derived from the maps above, and rebuilt when a snapshot is loaded.
-    /// Instances attached to each session that is not private. A private session has one instance,
-    /// which is part of its own record.
+    /// Instances attached to each shared session. Private sessions are not listed: each has a
+    /// single instance, which is stored in its [`Session`].
     held: CompactMap<(SessionId, InstanceKey), ()>,
     /// Sessions that are suspect.
     suspects: OrdSet<SessionId>,
@@ -87,17 +88,17 @@ pub struct Catalog {
 /// several times, but emits a single event for each, at its end.
 #[derive(Clone, Debug, Default)]
 struct PendingChanges {
-    /// Changed rings, each with its hash from before the entry, which the state hash still
-    /// contains.
+    /// Changed rings, each with its hash from before the entry. The state hash still contains that
+    /// old hash, which is replaced at the end of the entry.
     rings: BTreeMap<AppName, store::RingHash>,
     /// Apps whose rings were nearly full and have more room now.
     rings_with_room: BTreeSet<AppName>,
     shard_sets: BTreeSet<ShardSetName>,
-    /// Workers that left, including those that returned in the same entry.
+    /// Workers that left a shard set, including those that registered again in the same entry.
     ended: BTreeSet<(ShardSetName, InstanceId)>,
     /// Instances that were removed or got another address, with the address before the entry.
     addresses: BTreeMap<InstanceKey, Address>,
-    /// Locks and elections whose queue a request has left.
+    /// Locks and elections that lost a holder or a waiter, and may now be granted to the next one.
     locks: BTreeSet<LockKey>,
     /// Shard sets that now take their workers from another app, with the previous app.
     previous_workers: BTreeMap<ShardSetName, AppName>,
@@ -111,7 +112,7 @@ enum Timer {
     EmptyApp(AppName),
     Scaling(ShardSetName),
     EvictionOverride(Scope),
-    /// Lease deadlines are shortened to the advertised TTL scale.
+    /// A lowered TTL scale takes effect on lease deadlines, see [`TtlScale`].
     TtlScale,
     /// A secret of the token expires.
     Token(TokenName),
@@ -123,14 +124,14 @@ impl Timer {
     }
 }
 
-/// A refused command changes nothing and emits no events. Timers that fire in the same log entry
-/// still take effect.
+/// The result of one command. A refused command changes nothing and emits no events. Timers that
+/// fire in the same log entry still take effect.
 type ApplyResult = Result<Reply, Refusal>;
 
 impl Catalog {
-    /// Returns the state of a new cluster whose first entry follows this revision. `level` is the
-    /// lowest level of its members' binaries, at most `LEVEL`; a cluster of level 0 does not use
-    /// `session_key`.
+    /// Returns the state of a new cluster whose first entry follows the revision `began_after`.
+    /// `level` is the highest level that the binaries of all members support, at most `LEVEL`. A
+    /// cluster of level 0 does not sign session ids and ignores `session_key`.
     pub fn of_new_cluster(began_after: Revision, level: u32, session_key: SessionKey) -> Self {
         debug_assert!(level <= LEVEL, "a binary creates only clusters that it can join");
         let clock = Clock { last_session: began_after.0, began_after, level, ..Clock::default() };
@@ -154,7 +155,8 @@ impl Catalog {
         self.apply_by(at, command, None)
     }
 
-    /// Like [`Self::apply`], for a command that was requested under a token.
+    /// Like [`Self::apply`], but first checks that `author`, the token of the client that sent the
+    /// command, has not been revoked or restricted in the meantime.
     pub fn apply_by(
         &mut self,
         at: At,
@@ -165,16 +167,16 @@ impl Catalog {
         self.advance(at, author.is_none(), &mut events);
         let by_operator = matches!(&command, Command::Release(c) if c.by == ReleasedBy::Operator);
         let request = command.request().cloned();
-        // The token is checked first, so that a refusal is not stored as the response of the
-        // idempotency key.
+        // Check the token before the idempotency key. Otherwise a refusal of the token would be
+        // stored for the key, and a retry with a valid token would get it again.
         let mut outcome = match author.map_or(Ok(()), |author| self.access.confirm(author)) {
             Ok(()) => self.at_most_once(at, request.as_ref(), |catalog| {
                 catalog.decide(at, command, &mut events)
             }),
             Err(refusal) => Outcome { revision: at.revision, result: Err(refusal) },
         };
-        // The TTLs in repeated responses are scaled as well, since the TTL scale may have changed
-        // since the first response.
+        // Scale the TTLs last, so that a response that is replayed for an idempotency key also uses
+        // the current TTL scale, not the one of the first request.
         outcome.scale_ttls(self.clock.ttl_scale);
         self.settle_locks(at, &mut events);
         self.settle_rings(at, &mut events);
@@ -224,8 +226,9 @@ impl Catalog {
         }
     }
 
-    /// Must be called after each applied entry, whatever its type. Publishes the state hash at
-    /// certain indexes, the same on all nodes, so that the nodes can be compared.
+    /// Records that the log entry `index` was applied. Must be called after every entry, including
+    /// Raft's own. All nodes publish their state hash at the same indexes, so that their states can
+    /// be compared.
     pub fn passed(&mut self, index: u64) {
         if index.is_multiple_of(STATE_HASH_EVERY) {
             self.hash_marks.push_back((index, self.state_hash()));
@@ -236,9 +239,11 @@ impl Catalog {
     }
 
     /// Advances cluster time, which never goes back, and fires the timers that are due.
-    /// `with_events` is false for an entry that has an author, since the history attributes all
-    /// events of an entry to its author. Timers that emit events do not fire then. The leader soon
-    /// proposes a [`Command::Tick`] for them.
+    ///
+    /// `with_events` is false if a client's token is the author of the entry. The history
+    /// attributes all events of an entry to its author, so a timer's events would seem to come from
+    /// that client. Firing then stops at the first timer that emits events, and the leader soon
+    /// proposes a [`Command::Tick`] for the rest.
     fn advance(&mut self, at: At, with_events: bool, events: &mut Vec<Event>) {
         self.clock.cluster_ms = self.clock.cluster_ms.max(at.stamp.cluster_ms);
         self.clock.wall_ms = self.clock.wall_ms.max(at.stamp.wall_ms);
@@ -407,13 +412,13 @@ impl Catalog {
         self.preserved_scopes.get(scope)
     }
 
-    /// Returns the overrides of self-preservation.
+    /// Returns the operators' overrides of self-preservation, which allow or suspend evictions.
     pub fn eviction_overrides(&self) -> impl Iterator<Item = (&Scope, &Override<EvictionMode>)> {
         self.eviction_overrides.iter()
     }
 
-    /// Returns the tokens and the key that signs session ids. After every change, this returns
-    /// another pointer.
+    /// Returns the tokens and the key that signs session ids. Every change replaces the `Arc`, so
+    /// callers can detect changes with `Arc::ptr_eq`.
     pub fn access(&self) -> &Arc<Access> {
         &self.access
     }
@@ -446,7 +451,7 @@ impl Catalog {
     /// suspect or up. An unknown instance without an override counts as up.
     pub fn state_of(&self, key: &InstanceKey) -> State {
         match self.overrides.get(key) {
-            Some(word) => word.state.into(),
+            Some(value) => value.state.into(),
             None if self.is_suspect(key) => State::Suspect,
             None => State::Up,
         }
@@ -482,12 +487,12 @@ impl Catalog {
         overrides: impl Iterator<Item = (&'a InstanceKey, &'a Override)>,
     ) -> Counts {
         let mut counts = Counts { up: live - suspect, suspect, ..Counts::default() };
-        for (key, word) in overrides.filter(|(key, _)| self.instance(key).is_some()) {
+        for (key, value) in overrides.filter(|(key, _)| self.instance(key).is_some()) {
             match self.is_suspect(key) {
                 true => counts.suspect -= 1,
                 false => counts.up -= 1,
             }
-            match word.state {
+            match value.state {
                 OverrideState::Draining => counts.draining += 1,
                 OverrideState::Maintenance => counts.maintenance += 1,
             }

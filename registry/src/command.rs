@@ -1,8 +1,8 @@
 //! All commands that change the replicated state, and their results: applying a [`Command`] gives
 //! an [`Outcome`].
 //!
-//! To add a command, add a variant here, an arm in [`crate::catalog::Catalog::apply`], a route, and
-//! a script under `registry/tests/scripts`.
+//! To add a command, add a variant here, an arm in `Catalog::decide`, a route, and a script under
+//! `registry/tests/scripts`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,10 +25,10 @@ use crate::names::{
 };
 use crate::shards::scaling::ScalingPolicy;
 
-/// The level of this binary: the version of the commands and records that it can read and write.
-/// Each release that adds some raises it. A cluster has a level, too: an operator raises it after
-/// an upgrade, when all nodes have binaries of the new level. So no node ever receives a command or
-/// a record that it cannot read.
+/// The level of this binary: the version of the commands and records that it can read and write. A
+/// release that adds commands or records raises this number. The cluster has a level, too, and uses
+/// only the commands and records of that level. An operator raises it once all nodes are upgraded,
+/// so no node ever receives anything that it cannot read.
 pub const LEVEL: u32 = 1;
 
 /// A replicated command. Encoded with field names, so that nodes of different versions can read it.
@@ -44,7 +44,7 @@ pub enum Command {
     Patch(Patch),
     /// Removes an instance and its shard.
     Deregister(Deregister),
-    /// Overrides the state of an instance. Survives its restarts.
+    /// Overrides the state of an instance. The override stays when the instance restarts.
     PutOverride(PutOverride),
     ClearOverride(ClearOverride),
     /// Replaces a document of an app as a whole.
@@ -53,14 +53,16 @@ pub enum Command {
     /// Enables the ring of an app, or changes it.
     PutRing(PutRing),
     DeleteRing(DeleteRing),
-    /// Drops the vacant slots of a ring. Moves many keys, so only an operator requests it.
+    /// Drops the vacant slots of a ring. This moves many keys to other owners, so it happens only
+    /// at an operator's request.
     CompactRing(CompactRing),
     /// Creates a shard set, or replaces the apps that it covers and its workers.
     PutShardSet(PutShardSet),
     DeleteShardSet(DeleteShardSet),
     /// A worker gives up shards, or an operator revokes them.
     Release(Release),
-    /// Recomputes the plans of shard sets. The leader proposes it when the input of a plan changed.
+    /// Redistributes the shards of shard sets among their workers. The leader proposes this command
+    /// after shards, workers or weights have changed.
     Rebalance(Rebalance),
     /// Opens a session that several instances, locks and candidacies can share.
     OpenSession(OpenSession),
@@ -136,9 +138,9 @@ impl Command {
             | Self::PutEvictionOverride(_)
             | Self::ClearEvictionOverride(_)
             | Self::SetTtlScale(_)
-            // `RaiseLevel` needs no level, since it is only proposed if all nodes have binaries of
-            // the new level. A node that is started with an older binary later stops with an error
-            // that says so.
+            // `RaiseLevel` is allowed at any level, since it is only proposed once all nodes run
+            // binaries of the new level. A node that is later started with an older binary stops
+            // with an error that asks for a newer version.
             | Self::RaiseLevel(_) => 0,
             Self::PutToken(_) | Self::DeleteToken(_) | Self::SetVoters(_) => 1,
         }
@@ -205,8 +207,8 @@ pub struct DeleteApp {
     pub condition: Condition,
 }
 
-/// Optional fields are omitted from the encoding when they are not set, as one entry may hold
-/// thousands of registrations. Fields are encoded by name, so any of them may be omitted.
+/// A registration. One log entry may hold thousands of them, so unset fields are left out of the
+/// encoding to save space. That is safe, since fields are encoded by name.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Register {
     pub key: InstanceKey,
@@ -222,7 +224,8 @@ pub struct Register {
     /// the live instance has the same session.
     #[serde(default, skip_serializing_if = "is_false")]
     pub takeover: bool,
-    /// Creates the app with this kind if it does not exist.
+    /// If set, a missing app is created with this [`AppPolicy::kind`]. Otherwise the app must
+    /// exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub create_app: Option<i32>,
     #[serde(default, skip_serializing_if = "Condition::is_any")]
@@ -256,8 +259,8 @@ pub struct MetadataPatch {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Deregister {
     pub key: InstanceKey,
-    /// The command is refused if another incarnation is live, so that a retry cannot remove a
-    /// successor.
+    /// The incarnation to remove. If another one is live, the command is refused, so that a late
+    /// retry cannot remove a newer registration of the same id.
     pub incarnation: Option<Incarnation>,
     /// Distinguishes removal by an operator from the instance's own deregistration.
     pub by_operator: bool,
@@ -334,16 +337,18 @@ pub struct CompactRing {
     pub condition: Condition,
 }
 
-/// The shards of a set and its workers.
+/// The configuration of a shard set: the instances that are its shards, and those that are its
+/// workers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardSetConfig {
     /// The app whose live instances are the workers. It cannot be deleted while the set exists.
     pub workers: AppName,
     /// The apps whose live instances are the shards.
     pub apps: CoveredApps,
-    /// Number of workers assigned to a shard, the holder and its standbys: 1 to `SHARD_COPIES_MAX`.
+    /// Number of workers per shard, 1 to `SHARD_COPIES_MAX`: the holder, plus standby workers that
+    /// prepare to take the shard over.
     pub copies: u8,
-    /// Recommends a number of workers; without it there is no recommendation.
+    /// The policy for recommending a number of workers; `None`: the set makes no recommendation.
     pub scaling: Option<ScalingPolicy>,
     /// Metadata that an instance must have to be a shard of the set: each of these keys, with the
     /// given value. `None` accepts any value.
@@ -420,11 +425,11 @@ pub struct Rebalance {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub key: IdempotencyKey,
-    /// XXH64 of the request's path and body under two seeds. A different request with the same key
-    /// is refused.
+    /// A 128-bit digest of the request's path and body: XXH64 with two different seeds. A request
+    /// that reuses the key with another digest is refused.
     pub digest: (u64, u64),
-    /// The number of this command within a batch that is split into several log entries, otherwise
-    /// 0.
+    /// The index of this command among the log entries that a large batch was split into; 0 if the
+    /// request was not split.
     pub part: u32,
 }
 
@@ -450,8 +455,8 @@ pub struct AcquireLock {
     /// True if the request joins the queue when the lock is not free. If false, the request is
     /// refused instead.
     pub waits: bool,
-    /// A random number other than 0 that identifies the request. A [`LeaveQueue`] can name it even
-    /// if the node that proposed the request never learned the outcome.
+    /// A random, non-zero id of this request. The proposing node chooses it, so that the node can
+    /// withdraw the request with [`LeaveQueue`] even if it never learns the outcome.
     pub request_id: u64,
 }
 
@@ -459,11 +464,11 @@ pub struct AcquireLock {
 pub struct LeaveQueue {
     pub lock: LockKey,
     pub by: LockOwner,
-    /// The `request_id` of the request that is given up. If the owner has requested the lock again
-    /// since, the owner stays in the queue. `None`: the owner leaves in any case.
+    /// The [`AcquireLock::request_id`] of the request to withdraw. If the owner has sent a newer
+    /// request for the lock, the owner stays in the queue. `None`: the owner leaves regardless.
     pub last_request: Option<u64>,
-    /// True if the lock is released when the owner has acquired it meanwhile. If false, the owner
-    /// keeps it.
+    /// Decides the case that the owner has acquired the lock in the meantime: true releases the
+    /// lock, false lets the owner keep it.
     pub if_acquired: bool,
     pub request: Option<Request>,
 }
@@ -525,7 +530,7 @@ impl BatchItem {
     }
 }
 
-/// Ends sessions whose deadline has passed, as the leader of `term` found.
+/// Ends the sessions that the leader of `term` found to be expired.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Evict {
     /// The leader's term. If the log entry has another term, the command has no effect (invariant
@@ -537,8 +542,8 @@ pub struct Evict {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Eviction {
     pub session: SessionId,
-    /// The revision of the last registration or update on the session that the leader knew of. If
-    /// there was a later one, the session is not evicted.
+    /// The session's [`crate::catalog::Session::touched`] as the leader saw it. If a registration
+    /// or lock request has renewed the session since, the session is not evicted.
     pub touched: Revision,
     /// Time between the last heartbeat and the proposal, in milliseconds; recorded in the history.
     pub silent_ms: u64,
@@ -551,15 +556,15 @@ pub struct Suspect {
     /// The leader's term. If the log entry has another term, the command has no effect (invariant
     /// S5).
     pub term: u64,
-    /// The sessions to mark, at most `SUSPECT_CHANGES_MAX`.
+    /// The sessions to mark or unmark, at most `SUSPECT_CHANGES_MAX`.
     pub sessions: Vec<SuspectChange>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SuspectChange {
     pub session: SessionId,
-    /// The revision of the last registration or update on the session that the leader knew of. If
-    /// there was a later one, the mark does not change.
+    /// The session's [`crate::catalog::Session::touched`] as the leader saw it. If a registration
+    /// or lock request has renewed the session since, this change is ignored.
     pub touched: Revision,
     /// True if the session is suspect from now on.
     pub suspect: bool,
@@ -575,7 +580,8 @@ pub struct SetSelfPreservation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelfPreservationChange {
-    /// Self-preservation begins, or continues with new numbers: `missing` instances out of `of`.
+    /// Self-preservation begins, or its numbers are updated: `missing` instances have expired, out
+    /// of the `of` instances that the scope had before.
     On {
         missing: u64,
         of: u64,
@@ -626,9 +632,10 @@ pub struct PutToken {
     pub note: SmolStr,
     /// The new secret; `None` keeps the present ones.
     pub secret: Option<Digest>,
-    /// Time until the new secret expires, in milliseconds of cluster time; `None`: it does not.
+    /// Time until the new secret expires, in milliseconds of cluster time; `None`: never.
     pub expires_in_ms: Option<u64>,
-    /// Time for which earlier secrets stay valid beside a new one, in milliseconds of cluster time.
+    /// Grace period of a rotation, in milliseconds of cluster time: the earlier secrets stay valid
+    /// for at most this long after the new one is added.
     pub overlap_ms: u64,
     pub condition: Condition,
 }
@@ -671,7 +678,7 @@ impl Outcome {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// No result: a tick, or one of Raft's own entries.
+    /// No result: the entry was a tick or one of Raft's own, or the command had no effect.
     Done,
     AppPut {
         created: bool,
@@ -728,14 +735,14 @@ pub enum Reply {
     LockBroken(Vec<Arc<LockRequest>>),
     /// One result for each item, in the order of the command.
     Batch(Vec<Result<Reply, Refusal>>),
-    /// Numbers of evicted sessions, and of those that were skipped because they or the leader had
-    /// changed since the proposal.
+    /// `ended` sessions were evicted. `dropped` sessions were skipped, because the session was
+    /// renewed or had ended since the proposal, or the leader had changed.
     Evicted {
         ended: u64,
         dropped: u64,
     },
-    /// Numbers of sessions that were marked or unmarked, and of those that were skipped because
-    /// they or the leader had changed since the proposal.
+    /// `changed` sessions were marked or unmarked. `dropped` sessions were skipped, because the
+    /// session was renewed or had ended since the proposal, or the leader had changed.
     Suspected {
         changed: u64,
         dropped: u64,
@@ -749,7 +756,7 @@ pub enum Reply {
         created: bool,
     },
     TokenDeleted,
-    /// The cluster's level after the command. It may have had this level before.
+    /// The cluster's level after the command, whether or not the command changed it.
     LevelRaised {
         level: u32,
     },
@@ -779,7 +786,7 @@ pub enum QueueExit {
     Holds { fencing_token: Revision },
     /// The owner was not in the queue.
     NotQueued,
-    /// The owner still waits, because of a later request for the same lock.
+    /// The owner stays in the queue, because it has sent a newer request for the same lock.
     Kept,
 }
 
@@ -814,7 +821,7 @@ pub enum Refusal {
     UnknownDocument { app: AppName, name: DocumentName },
     #[error("document \"{name}\" of app \"{app}\" exists already")]
     DocumentExists { app: AppName, name: DocumentName },
-    /// `bytes` as counted: a small document counts as `DOCUMENT_BYTES_COUNTED_MIN`.
+    /// In `bytes`, each document counts as at least `DOCUMENT_BYTES_COUNTED_MIN`.
     #[error(
         "the app's documents would take {bytes} bytes, where each counts as at least \
          {DOCUMENT_BYTES_COUNTED_MIN}; the limit is {limit}; delete some first"
@@ -856,7 +863,8 @@ pub enum Refusal {
          set first"
     )]
     AppInUse { app: AppName, set: ShardSetName },
-    /// The present holder and its fencing token; `None` and 0 if the shard is free or unknown.
+    /// A shard was released with an outdated fencing token, or not by its holder. The fields give
+    /// the current fencing token and holder; `holder` is `None` if the shard is free or unknown.
     #[error("{}", stale_token(*current, holder.as_ref()))]
     StaleToken { current: Revision, holder: Option<InstanceId> },
     /// `holder` and `fencing_token` are those of the first holder.
@@ -955,7 +963,7 @@ impl EncodedCommand {
         Self::with_head(command, &[FORMAT])
     }
 
-    /// Encodes a command with its author: the token under which it was requested. Only for clusters
+    /// Encodes a command with its author: the token of the client that sent it. Only for clusters
     /// of level 1 or higher.
     pub fn by(command: &Command, author: &Author) -> Result<Self, TooLarge> {
         let name = author.name.as_str().as_bytes();
@@ -992,7 +1000,7 @@ impl EncodedCommand {
         }
     }
 
-    /// The token under which the command was requested, `None` if none was needed.
+    /// Returns the token of the client that sent the command, `None` if no token was needed.
     pub fn author(&self) -> Result<Option<Author>, UnreadableCommand> {
         Ok(self.parts()?.0)
     }

@@ -31,7 +31,7 @@ pub const SELF_PRESERVATION: &str = "self-preservation";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     Deregistered,
-    /// The session expired, this many milliseconds after its last heartbeat.
+    /// The session expired. `silent_ms` is the time from its last heartbeat to the eviction.
     Expired {
         silent_ms: u64,
     },
@@ -79,7 +79,8 @@ impl Reason {
         "evicted",
     ];
 
-    /// The reason of a removal by an operator, who may have said why.
+    /// Returns the reason for a removal by an operator. `why` is the operator's text and may be
+    /// empty.
     pub(crate) fn operator(why: &SmolStr) -> Self {
         if why.is_empty() { Self::Operator } else { Self::OperatorBecause { why: why.clone() } }
     }
@@ -109,8 +110,8 @@ impl Reason {
                 silent_ms % 1000 / 100
             ),
             Self::Replaced { by } => smol_str::format_smolstr!("replaced by incarnation {by}"),
-            // Does not name the other instance: it belongs to another app, which the reader of this
-            // event may not be permitted to know.
+            // Do not name the other instance: it belongs to another app, for which the reader of
+            // this event may have no grant.
             Self::Displaced { .. } => "an instance of another app has its address now".into(),
             Self::Operator => "removed by an operator".into(),
             Self::OperatorBecause { why } => {
@@ -173,9 +174,9 @@ pub enum Event {
         /// The shard sets that contained the shard, by name, with the holder in each.
         held: Vec<ShardHolder>,
     },
-    /// A session was opened, or something was attached to it, which renews its lease on the leader.
-    /// A new instance renews the lease, too, but only has the event [`Self::InstancePut`]. Not
-    /// visible to clients.
+    /// A session was opened, or renewed by a repeated registration or a lock request. The leader
+    /// extends the session's lease when it sees this event. A new instance extends the lease, too,
+    /// but emits only [`Self::InstancePut`]. Not visible to clients.
     SessionPut {
         session: SessionId,
         ttl_ms: u64,
@@ -209,8 +210,9 @@ pub enum Event {
         app: AppName,
         reason: Reason,
     },
-    /// A worker got a shard, possibly again with a new fencing token, a revocation began or was
-    /// cancelled, or the shard's instance has another address.
+    /// A worker's assignment began or changed: the worker got the shard (or got it again with a new
+    /// fencing token), a revocation began or was cancelled, or the address of the shard's instance
+    /// changed.
     AssignmentPut {
         set: ShardSetName,
         /// The app of the workers.
@@ -307,8 +309,8 @@ pub enum Kind {
     Election,
     /// Conditions that operators should look at: active self-preservation.
     Alarm,
-    /// Tokens and their grants. Only sent to clients that ask for this kind, since it needs another
-    /// grant than the other kinds.
+    /// Tokens and their grants. Only sent to clients that explicitly ask for this kind, since it
+    /// requires the grant `admin *`.
     Token,
 }
 
@@ -385,8 +387,8 @@ impl Kinds {
         self.0 |= kind.bit();
     }
 
-    /// Returns whether the set has a kind that belongs to apps: all except locks, elections and
-    /// sessions.
+    /// Returns whether the set has a kind to which a filter's list of apps applies: any kind except
+    /// locks, elections and sessions.
     pub fn has_any_of_apps(self) -> bool {
         self.0 & !(Self::locks() | Kind::Session.into()).0 != 0
     }
@@ -461,7 +463,8 @@ impl Event {
         })
     }
 
-    /// The kinds of all notifications of the event.
+    /// Returns the kinds of the event's notifications: its own kind, plus [`Kind::Shard`] if
+    /// [`Self::puts_shard`] is true.
     pub fn kinds(&self) -> Kinds {
         let mut kinds = Kinds::from(self.kind());
         if self.puts_shard() {
@@ -481,8 +484,8 @@ impl Event {
         own.into_iter().chain(self.puts_shard().then(|| notification(true)))
     }
 
-    /// The session that the event ends, or to which the event attaches something, or from which it
-    /// detaches something. All changes of a session's lock requests count as well.
+    /// Returns the session that the event affects: the session ends, gains or loses an instance, or
+    /// one of its lock requests changes.
     pub fn affected_session(&self) -> Option<SessionId> {
         match self {
             Self::InstancePut { now, before: None, .. } => Some(now.instance.session),
@@ -532,9 +535,9 @@ impl Event {
         self.lock_request().map(|(lock, _)| lock)
     }
 
-    /// The id of the thing that the event is about, unique for its app and kind; `None` if the app
-    /// identifies the thing. A shard has the id of its instance, an assignment that of its worker,
-    /// and a lock request the name of the lock.
+    /// Returns the id of the event's subject, unique within its app and kind. That is the instance
+    /// id for a shard, the worker id for an assignment, and the lock name for a lock request.
+    /// `None` if the subject has no such id, like an app or its ring.
     pub fn id(&self) -> Option<&str> {
         match self {
             Self::InstancePut { key, .. }
@@ -590,8 +593,8 @@ pub struct Change {
     pub at: At,
     /// The events, in the order in which they happened. May be empty.
     pub events: Vec<Event>,
-    /// The token under which the change was requested. `None` in an open cluster, and if the cluster
-    /// made the change by itself.
+    /// The token of the client that requested the change. `None` if the cluster does not require
+    /// tokens, or made the change by itself.
     pub by: Option<TokenName>,
     serialized: SerializedEvents,
     /// The approximate memory use in bytes.
@@ -604,7 +607,7 @@ impl Change {
         Self { at, events, by: None, serialized: SerializedEvents::default(), bytes }
     }
 
-    /// Sets the token under which the change was requested.
+    /// Sets the token of the client that requested the change.
     pub fn requested_by(self, by: Option<TokenName>) -> Self {
         Self { by, ..self }
     }
@@ -640,7 +643,8 @@ impl Change {
     }
 }
 
-/// A notification to clients: of an event, or of the shard that the event creates or changes.
+/// A message to watching clients. Each visible event gives one notification. An event that creates
+/// an instance or changes its address gives a second one, about the instance's shard.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Notification<'a> {
     pub event: &'a Event,
@@ -675,7 +679,8 @@ struct SerializedEvent {
 }
 
 impl SerializedEvents {
-    /// Returns the serialized notification. `of` are the events of the change.
+    /// Returns the serialized notification, and calls `make` if it is not cached yet. The slice
+    /// `of` has all events of the change.
     fn get(
         &self,
         of: &[Event],
@@ -761,8 +766,8 @@ impl EventFilter {
         self.is_narrow_in_scope() || self.session.is_some() || self.locks.is_some()
     }
 
-    /// Returns whether the filter has a condition besides the kind, app, lock, session and lock
-    /// request.
+    /// Returns whether the filter selects by [`Self::id`]. The dispatcher finds watchers by kind,
+    /// app, lock, session and lock request, but must check the id for each event.
     pub fn is_narrow_in_scope(&self) -> bool {
         self.id.is_some()
     }

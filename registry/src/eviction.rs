@@ -1,10 +1,10 @@
-//! The replicated part of self-preservation and TTL scaling: what every leader and every watcher
-//! must know. The leader decides about both by the heartbeats that it receives; that code is in
-//! `src/leases/eviction_policy.rs` and `src/leader/ttl_scaling.rs`.
+//! The replicated part of self-preservation and TTL scaling: the state that the next leader and
+//! watchers must know. The leader controls both, based on the heartbeats that it receives; that
+//! code is in `src/leases/eviction_policy.rs` and `src/leader/ttl_scaling.rs`.
 //!
-//! When many heartbeats stop at once, the network or this cluster has probably failed, not all
-//! those instances (invariant L2). The leader then slows evictions and publishes a
-//! [`SelfPreservation`] for the affected [`Scope`], which operators see as an alarm.
+//! When many heartbeats stop at the same time, a failure of the network or of this cluster is more
+//! likely than a failure of all those instances (invariant L2). The leader then slows evictions and
+//! publishes a [`SelfPreservation`] for the affected [`Scope`], which operators see as an alarm.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub enum Scope {
     All,
     /// The instances of one app.
     App(AppName),
-    /// The sessions whose last heartbeat was received by this node.
+    /// The sessions whose last heartbeat arrived through the given node.
     Node(NodeId),
 }
 
@@ -54,7 +54,8 @@ pub struct SelfPreservation {
     pub since: Revision,
     /// The leader's wall clock at that moment, milliseconds since 1970, for display.
     pub since_ms: u64,
-    /// Instances that were missing or evicted at the last update, out of `of`.
+    /// The highest number of expired or already evicted instances, as of the last update. `of` is
+    /// the number of instances that the scope had before the loss.
     pub missing: u64,
     pub of: u64,
 }
@@ -85,10 +86,11 @@ impl EvictionMode {
 pub struct TtlScale {
     /// The scale of the TTLs in responses, in percent; at least 100.
     pub advertised_percent: u32,
-    /// The scale of the deadlines: at least the scale of any TTL that a client may still rely on.
+    /// The scale that the leader applies to lease deadlines, in percent. After the scale is
+    /// lowered, it stays at the old value for as long as clients may rely on the longer TTLs.
     pub enforced_percent: u32,
-    /// Cluster time at which `enforced_percent` falls to `advertised_percent`, in milliseconds; 0 while they
-    /// are equal.
+    /// Cluster time in milliseconds at which `enforced_percent` falls to `advertised_percent`; 0
+    /// while they are equal.
     pub enforced_until_ms: u64,
 }
 
@@ -105,8 +107,8 @@ impl TtlScale {
     }
 }
 
-/// Scales a TTL in milliseconds to `percent`, to at most `SCALED_TTL_MS_MAX`. A TTL that is
-/// longer without scaling is returned unchanged.
+/// Returns `percent` percent of a TTL, capped at `SCALED_TTL_MS_MAX`. Never shortens a TTL, even
+/// one that is already above the cap.
 pub fn scaled(ttl_ms: u64, percent: u32) -> u64 {
     (ttl_ms * u64::from(percent) / 100).min(SCALED_TTL_MS_MAX).max(ttl_ms)
 }

@@ -13,12 +13,12 @@ pub struct Histogram {
     sum: AtomicU64,
 }
 
-/// A copy of the counts of a [`Histogram`]. Values recorded meanwhile may be in `counts` and not in
-/// `sum`.
+/// A copy of the counts of a [`Histogram`]. The copy is not atomic: a value that is recorded
+/// concurrently may be included in only one of `counts` and `sum`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Distribution {
     pub sum: u64,
-    /// Number of values up to each bound and above the previous one; the last bucket has no bound.
+    /// The buckets as (upper bound, count), not cumulative. The last bucket has no upper bound.
     pub counts: Vec<(Option<u64>, u64)>,
 }
 

@@ -1,11 +1,12 @@
 //! A compact form of [`Profile`], as the catalogue may keep a million of them.
 //!
-//! All texts are stored in one string, each after its length. The texts that most instances of an
-//! app have in common (version, zone, the keys of their metadata) form a [`Shape`] that they share.
-//! Readers use the accessors of [`PackedProfile`] and need not know the format.
+//! A profile's texts are concatenated into two strings, each text prefixed by its length. One
+//! string, the [`Shape`], has the texts that most instances of an app have in common (version,
+//! zone, metadata keys) and is shared between them. The other string has the rest. Readers use the
+//! accessors of [`PackedProfile`] and need not know the format.
 //!
-//! The log, snapshots and the history contain the same strings (`encoded.rs`), so that a profile is
-//! packed once and never converted on its way.
+//! The log, snapshots and the history store these strings as they are (`encoded.rs`), so a profile
+//! is packed once and never converted again.
 
 mod encoded;
 
@@ -16,16 +17,17 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 use smol_str::SmolStr;
 
-/// Number of shapes that an app remembers: the combinations of version and zone in use, which are
-/// few. The oldest is forgotten first; profiles that already use it are not affected.
+/// Number of [`Shape`]s that an app remembers for sharing. An app needs one per combination of
+/// version, zone and metadata keys, so a few are enough. The oldest shape is forgotten first;
+/// profiles that already use it keep it.
 const SHAPES_MAX: usize = 16;
 
 /// The description of an instance. Texts have at most `TEXT_BYTES_MAX` bytes, checked by the API.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Profile {
     pub ip: SmolStr,
-    /// 0 if the instance has no port. REST accepts 0 to 65,535, Sentinel's heartbeat any number
-    /// from 0.
+    /// 0 if the instance has no port. The REST API accepts 0 to 65,535. Sentinel's heartbeat
+    /// endpoint accepts larger numbers, too, hence the `u32`.
     pub port: u32,
     pub hostname: SmolStr,
     pub version: SmolStr,
@@ -46,12 +48,12 @@ pub struct PackedProfile {
     payload: Option<Box<Payload>>,
 }
 
-/// Version, zone, then the metadata keys in order.
+/// The part of a profile that many instances share: version, zone, then the metadata keys in order.
 #[derive(Debug, PartialEq, Eq)]
 struct Shape(Box<str>);
 
-/// The payload of an instance. Few instances have one, so [`PackedProfile`] has only a thin pointer
-/// for it. That requires this struct around the slice.
+/// The payload of an instance. Few instances have one, so [`PackedProfile`] spends only 8 bytes on
+/// it: a box of this wrapper is a thin pointer, while a boxed slice would take 16 bytes.
 #[derive(Clone, Debug, PartialEq)]
 struct Payload(Box<[u8]>);
 
@@ -249,12 +251,14 @@ impl Serialize for Metadata<'_> {
     }
 }
 
-/// The most recent shapes among an app's instances, to be shared by the next ones.
+/// The shapes that an app's instances introduced most recently, kept so that new instances can
+/// share them. The module documentation explains shapes.
 #[derive(Clone, Debug, Default)]
 pub struct Shapes(Arc<Vec<Arc<Shape>>>);
 
 impl Shapes {
-    /// Replaces the profile's shape by an equal one that is known, or remembers it.
+    /// Makes the profile share an equal shape if one is known. Otherwise remembers the profile's
+    /// shape for later profiles.
     pub fn share(&mut self, profile: &mut PackedProfile) {
         // Fast path: profiles decoded in a row have the same shape already.
         if self.0.iter().any(|known| Arc::ptr_eq(known, &profile.shape)) {
@@ -272,13 +276,14 @@ impl Shapes {
     }
 }
 
-/// Numbers are encoded as ASCII characters. Each character has this many bits of the number, and
-/// one more bit that tells whether another character follows.
+/// Numbers are varints made of ASCII characters, so that the packed string stays valid UTF-8. Each
+/// character has this many bits of the number, and one more bit that tells whether another
+/// character follows.
 const DIGIT_BITS: u32 = 6;
 const CONTINUATION_BIT: u8 = 1 << DIGIT_BITS;
 
-/// Writes numbers as characters with [`DIGIT_BITS`] each, lowest bits first, and texts after their
-/// lengths.
+/// Writes numbers as varints with [`DIGIT_BITS`] bits per character, lowest bits first, and texts
+/// prefixed by their length.
 struct Writer(String);
 
 impl Writer {
@@ -453,7 +458,7 @@ mod tests {
     fn instances_and_sessions_stay_small_in_memory() {
         use crate::catalog::{Instance, Session};
         assert!(size_of::<Instance>() <= 64, "{} bytes", size_of::<Instance>());
-        // A session includes the key of its instance, which is not indexed elsewhere.
+        // A private session also stores its instance's app and id, which saves a separate index.
         assert!(size_of::<Session>() <= 48, "{} bytes", size_of::<Session>());
     }
 }

@@ -1,13 +1,13 @@
-//! All limits, each with its reason and the error beyond it. Times are in milliseconds, sizes in
-//! bytes. A request beyond a limit is answered with a 4xx that names the field. "Beyond:" is
-//! followed by the error code in that response.
+//! All limits, each with its reason. Times are in milliseconds, sizes in bytes. A request that
+//! exceeds a limit gets a 4xx response that names the field. The comments give the error code of
+//! that response.
 
-/// Length of app, instance, document and session names and of idempotency keys. Beyond:
-/// `invalid-<field>`.
+/// Length of instance ids, idempotency keys, and the names of apps, documents, shard sets, locks
+/// and elections. Error if exceeded: `invalid-<field>`.
 pub const ID_BYTES_MAX: usize = 1024;
 
-/// Length of `ip`, `hostname`, `version`, `zone`, a session's `name` and a document's author.
-/// Sentinel's dashboard allows 256.
+/// Length of `ip`, `hostname`, `version`, `zone`, a session's `name` and a document's author. For
+/// comparison, Sentinel's dashboard allows 256.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
 /// Total size of the keys and values in an instance's metadata, so that a list of 10,000 instances
@@ -18,19 +18,20 @@ pub const METADATA_BYTES_MAX: usize = 16 * 1024;
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
 /// Size of a document as sent by its writer. It is below `COMMAND_BYTES_MAX`, so that a document
-/// always fits into a log entry. Beyond: `too-large`.
+/// always fits into a log entry. Error if exceeded: `too-large`.
 pub const DOCUMENT_BYTES_MAX: usize = 128 * 1024;
 
-/// Total size of an app's documents, so that a list of them fits into one response. Beyond:
-/// `too-large`.
+/// Total size of an app's documents, so that a list of them fits into one response. Error if
+/// exceeded: `too-large`.
 pub const DOCUMENTS_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Smaller documents count as this size against `DOCUMENTS_BYTES_MAX`. That limits an app to 8,192
-/// documents: deleting the app is one log entry with an event for each.
+/// Smaller documents count as this size against `DOCUMENTS_BYTES_MAX`, which limits an app to 8,192
+/// documents. Their number must be bounded, because deleting the app emits an event for each of
+/// them in a single log entry.
 pub const DOCUMENT_BYTES_COUNTED_MIN: u64 = 128;
 
 /// Nesting depth of arrays and objects in a document: common JSON parsers stop at 128, and
-/// responses wrap the document in a few more levels. Beyond: `invalid-value`.
+/// responses wrap the document in a few more levels. Error if exceeded: `invalid-value`.
 pub const DOCUMENT_DEPTH_MAX: usize = 100;
 
 /// Length of the reason that an operator gives, such as for an override.
@@ -45,8 +46,8 @@ pub const TTL_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// TTL of instances and sessions that request none.
 pub const TTL_MS_DEFAULT: u64 = 15_000;
 
-/// TTL scaling does not lengthen a TTL beyond this, so that all clients learn of a lower scale
-/// within this time.
+/// The longest TTL that TTL scaling may produce. Every client with a scaled TTL sends a heartbeat
+/// within this time, and so learns from the response when the scale was lowered.
 pub const SCALED_TTL_MS_MAX: u64 = 120_000;
 
 /// The largest TTL scale, in percent.
@@ -63,7 +64,7 @@ pub const SENTINEL_TTL_MS: u64 = 60_000;
 pub const WEIGHT_MAX: u16 = 1024;
 
 /// Instances and lock requests attached to one session, so that ending it stays one bounded log
-/// entry. Beyond: 429 `rate-limited`.
+/// entry. Error if exceeded: 429 `rate-limited`.
 pub const SESSION_ATTACHMENTS_MAX: usize = 10_000;
 
 /// Sessions ended by one eviction entry; the rest goes into the next one.
@@ -88,12 +89,12 @@ pub const HEARTBEATS_MAX: usize = 10_000;
 /// Responses are kept this long for their idempotency key, in cluster time.
 pub const IDEMPOTENCY_MS: u64 = 10 * 60 * 1000;
 
-/// Number of responses kept for idempotency keys; a batch has one per log entry. Beyond: 429
-/// `rate-limited`.
+/// Number of responses kept for idempotency keys; a batch has one per log entry. Error if exceeded:
+/// 429 `rate-limited`.
 pub const IDEMPOTENCY_ENTRIES_MAX: usize = 262_144;
 
 /// Total size of the responses kept for idempotency keys, including the keys. Limited as well as
-/// their number, since responses to batches are large. Beyond: 429 `rate-limited`.
+/// their number, since responses to batches are large. Error if exceeded: 429 `rate-limited`.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Timers (kept responses, overrides, empty apps, cool-downs) that one entry handles; the rest
@@ -108,28 +109,30 @@ pub const STATE_HASHES_KEPT: usize = 64;
 
 // Limits of rings.
 
-/// A key in a request for its owner, as raw bytes. Keys are hashed, not stored: this only bounds
-/// the request. Beyond: `invalid-key`.
+/// Length of a key whose owner a client looks up, as raw bytes. Keys are hashed, not stored, so
+/// this limit only bounds the request. Error if exceeded: `invalid-key`.
 pub const RING_KEY_BYTES_MAX: usize = 64 * 1024;
 
-/// Keys in one request for their owners, so that the response stays bounded. Beyond: `too-large`.
+/// Keys in one owner look-up, so that the response stays bounded. Error if exceeded: `too-large`.
 pub const RING_KEYS_MAX: usize = 10_000;
 
-/// The largest number of owners of a key; the smallest is 1. Beyond: `invalid-replicas`.
+/// The largest number of owners of a key; the smallest is 1. Error if exceeded: `invalid-replicas`.
 pub const RING_REPLICAS_MAX: u8 = 16;
 
 /// Slots of a ring: the total weight of its workers. This many slots take 4 MiB on every node and
 /// in every client. A worker that would exceed the limit does not join.
 pub const RING_SLOTS_MAX: usize = 1 << 20;
 
-/// The largest seed of a ring: the largest integer that all JSON parsers read exactly. Beyond:
-/// `invalid-seed`.
+/// The largest seed of a ring: the largest integer that all JSON parsers read exactly. Error if
+/// exceeded: `invalid-seed`.
 pub const RING_SEED_MAX: u64 = (1 << 53) - 1;
 
-/// Rings for which one heartbeat can acknowledge an epoch. Beyond: `invalid-acked_epochs`.
+/// Rings for which one heartbeat can acknowledge an epoch. Error if exceeded:
+/// `invalid-acked_epochs`.
 pub const ACKED_EPOCHS_MAX: usize = 100;
 
-/// Apps whose policy asks for metrics of their own. Beyond: 429 `rate-limited`.
+/// Apps with per-app metrics enabled, each of which adds time series to `/metrics`. Error if
+/// exceeded: 429 `rate-limited`.
 pub const APPS_WITH_METRICS_MAX: usize = 200;
 
 // Limits of shard sets.
@@ -137,43 +140,47 @@ pub const APPS_WITH_METRICS_MAX: usize = 200;
 /// Length of a shard id: an app name with every byte escaped to three, a `/`, and an instance id.
 pub const SHARD_ID_BYTES_MAX: usize = 3 * ID_BYTES_MAX + 1 + ID_BYTES_MAX;
 
-/// Workers assigned to a shard, the holder included. Beyond: `invalid-value`.
+/// Workers assigned to a shard, the holder included. Error if exceeded: `invalid-value`.
 pub const SHARD_COPIES_MAX: u8 = 16;
 
-/// Shard sets. Every change of an instance checks all of them. Beyond: 429 `rate-limited`.
+/// Shard sets per cluster. The limit is low because every change of an instance checks all sets.
+/// Error if exceeded: 429 `rate-limited`.
 pub const SHARD_SETS_MAX: usize = 64;
 
-/// Apps named by a shard set. Beyond: `invalid-apps`.
+/// Apps named by a shard set. Error if exceeded: `invalid-apps`.
 pub const SHARD_SET_APPS_MAX: usize = 1_000;
 
-/// Shards in one release. Beyond: `too-large`.
+/// Shards in one release. Error if exceeded: `too-large`.
 pub const RELEASES_MAX: usize = 10_000;
 
-/// The effort that one plan spends on moving unassigned shards to their standbys. Each shard costs
-/// the sum of the workers' weights, plus the number of workers times the square of the standbys. A
-/// plan is made inside apply and must not take long; beyond the limit, shards go to any worker with
-/// room. Losing 500 shards among 10,000 workers stays within it. All nodes must use the same value,
-/// or their states diverge.
+/// The work that one rebalance may spend on finding the standby workers of the shards that it
+/// moves, in order to prefer them as new holders. A rebalance runs inside `Catalog::apply` and must
+/// not take long, so beyond this limit shards go to any worker with room.
+///
+/// Each shard costs `sum of weights + workers * standbys^2` steps, so the limit is enough to move
+/// 500 shards among 10,000 workers. All nodes must use the same value, or their states diverge.
 pub const STANDBY_SEARCH_STEPS_MAX: u64 = 10_000_000;
 
 // Limits of locks and elections.
 
-/// Length of `owner`, which distinguishes lock requests of one session. Beyond: `invalid-owner`.
+/// Length of `owner`, which distinguishes lock requests of one session. Error if exceeded:
+/// `invalid-owner`.
 pub const OWNER_BYTES_MAX: usize = 1024;
 
-/// Size of the value that a candidate publishes, such as its address. Beyond: `invalid-value`.
+/// Size of the value that a candidate publishes, such as its address. Error if exceeded:
+/// `invalid-value`.
 pub const CAMPAIGN_VALUE_BYTES_MAX: usize = 4 * 1024;
 
-/// Holders and waiters of one lock or election. Beyond: 429 `rate-limited`.
+/// Holders and waiters of one lock or election. Error if exceeded: 429 `rate-limited`.
 pub const LOCK_REQUESTS_MAX: usize = 10_000;
 
 /// Length of a token's name.
 pub const TOKEN_NAME_BYTES_MAX: usize = 40;
 
-/// Tokens of a cluster. Beyond: 429 `rate-limited`.
+/// Tokens of a cluster. Error if exceeded: 429 `rate-limited`.
 pub const TOKENS_MAX: usize = 1_000;
 
-/// Grants of a token. Beyond: `invalid-grants`.
+/// Grants of a token. Error if exceeded: `invalid-grants`.
 pub const GRANTS_MAX: usize = 64;
 
 /// Secrets of a token that are valid at the same time.

@@ -1,5 +1,5 @@
-//! The queue behind locks and elections: an ordered list of lock requests, the first of which hold
-//! the lock.
+//! The queue behind locks and elections: an ordered list of lock requests. The requests at the
+//! front hold the lock, and the others wait.
 //!
 //! Requests are granted strictly in order: a shared request waits behind an exclusive one, even if
 //! it could share with the present holders. Each holder gets a fencing token, the revision at which
@@ -54,10 +54,11 @@ pub struct LockRequest {
     /// The fencing token: the revision at which the request acquired the lock; `None` while the
     /// request waits.
     pub fencing_token: Option<Revision>,
-    /// The `request_id` of the owner's last request for the lock. When a request times out, the
-    /// owner leaves the queue only if that request was the last one. 0 if the holder has requested
-    /// the lock again: the holder knows then that the lock was acquired, so the timeout of an
-    /// earlier request must not release it.
+    /// The `request_id` of the owner's latest request for the lock. A request that times out
+    /// removes the owner from the queue only if its id matches, so a retry keeps the owner's place.
+    ///
+    /// 0, which matches no request, once the owner has repeated its request while holding the lock.
+    /// The response told the owner that it holds the lock, so no timeout may release it.
     pub last_request: u64,
 }
 
@@ -125,12 +126,12 @@ impl LockQueue {
         self.holders().filter(move |lock_request| lock_request.fencing_token == Some(fencing_token))
     }
 
-    /// Returns true if a new request would be granted at once.
+    /// Returns true if a new request would be granted immediately.
     pub fn is_free_for(&self, mode: Mode) -> bool {
         self.waiting() == 0 && self.could_hold(mode)
     }
 
-    /// Returns true if a request could be granted beside the present holders.
+    /// Returns true if a request of this mode is compatible with the current holders.
     fn could_hold(&self, mode: Mode) -> bool {
         match self.lock_requests.values().next().filter(|_| self.holding > 0) {
             Some(holder) => holder.mode == Mode::Shared && mode == Mode::Shared,

@@ -51,7 +51,8 @@ impl Write for BoundedBuffer<'_> {
             return Err(io::ErrorKind::WriteZero.into());
         }
         match bytes {
-            // Markers: matching a single byte here lets the compiler inline the push.
+            // Most writes are one-byte msgpack markers. A separate arm lets the compiler inline the
+            // push for them.
             [byte] => self.bytes.push(*byte),
             bytes => self.bytes.extend_from_slice(bytes),
         }

@@ -67,8 +67,8 @@ fn check_text(text: &str) -> Result<(), InvalidName> {
     }
 }
 
-/// Compares texts as [`str`] does, but eight bytes at a time: most names differ within the first
-/// sixteen bytes, where calling `memcmp` takes longer than the comparison.
+/// Compares texts as [`str`] does, but eight bytes at a time. Most names differ within their first
+/// sixteen bytes, and for so few bytes this is faster than a call to `memcmp`.
 fn order(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a.as_bytes(), b.as_bytes());
     while let (Some((first, behind)), Some((other, other_behind))) =
@@ -79,7 +79,7 @@ fn order(a: &str, b: &str) -> Ordering {
         }
         (a, b) = (behind, other_behind);
     }
-    // Padded with zeros, a text could equal a longer one that ends in zeros: the length decides.
+    // Zero padding makes "a" and "a\0" compare as equal, so the length breaks ties.
     first_eight(a).cmp(&first_eight(b)).then(a.len().cmp(&b.len()))
 }
 
@@ -89,7 +89,8 @@ fn first_eight(text: &[u8]) -> u64 {
     if let Some(first) = text.first_chunk::<8>() {
         u64::from_be_bytes(*first)
     } else if let (Some(first), Some(last)) = (text.first_chunk::<4>(), text.last_chunk::<4>()) {
-        // The two halves overlap if there are fewer than eight bytes, with equal bits there.
+        // With 4 to 7 bytes, the first and the last four overlap. The overlapping bytes are the
+        // same in both halves, so the OR leaves them intact.
         u64::from(u32::from_be_bytes(*first)) << 32 | u64::from(u32::from_be_bytes(*last)) << at_end
     } else {
         text.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)).unbounded_shl(at_end as u32)
@@ -213,8 +214,8 @@ name! {
 }
 
 name! {
-    /// The name of a token, 1 to [`TOKEN_NAME_BYTES_MAX`] of the characters `a` to `z`, `0` to `9` and
-    /// `-`.
+    /// The name of a token: 1 to [`TOKEN_NAME_BYTES_MAX`] of the characters `a` to `z`, `0` to `9`
+    /// and `-`.
     TokenName, check_token_name
 }
 

@@ -1,10 +1,10 @@
 //! A persistent sorted map for millions of entries. Cloning it is cheap; a change to a clone copies
 //! only the nodes on its path that other clones share.
 //!
-//! The map is a B-tree whose nodes allocate exactly the memory that their entries need. The nodes
-//! of `imbl::OrdMap` have a fixed size. If keys are inserted in rising order, as session ids are
-//! and host names often, its nodes stay half empty and an entry takes twice its size. In this map,
-//! such insertions leave full nodes.
+//! The map is a B-tree whose nodes allocate exactly the memory that their entries need.
+//! `imbl::OrdMap` is not used because its nodes have a fixed size: keys that are inserted in
+//! ascending order, like session ids and many host names, leave those nodes half empty, which
+//! doubles the memory per entry. In this map, such insertions leave full nodes.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -12,10 +12,10 @@ use std::ops::Bound;
 use std::slice;
 use std::sync::Arc;
 
-/// Entries per node. With larger nodes, a change copies more entries, and updates the reference
-/// count of everything that these point to. Smaller nodes need more memory. With 32 entries instead
-/// of 16, a single registration with concurrent readers takes a quarter longer, and a registration
-/// in a batch a tenth less.
+/// Entries per node. Larger nodes make a change slower if the node is shared, since it copies more
+/// entries and updates their reference counts. Smaller nodes need more memory. Measured with 32
+/// instead of 16, a single registration with concurrent readers takes 25 % longer, and a
+/// registration in a batch takes 10 % less time.
 const NODE_ENTRIES_MAX: usize = 16;
 
 /// A node with fewer entries is merged with a neighbour if the result is at most half full.
@@ -31,7 +31,8 @@ pub struct CompactMap<K, V> {
 #[derive(Clone)]
 enum Node<K, V> {
     Leaf(Arc<Vec<(K, V)>>),
-    /// Each child with a lower bound of its keys, which is above all keys of the child before it.
+    /// The children, each with a lower bound of its keys. The bound is above all keys of the
+    /// previous child.
     Branch(Arc<Vec<(K, Node<K, V>)>>),
 }
 
@@ -162,8 +163,8 @@ impl<K: Ord + Clone, V: Clone> CompactMap<K, V> {
         None
     }
 
-    /// Returns the value for modification. Nodes shared with other clones are copied on the way,
-    /// even if the key does not exist: checking that first would take as long again.
+    /// Returns a mutable reference to the value. Shared nodes on the path are copied even if the
+    /// key does not exist, since checking for the key first would double the cost of the look-up.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -236,7 +237,8 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
             Self::Branch(nodes) => {
                 let at = child_of(nodes, &key);
                 let (low, child) = &mut Arc::make_mut(nodes)[at];
-                // Only the first child may begin above the key.
+                // A key below all lower bounds goes into the first child, whose bound must then be
+                // lowered.
                 if at == 0 && key < *low {
                     *low = key.clone();
                 }
@@ -308,13 +310,13 @@ fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Re
     entries.binary_search_by(|(known, _)| known.borrow().cmp(key))
 }
 
-/// Returns the index of the child that contains the key if the map does. Branches are never empty.
+/// Returns the index of the child whose key range covers `key`. Branches are never empty.
 fn child_of<K: Borrow<Q>, V, Q: Ord + ?Sized>(nodes: &[(K, V)], key: &Q) -> usize {
     nodes.partition_point(|(low, _)| low.borrow() <= key).saturating_sub(1)
 }
 
-/// Inserts an item. If the node is full, it is split and the upper part returned: half of the
-/// items, or only the new one if it comes last.
+/// Inserts an item. If the node is full, splits it and returns the upper half. If the new item
+/// comes last, returns only that item instead, so that ascending insertions leave full nodes.
 fn insert_or_split<T: Clone>(items: &mut Arc<Vec<T>>, at: usize, item: T) -> Option<Vec<T>> {
     if items.len() < NODE_ENTRIES_MAX {
         insert_exactly(items, at, item);

@@ -1,6 +1,6 @@
-//! The records of the replicated state. Each is part of the state hash, and is written to snapshots
-//! with its field names. Sessions and instances are written without them: their new fields must come
-//! last and have a default.
+//! The records of the replicated state. Each is part of the state hash. Snapshots store records
+//! with their field names, except sessions and instances, whose fields are stored by position. A
+//! new field of those two types must therefore come last and have a default.
 
 use std::sync::Arc;
 
@@ -54,7 +54,8 @@ pub struct App {
     pub worker_sets: u32,
     /// Derived: number of live instances on suspect sessions.
     pub suspects: u64,
-    /// Derived: texts that the app's instances share.
+    /// Derived: the version, zone and metadata keys that the app's instances have in common, stored
+    /// once to save memory.
     pub(crate) shapes: Shapes,
 }
 
@@ -75,17 +76,16 @@ pub struct AppRecord {
 }
 
 impl AppRecord {
-    /// Returns all fields but `members_changed`, which every registration changes and which is
-    /// therefore hashed separately.
+    /// Returns all fields except `members_changed`. Every registration changes that field, so it is
+    /// hashed separately and the rest need not be hashed again.
     pub(crate) fn rarely_changed(&self) -> impl PartialEq + Serialize + '_ {
         let Self { policy, revision, members_changed: _, empty_since_ms, documents_changed } = self;
         (policy, revision, empty_since_ms, documents_changed)
     }
 }
 
-/// A live instance. Its shard, the work that it causes for a worker, begins at `incarnation` and
-/// ends with the instance. So the state has no list of shards, only their assignments in each
-/// [`ShardSet`].
+/// A live instance. Its shard (the work that it causes for a worker) exists exactly as long as the
+/// instance. So the state needs no list of shards, only their assignments in each [`ShardSet`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Instance {
     pub profile: PackedProfile,
@@ -100,7 +100,7 @@ pub struct Instance {
 /// A session: the unit that heartbeats renew. The time of the last heartbeat is known to the leader
 /// only and not stored here.
 //
-// Most instances have a session of their own, so its fields are as small as possible.
+// There is about one session per instance, so the fields are kept small to save memory.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "StoredSession")]
 pub struct Session {
@@ -109,8 +109,9 @@ pub struct Session {
     pub attachments: u16,
     /// True while the session misses heartbeats and self-preservation delays its eviction.
     pub suspect: bool,
-    /// The revision of the last registration or update on the session. An eviction that names an
-    /// older revision is ignored.
+    /// The revision at which the session was opened, or last renewed by a registration or a lock
+    /// request. An eviction that names an older revision is ignored, since the leader proposed it
+    /// without knowing of that renewal.
     pub touched: Revision,
     owner: Owner,
 }
@@ -123,8 +124,9 @@ const _: () =
 enum Owner {
     /// Opened by a client and shared by several instances and locks, with a name for display.
     Named(SessionName),
-    /// Private: created by a registration that named no session, and ended with that instance. The
-    /// instance is derived from its own record, so it is `None` while a snapshot is loaded.
+    /// Private: created for an instance that registered without a session, and ends with that
+    /// instance. Snapshots do not store the instance's app and id here, so they are `None` until
+    /// the loader has filled them in from the instance's record.
     Instance(Option<(Arc<AppName>, InstanceId)>),
 }
 
@@ -181,7 +183,8 @@ impl Session {
         }
     }
 
-    /// Removes the instance of a private session, which is derived.
+    /// Clears a private session's reference to its instance. The reference is derived data, which
+    /// [`Self::set_instance`] restores.
     pub(crate) fn without_derived(mut self) -> Self {
         if let Owner::Instance(instance) = &mut self.owner {
             *instance = None;
@@ -245,7 +248,8 @@ impl From<StoredSession> for Session {
     }
 }
 
-/// The name of a session for display. Most sessions have none, so a name takes only a pointer here.
+/// The display name of a session. Most sessions have none, so the name is behind a pointer to keep
+/// [`Session`] small.
 #[derive(Clone, Debug, Default)]
 struct SessionName(Option<Arc<SmolStr>>);
 
@@ -310,8 +314,8 @@ pub struct ShardSetRecord {
     pub epoch: Revision,
     /// The recommended number of workers, if the configuration asks for one.
     pub scaling: Option<ScalingState>,
-    /// Time since which the set has unassigned shards and no worker in service, by the leader's
-    /// wall clock, in milliseconds since 1970. `None` if that is not the case.
+    /// The time at which the set began to have unassigned shards but no worker in service, which
+    /// raises an alarm. Milliseconds since 1970 on the leader's wall clock; `None` otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_workers_since_ms: Option<u64>,
 }
@@ -340,8 +344,8 @@ pub enum State {
 }
 
 impl State {
-    /// Returns true if the instance belongs on rings and may get shards as a worker. Overrides
-    /// prevent that, missed heartbeats do not.
+    /// Returns true if the instance belongs on rings and may get shards as a worker. An override
+    /// takes an instance out of service; missed heartbeats do not.
     pub fn is_in_service(self) -> bool {
         match self {
             Self::Up | Self::Suspect => true,
@@ -368,10 +372,9 @@ impl From<OverrideState> for State {
     }
 }
 
-/// A record of a snapshot. [`crate::catalog::Catalog::records`] returns them in an order in which each
-/// follows the records that it refers to: an app comes before its ring, instances and documents, a
-/// session before everything attached to it, a shard set before its shards, a lock before its
-/// requests.
+/// A record of a snapshot. [`crate::catalog::Catalog::records`] returns each record after those
+/// that it refers to: an app comes before its ring, instances and documents, a session before
+/// everything attached to it, a shard set before its shards, a lock before its requests.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Record {
     Clock(Clock),
@@ -410,7 +413,7 @@ pub enum Record {
         shard: ShardId,
         value: Shard,
     },
-    /// A lock or an election with its last change.
+    /// A lock or an election, with the revision of its last change.
     LockQueue {
         lock: LockKey,
         revision: Revision,
@@ -448,7 +451,7 @@ pub enum Record {
     SessionKey(SessionKey),
 }
 
-/// Times and counters that change with every command.
+/// Cluster-wide times, counters and settings. The times change with every command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clock {
     /// Cluster time: milliseconds during which the cluster had a leader.
@@ -459,9 +462,9 @@ pub struct Clock {
     pub last_session: u64,
     /// The present TTL scale.
     pub ttl_scale: TtlScale,
-    /// The revision before the first one of this cluster. All revisions and session ids of the
-    /// cluster are higher, and those of earlier clusters at the same addresses are not. Records
-    /// that were restored from a backup have exactly this revision.
+    /// The revision just before this cluster's first log entry. The cluster's revisions and session
+    /// ids are above it, and those of earlier clusters at the same addresses are not (invariant
+    /// S15). Records restored from a backup have exactly this revision.
     #[serde(default, skip_serializing_if = "is_default")]
     pub began_after: Revision,
     /// The cluster's level: binaries of a lower [`crate::command::LEVEL`] cannot be members.
@@ -553,8 +556,8 @@ impl StateHash {
         self.0 = self.0.wrapping_sub(hash_of_session(id, value));
     }
 
-    /// Returns the hash with the clock, which changes with every command and is therefore added
-    /// last.
+    /// Returns the final hash, which includes the clock. The clock changes with every command, so
+    /// it is added when the hash is read instead of being kept in the sum.
     pub(crate) fn with_clock(mut self, clock: &Clock) -> u64 {
         self.add(kind::CLOCK, &(), clock);
         self.0
@@ -682,7 +685,7 @@ impl StateHash {
         }
     }
 
-    /// Adds the records that another hash contains.
+    /// Adds the hash of another set of records, which gives the hash of both sets.
     pub(crate) fn add_hash(&mut self, other: Self) {
         self.0 = self.0.wrapping_add(other.0);
     }

@@ -1,14 +1,16 @@
-//! Key rings: consistent hashing that maps a key to the worker of an app that owns it.
+//! Rings: consistent hashing that maps a key to its owner among the *workers*, which are the
+//! instances of an app that are in service.
 //!
-//! A worker of weight w holds w numbered *slots*, and jump consistent hash maps a key to a slot. If
-//! that slot is vacant, the key is hashed again to try another one. If eight slots are vacant, the
-//! worker with the highest score owns the key. So the owners depend only on which worker holds
-//! which slot, not on the history of the ring, and a change moves only the keys that the changed
-//! worker loses or gains.
+//! A worker of weight w holds w numbered *slots*, and jump consistent hash maps a key to a slot. A
+//! slot becomes vacant when its worker leaves. If the key's slot is vacant, the key is hashed again
+//! to try another one. After eight vacant slots, rendezvous hashing decides: the worker with the
+//! highest score for the key owns it. So the owners depend only on which worker holds which slot,
+//! not on the history of the ring, and a change moves only the keys that the changed worker loses
+//! or gains.
 //!
-//! [`Ring`] is the replicated state, which nodes use for look-ups. [`Description`] is what clients
-//! fetch, [`View`] what they compute owners with. `docs/ring.md` specifies all of it to the bit,
-//! for clients in other languages.
+//! [`Ring`] is the replicated state, which nodes use for look-ups. Clients fetch a [`Description`]
+//! and build a [`View`] from it to compute owners locally. `docs/ring.md` specifies the algorithm
+//! bit for bit, for clients in other languages.
 
 pub mod arithmetic;
 mod description;
@@ -34,7 +36,7 @@ pub const KIND: &str = "jump-probe-1";
 
 /// A ring: its workers, the holder of each slot, and the order in which slots became vacant.
 ///
-/// Two rings are equal if all of this, the seed, the number of replicas and the epoch are equal.
+/// Two rings are equal if these parts, the seed, the number of replicas and the epoch are equal.
 /// Equal rings give every key the same owners.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(into = "State", try_from = "State")]
@@ -42,8 +44,8 @@ pub struct Ring {
     replicas: u8,
     epoch: Revision,
     table: Table,
-    /// Links the slots of each worker in a list, in any order: for each held slot the next slot of
-    /// the same holder, or [`END`].
+    /// A linked list of slots per worker, in no particular order: `chain[slot]` is the next slot of
+    /// the same worker, or [`END`].
     chain: Vec<u32>,
     /// The handles of all workers, by ascending id of the worker.
     by_id: Vec<Handle>,
@@ -150,7 +152,8 @@ impl Ring {
         movers.retain(|holder| *holder != VACANT);
         for slot in &mut self.table.slots {
             if *slot == VACANT {
-                // There are as many held slots above `held` as vacant ones below it.
+                // `movers` cannot run out: there were as many held slots from index `held` on as
+                // there are vacant slots below it.
                 *slot = movers.pop().unwrap_or(VACANT);
             }
         }
@@ -212,8 +215,9 @@ impl Ring {
         self.table.owner(key)
     }
 
-    /// The owner of a key, followed by the workers that hold its replicas: `replicas` workers, or
-    /// all if there are fewer. Meant for few replicas: each one after the first scores all workers.
+    /// Returns the owner of a key, followed by the workers that hold its replicas: `replicas`
+    /// workers in total, or all if there are fewer. Asking for more than one is slower, since it
+    /// computes a score for every worker.
     pub fn owners(&self, key: &[u8], replicas: usize) -> Vec<&InstanceId> {
         self.table.owners(key, replicas)
     }
@@ -297,8 +301,9 @@ impl Ring {
         }
     }
 
-    /// Takes the worker's own most recently vacated slot, else the longest vacant slot of any
-    /// worker, else a new slot.
+    /// Takes a slot for a worker. Prefers the slot that this worker vacated last, so that a
+    /// returning worker gets its keys back. Otherwise takes the slot that has been vacant the
+    /// longest, or appends a new one.
     fn free_slot_for(&mut self, id: &InstanceId) -> u32 {
         self.holes.take_newest_of(id).or_else(|| self.holes.take_oldest()).unwrap_or_else(|| {
             push(&mut self.table.slots, VACANT);
@@ -349,8 +354,8 @@ impl Ring {
         slots
     }
 
-    /// Removes a worker that holds no slot; `at` is its index in `by_id`. Its handle passes to the
-    /// worker with the highest handle.
+    /// Removes a worker that holds no slot; `at` is its index in `by_id`. As in `swap_remove`, the
+    /// worker with the highest handle takes over the freed handle.
     fn forget(&mut self, at: usize) {
         let gone = self.by_id[at];
         let last = self.table.workers.len() as Handle - 1;

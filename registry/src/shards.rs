@@ -1,14 +1,14 @@
 //! Shard sets: the assignment of shards to workers, and the handover from one worker to the next.
 //!
-//! A [`Group`] is the state of one shard set: its workers and a record per shard. Log entries apply
-//! its operations. [`Group::rebalance`] computes the plan ([`plan`]) and changes only the records
-//! that differ from it: an unassigned shard is assigned at once; a shard that another worker holds
-//! gets a `next` worker and is handed over when its holder releases it or dies. So no two workers
-//! are ever assigned the same shard at a time, and shards that stay are not touched.
+//! A [`Group`] is the state of one shard set: its workers and a record per shard.
+//! [`Group::rebalance`] computes the *plan*, which says which worker should have each shard
+//! ([`plan`]), and changes only the records that differ from it. An unassigned shard is assigned
+//! immediately. A shard that another worker holds gets a `next` worker, and is handed over when its
+//! holder releases it or dies. So no two workers ever hold the same shard at the same time, and
+//! shards that do not move are not touched.
 //!
-//! The fencing token of an assignment is the log index at which the worker got the shard. Tokens
-//! only rise and each names one holder, so a system that workers write to can refuse former
-//! holders.
+//! The fencing token of an assignment is the log index at which the worker got the shard. A shard's
+//! token rises with each new holder, so a system that workers write to can refuse former holders.
 //!
 //! [`scaling`] computes the desired number of workers.
 
@@ -33,10 +33,11 @@ pub use simulate::{LoadChange, Move, Simulation};
 pub struct Worker {
     /// The worker's share of the shards is proportional to its weight. 0 counts as 1.
     pub weight: u16,
-    /// The failure domain: standbys are spread over zones. An empty text is a zone, too.
+    /// The worker's failure domain. The standby workers of a shard are spread over zones. The empty
+    /// string counts as a zone, too.
     pub zone: SmolStr,
-    /// False while the worker is draining or in maintenance. Then it keeps its shards until it
-    /// releases them, and the plan ignores it.
+    /// False while the worker is draining or in maintenance. Such a worker gets no new shards. A
+    /// rebalance plans its shards on other workers, but it holds each one until it releases it.
     pub available: bool,
 }
 
@@ -60,7 +61,8 @@ impl Shard {
     }
 }
 
-/// A shard record that a log entry created, changed or removed. At least one side is `Some`.
+/// A shard record that a log entry created, changed or removed. At least one of `before` and `now`
+/// is `Some`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
     pub shard: ShardId,
@@ -104,7 +106,7 @@ pub struct Share {
 /// The reason why a rebalance is due, the least urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RebalanceReason {
-    /// An input of the plan changed, such as the shards, the workers or their weights.
+    /// The shards, the workers, their weights or another input of the assignment changed.
     PlanInputChanged,
     /// A worker died and left unassigned shards.
     WorkerLost,
@@ -166,8 +168,7 @@ impl Group {
         }
     }
 
-    // Operations on the group. A log entry may apply several of them, and ends with a call of
-    // `finish`.
+    // Operations on the group. A log entry may apply several of them, and must then call `finish`.
 
     /// Adds a worker or updates its properties.
     pub fn up(&mut self, id: &InstanceId, worker: Worker) {
@@ -227,8 +228,8 @@ impl Group {
         self.note(RebalanceReason::PlanInputChanged);
     }
 
-    /// Records that a shard's instance has another address. If a worker holds the shard, this
-    /// counts as a change, which raises the epoch.
+    /// Records that the address of a shard's instance changed. If a worker holds the shard, this
+    /// counts as a change and raises the epoch, since the worker must learn the new address.
     pub fn readdress(&mut self, id: &ShardId) {
         let place = self.place(id);
         if let Some(shard) = self.shards.get(&place).filter(|shard| shard.holder.is_some()) {
@@ -236,10 +237,9 @@ impl Group {
         }
     }
 
-    /// Releases a shard on behalf of its holder `worker`, or of an operator (`None`), who does not
-    /// need the holder's consent. If the fencing token is not the present one, or `worker` is not
-    /// the holder, nothing changes, and the error contains the present record (for an unknown
-    /// shard, the default).
+    /// Releases a shard on behalf of its holder `worker`, or on behalf of an operator if `worker`
+    /// is `None`. Fails if the fencing token is outdated or `worker` is not the holder. The error
+    /// contains the shard's current record, or a default record if the shard is unknown.
     pub fn release(
         &mut self,
         at: Revision,
@@ -266,7 +266,7 @@ impl Group {
     pub fn rebalance(&mut self, at: Revision) -> bool {
         let touched = self.journal.len();
         if self.available == 0 {
-            // Each shard stays with its holder.
+            // No worker can take shards, so cancel all handovers: each shard stays with its holder.
             let workers: Vec<_> = self.workers.keys().cloned().collect();
             workers.iter().for_each(|worker| self.cancel_handovers(worker));
         } else {
@@ -287,8 +287,8 @@ impl Group {
         }
     }
 
-    /// Ends the log entry `at` and returns its net changes, by id. The epoch becomes `at` if an
-    /// operation changed a record, even if a later one changed it back.
+    /// Ends the log entry `at` and returns its net changes, sorted by shard id. The epoch becomes
+    /// `at` if an operation changed a record, even if a later operation changed it back.
     pub fn finish(&mut self, at: Revision) -> Vec<Changed> {
         if self.journal.is_empty() {
             return Vec::new();
@@ -300,7 +300,8 @@ impl Group {
     /// The net changes since the last call, by id.
     fn take_changes(&mut self) -> Vec<Changed> {
         let mut journal = std::mem::take(&mut self.journal);
-        // The sort is stable, so the first change of a record has its state before all changes.
+        // The sort is stable, so `dedup_by` keeps the first journal entry of each shard, which has
+        // the record from before all changes.
         journal.sort_by(|(one, _), (other, _)| one.id.cmp(&other.id));
         journal.dedup_by(|(later, _), (first, _)| later.id == first.id);
         journal
@@ -324,7 +325,7 @@ impl Group {
         }
         self.index.insert(&place, &shard);
         self.shards.insert(place, shard);
-        // A rebalance may have been due when the snapshot was written; snapshots do not store that.
+        // Snapshots do not store whether a rebalance was due, so assume that one is.
         self.note(RebalanceReason::PlanInputChanged);
         before
     }
@@ -411,10 +412,10 @@ impl Group {
         })
     }
 
-    /// The distance between the shards that are *held* now and a balanced plan: the largest number
-    /// of shards that any available worker has too many or too few. A worker's share may be rounded
-    /// up or down, so 0 is as even as whole shards can be. A shard with a pending handover counts
-    /// for its holder, which still works on it.
+    /// Returns the largest number of shards by which an available worker is above or below its fair
+    /// share. A share may be rounded up or down, so 0 means as even as possible. Counts the shards
+    /// that are *held* now: a shard with a pending handover counts for its holder, which still
+    /// works on it.
     pub fn imbalance(&self) -> usize {
         let shards = self.counts().shards as u64;
         let weights: u64 = self.available_workers().map(|(_, worker)| weight(worker)).sum();
@@ -427,8 +428,9 @@ impl Group {
         self.available_workers().map(distance).max().unwrap_or(0)
     }
 
-    /// The standbys of a shard, best first: `copies - 1` workers, or as many as there are, in as
-    /// many zones as possible. For many shards, [`Group::standby_ranking`] is faster.
+    /// Returns the standbys of a shard, best first: the workers that should prepare to take it
+    /// over. There are `copies - 1` of them if enough workers are available, in as many zones as
+    /// possible. For many shards, [`Group::standby_ranking`] is faster.
     pub fn standbys(&self, shard: &ShardId) -> Vec<InstanceId> {
         self.standby_ranking().standbys(shard)
     }

@@ -14,7 +14,7 @@ use roster_cli::output::{CommandError, note, print};
 use roster_storage::disk::{self, BackupError, Summary, fsync_dir, write_backup};
 use tempfile::NamedTempFile;
 
-/// Begin and end of a backup's file name. The time and the revision are between them.
+/// Prefix and suffix of a backup's file name. The time and the revision go between them.
 const PREFIX: &str = "roster-";
 const SUFFIX: &str = ".backup";
 
@@ -55,7 +55,8 @@ struct Create {
     /// Backups to keep in the folder, including the new one; older ones are deleted [default: all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Data folder of a stopped node to read instead of a running cluster; for root or the node's user
+    /// Data folder of a stopped node to back up instead of a running cluster; run as root or as the
+    /// node's user
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]

@@ -54,7 +54,8 @@ enum Form {
 }
 
 impl Config {
-    /// `matches` are the parsed arguments of the whole command line.
+    /// Runs the subcommand. `matches` holds the parsed arguments of the whole command line, which
+    /// tell `show` where each setting came from.
     pub fn run(self, matches: &ArgMatches) -> Result<(), CommandError> {
         let of_config = matches.subcommand_matches("config");
         match self.what {

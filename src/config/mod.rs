@@ -49,8 +49,8 @@ pub struct Config {
     pub advertise_peer: String,
     /// The nodes of a new cluster, or only this node if it joins a running cluster.
     pub cluster: ClusterList,
-    /// Peer addresses of some nodes of the running cluster that this node joins. Empty if this node
-    /// is on the `--cluster` list, except with `--replace-disk`.
+    /// Peer addresses from `--join`, through which this node finds a running cluster. Empty if this
+    /// node is on the `--cluster` list, unless `--replace-disk` is set.
     pub join: Vec<String>,
     pub replace_disk: bool,
     /// The backup with which a new cluster begins.
@@ -94,8 +94,9 @@ pub enum Security {
     Secured { certs: PathBuf },
 }
 
-/// Delays before the shards of a set are reassigned. `after_loss` begins with the loss of a worker,
-/// `after_gain` with any other change, such as a new worker or shard.
+/// Delays before the shards of a set are reassigned. `after_loss` counts from the loss of a worker,
+/// `after_gain` from the first change of any kind, such as a new worker or shard. The delay that
+/// ends first triggers the reassignment.
 #[derive(Clone, Copy, Debug)]
 pub struct RebalanceDelays {
     pub after_loss: Duration,
@@ -273,14 +274,15 @@ impl Settings {
             body_limit: (self.body_limit_kib()?.max(1) as usize) << 10,
             sentinel: self.sentinel()?,
             eureka: self.eureka()?,
-            // Must be the last field, because the calls above fill in the defaults that it
-            // includes.
+            // Must be the last field: the calls above store their defaults in `self`, and this map
+            // must include those defaults.
             settings: self.given().into_iter().collect(),
         })
     }
 
-    /// Returns the nodes of a new cluster. If this node joins a running cluster instead, returns
-    /// only this node, and addresses of that cluster's nodes.
+    /// Returns the values of [`Config::cluster`] and [`Config::join`]. For a node on the
+    /// `--cluster` list, the first is that list. For a node that joins a running cluster, it holds
+    /// only that node.
     fn cluster_and_join(
         &mut self,
         node_id: NodeId,
@@ -340,8 +342,8 @@ impl Settings {
         Ok(RebalanceDelays { after_loss: loss.0.min(gain.0), after_gain: gain.0 })
     }
 
-    /// Fills in the settings for Sentinel's dashboard by its own rules: 0 means the default, and
-    /// too low values are raised to the minimum.
+    /// Resolves the settings for Sentinel's dashboard by Sentinel's own rules: 0 means the default,
+    /// and a value below the minimum is raised to the minimum.
     fn sentinel(&mut self) -> Result<SentinelSettings, ConfigError> {
         let given = |span: Option<Span>| {
             span.map_or(0, |span| i64::try_from(millis(span)).unwrap_or(i64::MAX))
@@ -443,7 +445,8 @@ mod tests {
         Settings::from_file(&path).unwrap_or_else(|e| panic!("{e}: {text}"))
     }
 
-    /// Parses the example with its commented-out defaults. Such a line has no space after the `#`.
+    /// Parses the example with its commented-out settings enabled. Unlike a real comment, such a
+    /// line has no space after the `#`.
     fn uncommented() -> Settings {
         let is_setting = |line: &str| {
             let key = line.trim_start_matches('#').split(" = ").next().unwrap_or_default();

@@ -16,13 +16,13 @@ use crate::node::process::file_limit;
 /// Prefix of all environment variables of Roster.
 pub(super) const PREFIX: &str = "ROSTER_";
 
-/// Higher numbers mean "no limit". They are lowered to this value, because calculations with them
-/// could overflow.
+/// Cap for numeric settings. A higher value effectively means "no limit" and is lowered to this
+/// cap, so that calculations with it cannot overflow.
 const COUNT_MAX: u64 = 1_000_000_000;
 
-/// Maximum of `--body-limit-kib`. Nodes forward requests to the leader in batches, and the last
-/// body of a batch may exceed the batch's size limit. Nodes accept calls of up to 64 MiB from each
-/// other, so the batch still fits.
+/// Maximum of `--body-limit-kib`. Nodes forward requests to the leader in batches, and a batch may
+/// exceed its size limit by one request body. With this maximum, such a batch still fits into the
+/// 64 MiB that a node accepts in one call from a peer.
 pub(super) const BODY_LIMIT_KIB_MAX: u64 = 32 * 1024;
 
 /// File descriptors kept free of client connections: for the Raft log, snapshots, the history,
@@ -135,8 +135,8 @@ settings! {
     /// on the list is running
     join: String as "ADDRESSES";
     /// Folder with this node's certificates: ca.crt, tls.crt and tls.key, as `roster cert create`
-    /// writes them. Both ports then require TLS, and every call needs a token. With api.crt and
-    /// api.key, clients get another certificate than the other nodes. New files are used without a
+    /// writes them. Both ports then require TLS, and every call needs a token. Optional api.crt and
+    /// api.key give the client port its own certificate. Changed files are reloaded without a
     /// restart
     certs: PathBuf as "DIR";
     /// Additional address that serves clients without TLS. These clients need a token, too
@@ -156,8 +156,8 @@ settings! {
     /// Backup with which a new cluster begins. The node with the lowest id reads it, once all nodes run
     /// with empty data folders. Later starts ignore it
     restore: PathBuf as "FILE";
-    /// Restore the tokens, of which a backup has only hashes. Tokens that were revoked since are valid
-    /// again
+    /// Restore the access tokens too (a backup holds only their hashes). Tokens revoked after the
+    /// backup was made become valid again
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     restore_tokens: bool as "BOOL" = true;
     /// Time after which the other nodes replace a leader that has died. A leader that is silent
@@ -180,18 +180,18 @@ settings! {
     ttl_scale_down_delay: Span as "DURATION" = "1m", lasts("1s", Some("1h"));
     /// Raft log entries after which a new snapshot of the state is written
     snapshot_every: u64 as "ENTRIES" = 100_000, at_least(10);
-    /// Size of the Raft log since the last snapshot, MiB, after which a new one is written even
-    /// before --snapshot-every. If the last snapshot is larger than this, its size is the limit
+    /// Growth of the Raft log, in MiB, that triggers a snapshot even before --snapshot-every is
+    /// reached. If the last snapshot is larger than this, its size is used instead
     snapshot_every_mib: u64 as "MIB" = 128, at_least(1);
     /// Raft log entries kept after a snapshot that contains them, so that slow nodes can catch up
     /// from the log instead of receiving the whole snapshot
     snapshot_catchup_entries: u64 as "ENTRIES" = 10_000, at_least(0);
-    /// Free disk space below which this node accepts no writes, MiB
+    /// Free disk space, in MiB, below which this node accepts no writes
     disk_reserve_mib: u64 as "MIB" = 256, at_least(0);
     /// Threads that serve clients
     client_threads: u64 as "COUNT" = "half of the cores" => cores(2), at_least(1);
-    /// Threads for Raft and the other nodes; client requests never run on them, and disk writes
-    /// have threads of their own
+    /// Threads for Raft and for traffic between nodes; client requests never run on them, and disk
+    /// writes have threads of their own
     raft_threads: u64 as "COUNT" = "a quarter of the cores, at most 4" => cores(4).min(4),
         at_least(1);
     /// Low-priority threads for searches, long lists and reads of the history
@@ -225,8 +225,8 @@ settings! {
     self_preservation_app_threshold: u64 as "PERCENT" = 50, between(1, 100);
     /// Window within which self-preservation counts expired instances
     self_preservation_window: Span as "DURATION" = "1m", lasts("1s", Some("24h"));
-    /// Self-preservation of an app starts only above this number of expired instances; for all
-    /// apps together, above three times as many
+    /// Number of expired instances that an app must exceed before its self-preservation starts;
+    /// three times this number applies to all apps together
     self_preservation_min_instances: u64 as "INSTANCES" = 10, at_least(0);
     /// In self-preservation, all expired instances are evicted within this time
     self_preservation_evict_within: Span as "DURATION" = "15m", lasts("1s", Some("24h"));
@@ -254,7 +254,8 @@ settings! {
     /// Sentinel dashboard: time without a healthy machine after which an app is shown as dead
     /// [default: never; minimum: 2m]
     sentinel_remove_app: Span as "DURATION";
-    /// Serve clients of Eureka, which register and look each other up, at /eureka/
+    /// Serve the Eureka API at /eureka/, so that Eureka clients can register and discover each
+    /// other
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     eureka: bool as "BOOL" = false;
 }

@@ -21,7 +21,7 @@ const OTHER_VARIABLES: [&str; 9] = [
 /// Prefixes of the variables of tests.
 const TEST_PREFIXES: [&str; 2] = ["ROSTER_TEST_", "ROSTER_SOAK_"];
 
-/// Returns a warning for each name that looks like a setting but is none.
+/// Returns a warning for each `ROSTER_` variable in `names` that Roster does not know.
 pub fn unknown_variables(names: impl IntoIterator<Item = String>) -> Vec<String> {
     let settings: Vec<String> = Settings::keys().iter().map(|key| variable(key)).collect();
     let is_unknown = |name: &String| {

@@ -1,5 +1,5 @@
-//! Batches requests that arrive while an earlier batch is being processed. So under load there are
-//! larger batches, and not more of them.
+//! Batches requests that arrive while an earlier batch is being processed. So under load, batches
+//! become larger rather than more frequent.
 //!
 //! Each request has a deadline and a weight in bytes, and the total weight of waiting requests is
 //! limited. A request is left out if its deadline passed or its caller gave up before its batch
@@ -20,7 +20,8 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Additional weight of each request for its overhead, in bytes.
 const REQUEST_BYTES: usize = 256;
 
-/// A batch of at least this many requests is expected to be followed by another large one.
+/// Number of requests from which a batch counts as large. After a large batch, the next one waits
+/// for [`BatchLimits::pause`] to collect more requests.
 const LARGE_BATCH: usize = 4;
 
 /// Limits for batches.
@@ -61,7 +62,8 @@ struct QueuedRequest<Q, A> {
     room: Permits,
 }
 
-/// Permits that a request holds until it was answered.
+/// Permits that a request holds until it is answered: one towards the limit on the number of
+/// requests, and one for its weight in bytes.
 type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// Reason that a request got no answer.
@@ -90,8 +92,8 @@ impl From<BatchError> for Unavailable {
 }
 
 impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
-    /// Starts the task that processes batches. `run` answers all requests of a batch, in order, by
-    /// the earliest of their deadlines.
+    /// Starts the task that processes batches. `run` gets the requests of a batch and the earliest
+    /// of their deadlines. It must return one answer per request, in order, by that deadline.
     pub fn start<F, R>(rounds: BatchLimits, run: F) -> Self
     where
         F: Fn(Vec<Q>, Instant) -> R + Send + Sync + 'static,
@@ -126,7 +128,8 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
     }
 
     /// Sends a request and waits for the answer. The request fails if its deadline passes before
-    /// its batch begins. After that, the function that processes the batch must keep the deadline.
+    /// its batch begins. Once the batch has begun, meeting the deadline is up to the function that
+    /// processes it.
     pub async fn ask(&self, request: Q, bytes: usize, deadline: Instant) -> Result<A, BatchError> {
         let bytes = bytes + REQUEST_BYTES;
         let weight = u32::try_from(bytes).map_err(|_| BatchError::Full)?;

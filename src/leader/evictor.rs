@@ -2,8 +2,8 @@
 //! slows evictions down while many sessions expire at once (self-preservation). Evictions are only
 //! proposed in the term of this leadership (invariant S5).
 //!
-//! An expired session is not marked for eviction before it is chosen, so that it can be renewed
-//! until then. The lease table checks the session's deadline again when it marks the session.
+//! An expired session can still be renewed until the policy chooses it. Only then is its lease
+//! marked for eviction, and the lease table checks the deadline once more when it sets the mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::resume_unwind;
@@ -41,15 +41,16 @@ const COUNTED_PER_TURN: usize = 100_000;
 /// Interval between counts of missed heartbeats while a member is unreachable.
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 
-/// Number of sessions whose suspect marks are checked per turn of the leader's loop: up to this
-/// many with a mark in the replicated state, and up to this many expired ones.
+/// Number of sessions whose suspect marks one call of [`Evictor::compare_marks`] rechecks. The
+/// limit applies separately to the suspects in the replicated state and to the expired sessions.
 const COMPARED_PER_TURN: usize = 1_024;
 
 /// Interval between updates of the self-preservation status in the state.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// The self-preservation status in the replicated state is written again once the number of expired
-/// instances reaches this percentage of the number in the state.
+/// Growth of a loss at which the self-preservation status in the replicated state is rewritten: the
+/// peak number of lost instances must reach this percentage of the stored number. Smaller changes
+/// are not worth a log entry.
 const REPORT_GROWTH_PERCENT: u64 = 110;
 
 pub struct Evictor {
@@ -59,19 +60,19 @@ pub struct Evictor {
     taking: ExpiryIntake,
     rng: Rng,
     answers: JoinSet<ProposalOutcome>,
-    /// Sessions that missed a heartbeat, by the last complete count, or by the current one if that
-    /// is higher.
+    /// Numbers of sessions that missed a heartbeat, by node. They come from the last complete
+    /// count, or from the count in progress where that is already higher.
     late: LateCount,
     /// Unfinished count of the sessions that missed a heartbeat.
     counting: LateCount,
     counted_at: Instant,
     /// Members that were unreachable in the last turn.
     down: BTreeSet<NodeId>,
-    /// Last expired session that was checked for renewal.
+    /// Cursor of `check_renewals`: the last expired session that it checked.
     renewals_checked_to: Option<SessionId>,
-    /// Last suspect in the state whose mark was checked.
+    /// Cursor of `compare_marks` in the suspects of the replicated state.
     suspects_checked_to: Option<SessionId>,
-    /// Last expired session whose mark was checked.
+    /// Cursor of `compare_marks` in the expired sessions.
     marks_checked_to: Option<SessionId>,
     /// True while a command that marks sessions as suspect, or removes such marks, is in progress.
     /// The next such command waits for its end.
@@ -141,12 +142,12 @@ impl Evictor {
         }
     }
 
-    /// Runs one turn of the leader's loop. Reads the clock anew for each part, so that a long turn
-    /// does not use an old time.
+    /// Runs one turn (iteration) of the leader's expiry loop. Reads the clock before each step, so
+    /// that the later steps of a long turn do not use a stale time.
     pub async fn turn(&mut self, clock: &mut Ticks<'_>) {
         self.take_answers();
-        // The state must be loaded after the outcomes of earlier proposals were taken above, so
-        // that it contains their effects.
+        // Load the state only after `take_answers`, so that it contains the effects of the
+        // proposals whose outcomes were just processed.
         let version = self.leader.published.load();
         self.update_overrides(&version);
         self.update_unreachable(clock.tick());
@@ -194,7 +195,8 @@ impl Evictor {
 
     // Methods for unreachable members.
 
-    /// Reports the unreachable members, and the sessions that missed a heartbeat through them.
+    /// Tells the eviction policy which members are unreachable, and how many sessions that use each
+    /// of them have missed a heartbeat.
     fn update_unreachable(&mut self, now: u64) {
         let down = self.unreachable_members();
         if !down.is_empty() {
@@ -244,7 +246,8 @@ impl Evictor {
         taking.take_expired(table, self_preservation, || clock.tick(), missing);
     }
 
-    /// Checks whether expired sessions were renewed. Each call checks the next part of them.
+    /// Checks whether expired sessions were renewed. Each call checks up to [`LOOKS_PER_TURN`]
+    /// sessions, continuing where the last call stopped.
     fn check_renewals(&mut self, now: u64) {
         let held: Vec<_> = self
             .self_preservation
@@ -260,8 +263,9 @@ impl Evictor {
                     LeaseState::Lives => Some(true),
                     LeaseState::Gone => None,
                 },
-                // An earlier leader marked the session as suspect; under this leader it has not
-                // expired.
+                // An earlier leader marked the session as suspect, but this leader gave it a fresh
+                // TTL. So its deadline says nothing; only a heartbeat or registration since then
+                // shows that it is alive.
                 false => self.table.was_heard(session),
             };
             match was_heard {
@@ -293,15 +297,16 @@ impl Evictor {
                     scope,
                     change,
                 });
-                // The outcome is not awaited: the next comparison with the state shows it.
+                // The outcome is not awaited. If the command is lost, the next call of
+                // `outdated_status` finds the same difference, and the command is proposed again.
                 drop(self.submit(&command).await);
             }
         }
     }
 
-    /// Checks again whether some suspects in the replicated state, and some expired sessions, have
-    /// the right marks. A change of marks may have been lost. Without this check, a live session
-    /// could stay suspect forever, or an expired one could stay without its mark.
+    /// Queues the next few suspects of the replicated state, and the next few expired sessions, for
+    /// a check of their suspect marks. A `Suspect` command may have been lost. Without this check,
+    /// a live session could stay suspect forever, or an expired one could never be marked.
     fn compare_marks(&mut self, catalog: &Catalog) {
         let gate = &mut self.self_preservation;
         if gate.are_marks_checked() {
@@ -320,9 +325,9 @@ impl Evictor {
         let mut changes = Vec::new();
         for scope in self.self_preservation.scopes().filter(|scope| is_there(catalog, scope)) {
             let loss = self.self_preservation.loss(scope, catalog);
-            let told = catalog.self_preservation(scope).map(|on| on.missing);
-            if told.is_none_or(|told| {
-                loss.peak * 100 >= told * REPORT_GROWTH_PERCENT && loss.peak > told
+            let stored = catalog.self_preservation(scope).map(|on| on.missing);
+            if stored.is_none_or(|stored| {
+                loss.peak * 100 >= stored * REPORT_GROWTH_PERCENT && loss.peak > stored
             }) {
                 let change = SelfPreservationChange::On { missing: loss.peak, of: loss.of };
                 changes.push((scope.clone(), change));
@@ -372,8 +377,9 @@ impl Evictor {
 
     async fn evict(&mut self, version: &Version, clock: &mut Ticks<'_>) {
         let now = clock.tick();
-        // No sessions are chosen while their eviction cannot be appended, since they would have to
-        // be put back each time.
+        // Choose no sessions while expired ones are still being collected, since a mass loss could
+        // look small. Choose none while full disks block writes either, since each choice would
+        // have to be undone.
         if !self.taking.is_complete(now) || !self.leader.may_propose() {
             self.self_preservation.wait(now);
             return;
@@ -400,8 +406,8 @@ impl Evictor {
         not_proposed.into_iter().for_each(|session| self.self_preservation.not_proposed(session));
     }
 
-    /// Proposes one log entry that evicts the sessions `due`. Returns the sessions if it is known
-    /// at once that nothing was appended. Otherwise a task waits for the outcome.
+    /// Proposes one log entry that evicts the sessions `due`. Gives the sessions back if it is
+    /// known immediately that nothing was appended. Otherwise a task waits for the outcome.
     async fn propose(&mut self, due: Vec<Due>, version: &Version) -> Option<Vec<Due>> {
         let late_ms: Vec<_> = due.iter().map(|due| self.late_ms(due, version)).collect();
         let sessions = due.iter().map(|due| (*due).into()).collect();
@@ -422,7 +428,8 @@ impl Evictor {
         due.silent_ms.saturating_sub(self.table.counted(ttl_ms))
     }
 
-    /// Writes suspect marks into the state, one entry at a time.
+    /// Proposes a `Suspect` command that sets or removes suspect marks in the replicated state.
+    /// Only one such command is in flight at a time.
     async fn mark(&mut self, version: &Version) {
         if self.marking || !self.leader.may_propose() {
             return;
@@ -486,7 +493,8 @@ async fn expired(answer: Submitted, due: Vec<Due>, removed: EvictionDelays) -> P
     }
 }
 
-/// Returns the session after which the next piece begins, or `None` to start over.
+/// Returns the cursor for the next call of [`Evictor::compare_marks`]: the last session of `piece`,
+/// or `None` to start over if `piece` reached the end of its list.
 fn next_piece_start(piece: &[SessionId]) -> Option<SessionId> {
     piece.last().copied().filter(|_| piece.len() == COMPARED_PER_TURN)
 }

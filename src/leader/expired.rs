@@ -10,30 +10,33 @@ use crate::leases::eviction_policy::{
 };
 use crate::leases::{ExpiredLease, LeaseTable};
 
-/// Number of leases examined with one reading of the clock, so that a long turn does not use an old
-/// time.
+/// Number of leases in a piece: the amount of work that is done with one reading of the clock. The
+/// limit keeps that reading from going stale.
 pub const PIECE: usize = 1_024;
 
-/// Number of pieces of [`PIECE`] leases per turn of the leader's loop. Many sessions that expire
-/// together are taken up within a few turns.
+/// Maximum number of pieces of [`PIECE`] leases examined per turn of the leader's expiry loop. If
+/// more sessions expire together, they reach the eviction policy over several turns.
 const PIECES_PER_TURN: usize = 16;
 
-/// Maximum time that evictions wait until all expired sessions are taken up, in milliseconds. A
-/// million sessions with the same deadline take 61 turns of the leader's loop.
+/// Maximum number of milliseconds that evictions are postponed while a backlog of expired sessions
+/// is passed to the eviction policy. A million sessions with the same deadline take 61 turns of the
+/// leader's expiry loop.
 const BEHIND_MS_MAX: u64 = 2_000;
 
-/// Takes up expired sessions, some in each turn.
+/// Passes expired sessions from the lease table to the eviction policy, a limited number per turn
+/// of the leader's expiry loop.
 #[derive(Debug, Default)]
 pub struct ExpiryIntake {
-    /// Time since which every turn has had more expired sessions than it could take up; `None` if
-    /// the last turn took up all.
+    /// Time since which there has been a backlog of expired sessions; `None` if the last turn
+    /// passed on all of them.
     behind_since: Option<u64>,
 }
 
 impl ExpiryIntake {
-    /// Takes up expired sessions for one turn of the leader's loop. `tick` returns the time for
-    /// each piece. `missing` returns `None` for a session that has ended in the published state,
-    /// even if the table does not know of that yet.
+    /// Passes one turn's share of expired sessions to the eviction policy. `tick` returns the
+    /// current time, and is called before each piece. `missing` collects the details of a session,
+    /// or returns `None` if the session has ended in the published state and the table does not
+    /// know that yet.
     pub fn take_expired(
         &mut self,
         table: &LeaseTable,
@@ -59,8 +62,9 @@ impl ExpiryIntake {
         self.behind_since.get_or_insert(now);
     }
 
-    /// Returns whether evictions may begin. They wait until all sessions that expired together are
-    /// known, because the first part of a mass loss looks like a small loss. The wait is limited.
+    /// Returns whether evictions may begin. They wait until the policy knows all sessions that
+    /// expired together, because the first part of a mass loss looks like a small loss. They wait
+    /// for at most [`BEHIND_MS_MAX`].
     pub fn is_complete(&self, now: u64) -> bool {
         self.behind_since.is_none_or(|since| now >= since + BEHIND_MS_MAX)
     }
@@ -181,7 +185,7 @@ mod tests {
         fn new() -> Self {
             Self {
                 table: LeaseTable::new(1),
-                // With these settings, every expired session is evicted at once.
+                // With these settings, every expired session is evicted immediately.
                 self_preservation: EvictionPolicy::new(
                     SelfPreservationSettings {
                         min_instances: 1_000,

@@ -12,11 +12,12 @@ use super::Leader;
 use super::evictor::Evictor;
 use crate::leases::{LeaseTable, SLOT_MS};
 
-/// Longest pause of the loop while nothing is due.
+/// Maximum number of milliseconds that the loop sleeps while nothing is due.
 const PAUSE_MAX_MS: u64 = 200;
 
-/// The loop stops pausing this long before a deadline, in milliseconds. So it notices if this node
-/// stalls just before the deadline.
+/// Number of milliseconds before a session's deadline at which the loop stops sleeping and ticks
+/// the lease clock in every slot again. A stall of this node during a long sleep can go undetected,
+/// and just before a deadline it could delay the heartbeat that saves the session.
 const AWAKE_BEFORE_MS: u64 = 100;
 
 /// Delay between attempts to confirm a new leadership.
@@ -56,8 +57,9 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     let mut changes = leader.changes();
     while still_leads() {
         ticks.tick().await;
-        // The lease clock does not tick while the leadership is unconfirmed. So that time counts as
-        // the leader's own delay, not as missing heartbeats (rule 5 in `leases`).
+        // The lease clock is not ticked while the leadership is unconfirmed. So the clock skips
+        // that time as a stall of the leader, and it does not count towards session TTLs (rule 5 in
+        // `leases`).
         let asked = Instant::now();
         match leader.confirm().await {
             Ok(confirmed) if confirmed.term == term => {}
@@ -66,16 +68,17 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         }
         let confirmed_in = asked.elapsed();
         // Nodes without disk space report that they are not ready, so clients may find no node for
-        // their heartbeats. The clock does not tick then either: sessions get the rest of their TTL
-        // once the cluster accepts writes again.
+        // their heartbeats. So the lease clock is not ticked either while full disks block writes:
+        // sessions get the rest of their TTL once the cluster accepts writes again.
         if !leader.may_propose() {
             continue;
         }
         evictor.turn(&mut clock).await;
         let_time_pass(leader, term).await;
         let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());
-        // If the other nodes are far away, each confirmation takes one or two round trips. So the
-        // next tick is still punctual if its confirmation takes twice as long as the last one.
+        // Confirming the leadership before the next tick takes one or two round trips, which is
+        // long if the other nodes are far away. Allow twice the duration of the last confirmation,
+        // so that the lease clock does not mistake this wait for a stall.
         let confirmation_ms = (confirmed_in * 2).min(leader.lease).as_millis() as u64;
         clock.tick_before_pause(pause_ms.unwrap_or(SLOT_MS) + confirmation_ms);
         if let Some(pause_ms) = pause_ms {
@@ -84,7 +87,8 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     }
 }
 
-/// Returns how long the loop may pause unless something changes, or `None` if a deadline is near.
+/// Returns how many milliseconds the loop may sleep unless the state changes, or `None` if a
+/// deadline is near.
 fn pause_ms(leader: &Leader, table: &LeaseTable, now: u64) -> Option<u64> {
     let until_lease = table.next_due().map(|due| due.saturating_sub(now + AWAKE_BEFORE_MS));
     let next_due_ms = leader.published.load().catalog.next_due_ms();
@@ -110,7 +114,7 @@ async fn first_read_index_applied(leader: &Leader, term: u64) -> bool {
 }
 
 /// Proposes a `Tick` command if a timer of the replicated state is due. Timers run on cluster time,
-/// which writes advance, too, so ticks are only needed while there are no writes.
+/// which advances only when an entry is applied. So without writes, they need a `Tick` to fire.
 async fn let_time_pass(leader: &Leader, term: u64) {
     let Some(stamp) = leader.stamp() else { return };
     let next_due_ms = leader.published.load().catalog.next_due_ms();

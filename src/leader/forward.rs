@@ -29,10 +29,10 @@ use crate::raft::rpc::{
 };
 use crate::raft::{Raft, known_leader, leader_becomes};
 
-/// Limits for batches of writes. The writes of a batch share an fsync on each node. So there is one
-/// batch at a time, and after a large batch the next one waits a moment for more writes. With 64
-/// writers over three nodes, a write costs a sixth less CPU than with two batches at once and no
-/// pause, at the same throughput.
+/// Limits for batches of writes. The writes of a batch share an fsync on each node, so larger
+/// batches are cheaper. Only one batch runs at a time, and after a large batch the next one waits a
+/// moment for more writes. With 64 writers over three nodes, a write costs a sixth less CPU than
+/// with two concurrent batches and no pause, at the same throughput.
 const WRITES: BatchLimits = BatchLimits {
     at_once: 1,
     bytes: 8 << 20,
@@ -45,14 +45,15 @@ const WRITES: BatchLimits = BatchLimits {
 /// With 64 clients over three nodes, a batch carries 20 heartbeats instead of 7, and heartbeats
 /// cost a tenth to a fifth less CPU, all nodes together.
 ///
-/// Calls beyond `waiting_max` are refused at once, which costs little. They could not be answered
-/// before their clients give up and call again, which would add to the load.
+/// Calls beyond `waiting_max` are refused immediately, which costs little. If queued, they would
+/// not be answered before their clients give up and call again, which would add to the load.
 pub const HEARTBEATS: BatchLimits =
     BatchLimits { at_once: 1, bytes: 1 << 20, pause: Duration::from_millis(1), waiting_max: 8_192 };
 
-/// Limits for batches of reads that need a read index. All reads of a batch share one, and after a
-/// large batch the next one waits a moment for more reads. With 64 clients over three nodes, a
-/// batch serves 18 reads instead of 8, and a list of 100 costs a fifth less CPU.
+/// Limits for batches of reads that need a read index. All reads of a batch share one read index,
+/// and after a large batch the next one waits a moment for more reads. With 64 clients over three
+/// nodes, the pause makes a batch serve 18 reads instead of 8, and listing 100 instances costs a
+/// fifth less CPU.
 const READS: BatchLimits = BatchLimits {
     at_once: 2,
     bytes: 8 << 20,
@@ -78,8 +79,8 @@ const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 /// leader. The answer may still arrive, but a former leader that hangs must not block later writes.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 
-/// Maximum time for a heartbeat: Sentinel's transports give up after 3 s and should see the answer
-/// before.
+/// Upper limit of the timeout for heartbeats. Sentinel's transports give up after 3 s, and should
+/// get an answer before then, even if it is an error.
 pub const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 
 /// The leader's answer to heartbeats, with its revision.
@@ -145,10 +146,10 @@ impl Forward {
         });
         let (for_writes, for_heartbeats, for_reads) =
             (router.clone(), router.clone(), router.clone());
-        // Heartbeats arrive on the client threads and are batched there, too. So they do not change
-        // threads, and leave the threads of Raft free.
+        // Heartbeats arrive on the runtime that serves clients, so their batcher runs there too.
+        // That avoids handing them between threads, and keeps Raft's threads free.
         let heartbeats = {
-            let _there = clients.enter();
+            let _on_client_runtime = clients.enter();
             Batcher::start(HEARTBEATS, move |asked: Vec<_>, deadline| {
                 let router = for_heartbeats.clone();
                 async move { split_answer(asked.len(), router.renew(&asked, deadline).await) }
@@ -179,8 +180,9 @@ impl Forward {
         self.read_indexes.ask((), 0, self.router.deadline()).await?
     }
 
-    /// Checks that a leader answers and has a majority. The leader asks the other nodes only if its
-    /// lease is not fresh. For a read index it always asks them.
+    /// Checks that a leader answers and has a majority, by sending it an empty batch of heartbeats.
+    /// This is cheaper than a read index: the leader contacts the other nodes only if its leader
+    /// lease is not fresh.
     pub async fn check_leader(&self) -> Result<(), Unavailable> {
         self.router.renew(&[], self.router.deadline()).await.map(drop)
     }
@@ -231,7 +233,7 @@ pub struct ForwardedCalls {
 }
 
 impl ForwardedCalls {
-    /// Returns the number of calls, and of those without an answer.
+    /// Returns the total number of calls, and the number of calls that failed.
     pub fn counts(&self) -> (u64, u64) {
         let failed = self.failed.load(Ordering::Relaxed);
         (self.made.load(Ordering::Relaxed), failed)
@@ -273,11 +275,12 @@ pub fn split_answer(
     }
 }
 
-/// Repeated attempts of a request until its deadline, each at the current leader.
+/// Retry state of a request. Each attempt goes to the node that is the leader at that moment, until
+/// the deadline.
 struct Attempts {
     raft: Raft,
     deadline: Instant,
-    /// Minimum time for an attempt.
+    /// Minimum time that must remain before the deadline for another attempt to begin.
     needed: Duration,
     begun: bool,
     failed: usize,
@@ -371,7 +374,8 @@ impl LeaderRouter {
             }
         };
         let no_longer_leads = async {
-            // An error means that Raft stopped; the call reports more about that.
+            // An error means that Raft stopped. Keep waiting for the call, whose own result says
+            // more.
             if leader_becomes(&self.raft, |known| known != Some(leader)).await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -443,8 +447,8 @@ impl LeaderRouter {
         }
     }
 
-    /// Calls `ask` until a node answers as leader. `ask` gets the node to call and the time for its
-    /// answer. Repeating it must be harmless.
+    /// Calls `ask` until a node answers as leader. `ask` gets the node to call and a timeout. The
+    /// request must be safe to repeat.
     async fn ask_leader<A, F>(
         &self,
         deadline: Instant,

@@ -1,7 +1,7 @@
-//! Forwards heartbeats while this node's own Raft does not run yet. Loading a large state takes
+//! Forwards heartbeats while this node's own Raft is not running yet. Loading a large state takes
 //! seconds, and clients that know only this node must not lose their sessions meanwhile. So this
-//! node asks the other nodes for the leader, and forwards heartbeats to it in batches. Once Raft
-//! runs, [`crate::leader::forward`] does this.
+//! node asks the other nodes for the leader, and forwards heartbeats to it in batches. Once Raft is
+//! running, [`crate::leader::forward`] takes over.
 //!
 //! Nothing else is forwarded: a read needs this node's state, and a write can be made at another
 //! node.
@@ -31,7 +31,7 @@ use crate::raft::rpc::{ForwardedAnswer, ForwardedHeartbeats, Probe, ProbeAnswer,
 /// Delay between attempts to find a leader that accepts the heartbeats.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Maximum time for a node to name the leader.
+/// Timeout for asking another node which node is the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Forwards heartbeats while this node's own Raft does not run yet.
@@ -92,7 +92,7 @@ impl LeaderFinder {
             let why = match self.find(deadline).await {
                 Some((id, member)) => {
                     match self.renew_at(id, member, question.clone(), deadline).await {
-                        Ok(told) => return Ok(told),
+                        Ok(answer) => return Ok(answer),
                         Err(why) => why,
                     }
                 }
@@ -137,7 +137,8 @@ impl LeaderFinder {
         found
     }
 
-    /// Returns the leader that the answers name. A node that names itself has precedence.
+    /// Returns the leader that the answers name. If they disagree, prefers a node that says that it
+    /// is the leader itself.
     fn leader_of(&self, answers: impl Iterator<Item = ProbeAnswer>) -> Option<(NodeId, PeerNode)> {
         answers
             .filter(|answer| answer.cluster_id == self.cluster)

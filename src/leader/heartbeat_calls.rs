@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// A heartbeat counts as late if more than this time passes between its arrival on any node and its
-/// confirmation by the leader, in milliseconds.
+/// Threshold in milliseconds for late heartbeat calls, measured from a call's arrival at this node
+/// to the leader's answer. Many late calls make the leader lengthen TTLs.
 const LATE_MS: u64 = 500;
 
 /// Counts of the heartbeat calls to a node since its start. A call may carry many heartbeats.
@@ -48,8 +48,8 @@ impl CallCounter {
 
     pub fn read(&self) -> HeartbeatCalls {
         HeartbeatCalls {
-            // `late` and `refused` are read before the numbers of all calls, so that they are never
-            // higher.
+            // `late` and `refused` are read first, so that concurrent calls cannot make them exceed
+            // the total of `single` and `batched`.
             late: self.late.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
             single: self.single.load(Ordering::Relaxed),

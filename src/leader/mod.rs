@@ -48,12 +48,13 @@ use crate::raft::rpc::{
 };
 use crate::wall_ms;
 
-/// Limits for batches of reads that need a read index. All reads of a batch share one. Two batches
-/// may run at once, so that reads that arrive during one batch need not wait for its end.
+/// Limits for batches of reads that need a read index. All reads of a batch share one read index.
+/// Two batches may run concurrently, so that a read that arrives during a batch need not wait for
+/// its end.
 const READS: BatchLimits =
     BatchLimits { at_once: 2, bytes: 8 << 20, pause: Duration::ZERO, waiting_max: usize::MAX };
 
-/// Outcome of a command that the leader submitted itself.
+/// Receiver for the outcome of a command that the leader proposed itself with [`Leader::submit`].
 pub type Submitted =
     alias::OneshotReceiverOf<TypeConfig, openraft::raft::ClientWriteResult<TypeConfig>>;
 
@@ -72,13 +73,13 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Makes the next call of [`Self::next`] return at once.
+    /// Makes the next call of [`Self::next`] return immediately.
     pub fn mark_changed(&mut self) {
         self.applied.mark_changed();
     }
 
-    /// Waits until an entry is applied or another node leads. Returns at once if that has happened
-    /// since the last call.
+    /// Waits until an entry is applied or the leadership changes. Returns immediately if that has
+    /// happened since the last call.
     pub async fn next(&mut self) {
         tokio::select! {
             _ = self.applied.changed() => {}
@@ -94,8 +95,9 @@ pub struct Leader {
     disk: Arc<DiskGuard>,
     cluster_clock: ClusterClock,
     read_batches: Batcher<(), Result<LogId, String>>,
-    /// Maximum age of a majority's acknowledgement that confirms this node's leadership. Zero with
-    /// `--lease-reads false`: then Raft asks a majority each time.
+    /// Time for which an acknowledgement by a majority proves that this node still leads, without
+    /// asking the other nodes again. Zero with `--lease-reads false`: then Raft asks a majority
+    /// each time.
     confirm_within: Duration,
     /// Raft's latest metrics of this node's role and term, and of the members.
     server: alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
@@ -106,8 +108,9 @@ pub struct Leader {
     proposing: TaskTracker,
     /// Number of leadership transfers that this node began.
     transfers: AtomicU64,
-    /// Value of `transfers` when this node was last confirmed as a new leader. All transfers
-    /// counted by then have ended.
+    /// Value of `transfers` when this node was last confirmed as a new leader. If the two differ,
+    /// this node has begun to hand over its current leadership, and must not rely on its leader
+    /// lease.
     transfers_ended: AtomicU64,
     lease: Duration,
 }
@@ -152,10 +155,10 @@ impl Leader {
         }
     }
 
-    /// Returns the term if this node leads. The vote on disk does not show that: after a restart it
-    /// may still name this node, which starts as a follower. This function reads the server
-    /// metrics, because Raft updates its other metrics later, and tasks that wait for a change of
-    /// leadership wait for the server metrics.
+    /// Returns the current term if this node leads. The stored vote alone does not show that: after
+    /// a restart the vote may still name this node, although it starts as a follower. Of Raft's
+    /// metrics, this function reads the server metrics, because tasks wait on those for a change of
+    /// leadership, and the other metrics may still be outdated when such a task wakes up.
     pub fn term(&self) -> Option<u64> {
         let metrics = self.server.borrow_watched();
         metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
@@ -299,12 +302,12 @@ impl Leader {
     }
 
     /// Returns the read index for linearizable reads, as a log id. A node that has applied this
-    /// entry has every write that was acknowledged before this call. A majority confirms the
-    /// leadership for each read index; the leader's lease is not enough. Concurrent calls share one
+    /// entry has every write that was acknowledged before this call. The leadership is confirmed by
+    /// asking a majority each time, never by the leader lease alone. Concurrent calls share one
     /// read index.
     pub async fn read_index(&self) -> Result<LogId, NotLeader> {
-        // A batch takes one lease at most. A request that waits for two leases gets an error, and
-        // its caller tries again.
+        // A batch takes at most the duration of one leader lease. A request that is still queued
+        // after twice that time gets an error, and its caller tries again.
         let deadline = tokio::time::Instant::now() + self.lease * 2;
         let read = self.read_batches.ask((), 0, deadline).await;
         read.map_err(|why| Unavailable::from(why).to_string()).flatten()
@@ -332,8 +335,8 @@ impl Leader {
         Ok(linearizer)
     }
 
-    /// Returns the time since a majority acknowledged this node as leader, or `None` if none has in
-    /// this leadership.
+    /// Returns the time since a majority last acknowledged this node as leader, or `None` if that
+    /// has not happened in this leadership.
     pub fn acked_ago(&self) -> Option<Duration> {
         self.data.borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
     }
@@ -360,65 +363,67 @@ impl Leader {
         asked: &[ForwardedHeartbeats],
         via: NodeId,
     ) -> Result<ForwardedAnswer, NotLeader> {
-        let (revision, round) = self.confirmed_renewer(via).await?;
-        let mut told = Vec::with_capacity(asked.len());
-        let mut ones = 0;
+        let (revision, renewer) = self.confirmed_renewer(via).await?;
+        let mut results = Vec::with_capacity(asked.len());
+        let mut singles = 0;
         for asked in asked {
-            told.push(match asked {
+            results.push(match asked {
                 ForwardedHeartbeats::One(heartbeat) => {
-                    ones += 1;
-                    ForwardedResults::One(round.renew(heartbeat))
+                    singles += 1;
+                    ForwardedResults::One(renewer.renew(heartbeat))
                 }
                 ForwardedHeartbeats::Body(body) => {
-                    // A batch may renew thousands of sessions, so other tasks of this node may run
-                    // before each batch.
+                    // A batch may renew thousands of sessions, so let other tasks run before each
+                    // batch.
                     yield_now().await;
-                    ForwardedResults::Body(round.renew_body(body))
+                    ForwardedResults::Body(renewer.renew_body(body))
                 }
             });
         }
-        self.leases.count_heartbeats(ones);
-        Ok((revision, told))
+        self.leases.count_heartbeats(singles);
+        Ok((revision, results))
     }
 
-    /// Renews a single heartbeat, as [`Leader::heartbeats`] does, if the leadership is confirmed
-    /// already. Returns `None` if it has yet to be confirmed.
+    /// Renews a single heartbeat without waiting, if the leader lease already proves that this node
+    /// leads. Otherwise returns `None`, and the caller must use [`Leader::heartbeats`].
     pub fn heartbeat_at_once(
         &self,
         heartbeat: &Heartbeat,
         via: NodeId,
     ) -> Option<(Revision, ForwardedResults)> {
-        let (revision, round) = self.renewer_at_once(via)?;
+        let (revision, renewer) = self.renewer_at_once(via)?;
         self.leases.count_heartbeats(1);
-        Some((revision, ForwardedResults::One(round.renew(heartbeat))))
+        Some((revision, ForwardedResults::One(renewer.renew(heartbeat))))
     }
 
     /// Confirms that this node leads, so that heartbeats received before this call may be renewed.
     /// Returns the revision for their answers and a [`Renewer`], or the reason why this node may
     /// not renew them.
     async fn confirmed_renewer(&self, via: NodeId) -> Result<(Revision, Renewer<'_>), NotLeader> {
-        if let Some(round) = self.renewer_at_once(via) {
-            return Ok(round);
+        if let Some(renewer) = self.renewer_at_once(via) {
+            return Ok(renewer);
         }
         let confirmed = self.confirm().await?;
-        // The client gets this revision, so no later answer may have a lower one. The record is for
-        // answers that are given without asking Raft.
+        // The client gets this revision, so no later answer may have a lower one (invariant S2).
+        // Record it for `renewer_at_once`, which answers without asking Raft.
         self.reported_commit.record(confirmed.revision);
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
         let table = table.ok_or("the new leader is not ready yet")?;
         let version = self.published.load();
-        // An error may be based on this version of the state, which may be newer than the confirmed
-        // revision.
+        // A heartbeat may be refused because of a change in `version` that is newer than the
+        // confirmed revision. The revision in the answer must include that change.
         let revision = confirmed.revision.max(version.revision());
         let now = self.leases.clock.now();
         Ok((revision, Renewer { leases: &self.leases, table, version, via, now }))
     }
 
     /// Returns a [`Renewer`] as [`Self::confirmed_renewer`] does, but only if Raft's latest metrics
-    /// already confirm the leadership. The returned revision is at least as high as in any earlier
-    /// answer of any node. Other nodes answer with revisions that this node reported to them as
-    /// committed. This node answers with revisions that it has applied, or has returned for other
-    /// heartbeats.
+    /// already confirm the leadership.
+    ///
+    /// The returned revision is at least as high as that in any earlier answer of any node
+    /// (invariant S2). Other nodes only answer with revisions that this node reported to them as
+    /// committed, and this node with revisions that it has applied or has returned for other
+    /// heartbeats. `reported_commit` and the published version together cover all of these.
     fn renewer_at_once(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
         let term = self.lease_status().confirmed_within(self.confirm_within)?;
         let table = self.leases.table().filter(|table| table.term() == term)?;
@@ -438,8 +443,9 @@ impl Leader {
         }
     }
 
-    /// Transfers the leadership to another node. From then on, this node's lease no longer confirms
-    /// that it leads, since the new leader does not wait until the lease ends.
+    /// Transfers the leadership to another node. From then on, this node's leader lease no longer
+    /// proves that it leads, because the new leader takes over without waiting for the lease to
+    /// end.
     pub async fn transfer_to(&self, target: NodeId) {
         self.transfers.fetch_add(1, Ordering::AcqRel);
         if let Err(fatal) = self.raft.trigger().transfer_leader(target).await {
@@ -471,11 +477,12 @@ impl Leader {
 /// Leadership of this node according to Raft's latest metrics, which may be slightly old.
 #[derive(Clone, Copy, Debug)]
 struct LeaseStatus {
-    /// Term that this node leads.
+    /// Current term if this node leads, otherwise `None`.
     leads: Option<u64>,
     /// False once this node began to transfer its current leadership.
     has_lease: bool,
-    /// Time since a majority acknowledged this node as leader. The true time may be shorter.
+    /// Time since a majority last acknowledged this node as leader. The true time may be shorter,
+    /// because the metrics lag behind.
     acked_ago: Option<Duration>,
 }
 
@@ -595,7 +602,7 @@ impl fmt::Display for QuorumStatus {
     }
 }
 
-/// Explains to people why a leadership was not confirmed.
+/// Returns a human-readable reason why this node's leadership could not be confirmed.
 fn not_confirmed(
     raft: &Raft,
     error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>,
@@ -702,7 +709,7 @@ mod tests {
         assert!(why.contains("no disk space on node 2, and no answer from node 3. "), "{why}");
     }
 
-    /// Updates the leases, and can block apply.
+    /// Observer that passes changes on to the leases, and then blocks apply while `held` is set.
     #[derive(Clone)]
     struct BlockingObserver {
         leases: Arc<Leases>,
@@ -712,7 +719,8 @@ mod tests {
     impl Observer for BlockingObserver {
         fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]) {
             Observer::applied(&*self.leases, version, changes);
-            // Tokio moves the other tasks of this thread to another thread.
+            // `block_in_place` lets Tokio move this thread's other tasks elsewhere while apply is
+            // blocked.
             tokio::task::block_in_place(|| {
                 while self.held.load(Ordering::Acquire) {
                     thread::yield_now();
@@ -758,7 +766,7 @@ mod tests {
         let (published, told) = (disk.state_machine.published(), ReportedCommit::default());
         let network = Network::new(Peers::of_new_disk(), told.clone());
         // A single node gets only one acknowledgement, from its own election. That confirms the
-        // leadership for half a lease, so the lease is longer than the test.
+        // leadership for half a leader lease, so the lease must be much longer than the test.
         let (lease, heartbeat_interval) = (Duration::from_secs(3_600), 50);
         let config = Arc::new(openraft::Config { heartbeat_interval, ..Default::default() });
         let raft = Raft::new(1, config, network, disk.log, disk.state_machine);
@@ -774,8 +782,9 @@ mod tests {
         leader
     }
 
-    /// Revisions in answers never go back (invariant S2). Raft may have committed an entry that is
-    /// not applied yet. The leader knows that only if it has asked Raft for an earlier heartbeat.
+    /// Revisions in answers never go back (invariant S2). A heartbeat that is confirmed through
+    /// Raft may be answered with a revision that is committed but not applied yet. A later
+    /// heartbeat that is answered without asking Raft must not get the lower, applied revision.
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn heartbeat_answers_never_go_back_to_an_older_revision() {
         let folder = tempfile::tempdir().expect("a folder");

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep};
 use super::Leader;
 use crate::config::RebalanceDelays;
 
-/// Delay between a change of the state and the check which shard sets need a plan. While a set
-/// waits for its plan, this is also the interval between checks.
+/// Delay between a change of the state and the next check for shard sets that need a plan. While a
+/// set waits for its plan, this is also the interval between checks.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Runs until the node stops.
@@ -44,8 +44,8 @@ async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
         let sets = waiting.due(Instant::now(), delays, rebalance_due);
         if !sets.is_empty() {
             leader.submit_and_wait(term, &Command::Rebalance(Rebalance { sets })).await;
-            // If the command failed, the state has not changed, and only this line starts the next
-            // check.
+            // Check again in any case. If the command failed, the state has not changed, so nothing
+            // else would wake this loop to retry.
             changes.mark_changed();
         }
     }
@@ -62,7 +62,8 @@ struct Since {
 }
 
 impl Waiting {
-    /// Returns the sets to plan now. If they still need a plan at the next check, they wait anew.
+    /// Returns the shard sets whose delay has passed, and forgets them. If such a set still needs a
+    /// plan at the next check, its delay starts again.
     fn due<'a>(
         &mut self,
         now: Instant,

@@ -21,7 +21,8 @@ use crate::leases::batch_cache::{CachedBatch, Digest};
 use crate::leases::{LeasePosition, LeaseTable, Leases, NotRenewed, RenewedByName};
 use crate::wall_ms;
 
-/// Renews heartbeats that arrived together, before the leadership was confirmed.
+/// Renews the sessions of a group of heartbeats. The heartbeats must have arrived before the
+/// confirmation of the leadership that produced this value (invariant S4).
 pub struct Renewer<'a> {
     pub leases: &'a Leases,
     pub table: Arc<LeaseTable>,
@@ -33,8 +34,8 @@ pub struct Renewer<'a> {
 }
 
 impl Renewer<'_> {
-    /// Renews one session without counting the heartbeat: callers with many heartbeats count them
-    /// together.
+    /// Renews the session of one heartbeat. Does not update the heartbeat counter, so that callers
+    /// can add many heartbeats in one step.
     pub fn renew(&self, heartbeat: &Heartbeat) -> Result<Renewed, HeartbeatError> {
         let (session, ttl_ms) = match &heartbeat.target {
             HeartbeatTarget::Session(session) => {
@@ -83,7 +84,8 @@ impl Renewer<'_> {
         mark: Option<i64>,
     ) -> Result<RenewedByName, HeartbeatError> {
         let Self { table, version, via, now, .. } = self;
-        // The lease table may have a session that this version of the state does not contain yet.
+        // The lease table may be ahead of `version`. A session that `version` does not contain yet
+        // must not be reported, so such a heartbeat is decided by the catalogue below.
         let is_there =
             |found: &RenewedByName| found.session.0 <= version.catalog.clock().last_session;
         if self.is_table_current()
@@ -141,8 +143,8 @@ impl Renewer<'_> {
         BodyAnswer::Renewed(renewal.summary.write(body.encoding))
     }
 
-    /// Returns the sender of a batch with the present grants of its token. The sender has no grants
-    /// if the token was revoked after the receiving node had checked it.
+    /// Returns the client that sent a batch, with the current grants of its token. The client has
+    /// no grants if its token was revoked after the receiving node checked it.
     fn caller(&self, body: &HeartbeatBatchBody) -> BatchCaller {
         let access = self.version.catalog.access();
         let token = body.caller.as_ref().map(|name| access.tokens.get(name).cloned());
@@ -203,8 +205,9 @@ impl Renewer<'_> {
         }
     }
 
-    /// Returns the position of a session's lease if the session is private and so ends with its
-    /// instance.
+    /// Returns the position of a session's lease for the batch cache, but only if the session is
+    /// private. An instance can leave any other session without a trace in the lease, so a cached
+    /// position could go stale unnoticed.
     fn private_position(&self, session: SessionId) -> Option<LeasePosition> {
         let known = self.version.catalog.session(session)?;
         known.is_private().then(|| self.table.position(session)).flatten()
@@ -238,8 +241,9 @@ impl Renewer<'_> {
         match incarnation {
             None => Ok(live.session),
             Some(wanted) if wanted == live.incarnation => Ok(live.session),
-            // The instance comes from a restored backup, which gave it a new incarnation. No other
-            // process has replaced the client, so it should register again.
+            // Restoring a backup gave the instance a new incarnation, so the mismatch does not mean
+            // that another process took over the id. `StaleIncarnation` would tell the client to
+            // stop for good; `UnknownInstance` tells it to register again.
             Some(_) if self.version.catalog.is_restored(live) => {
                 Err(HeartbeatError::UnknownInstance)
             }
@@ -289,9 +293,9 @@ impl Renewer<'_> {
 
 /// The sender of a batch.
 struct BatchCaller {
-    /// `None` if the sender may do everything.
+    /// Grants of the sender's token; `None` if the sender may do everything.
     grants: Option<Grants>,
-    /// The last change of the sender's token.
+    /// Revision at which the sender's token last changed.
     granted_at: Revision,
     session_ids: SessionIds,
 }
@@ -303,7 +307,7 @@ impl BatchCaller {
     }
 }
 
-/// Batch that is being parsed.
+/// Results collected while the heartbeats of a batch are renewed one by one.
 struct BatchRenewal {
     summary: Summary,
     /// Positions of the leases renewed so far; `None` if the batch is not worth caching or cannot
@@ -312,7 +316,8 @@ struct BatchRenewal {
 }
 
 impl BatchRenewal {
-    /// Starts a batch. `remember` is the length of the batch if caching it is worthwhile.
+    /// Starts with no results. `remember` is the number of heartbeats in the batch, or `None` if
+    /// the batch is not worth caching.
     fn new(remember: Option<usize>) -> Self {
         Self { summary: Summary::default(), positions: remember.map(Vec::with_capacity) }
     }
@@ -372,7 +377,7 @@ mod tests {
         );
     }
 
-    /// Catalogue of a leader with its leases, updated as apply does it.
+    /// Catalogue and leases of a leader, which the tests update in the same order as apply does.
     struct Leader {
         catalog: Catalog,
         revision: u64,
@@ -514,8 +519,8 @@ mod tests {
         leader.register("i3", None);
         leader.heartbeat(&body, 300);
         leader.deregister("i3");
-        // There is one new lease for every part of the table, so one of these leases takes the
-        // position of the ended one.
+        // Registers one instance for every part of the lease table, so that one of the new leases
+        // takes the position of the ended session.
         let others = PARTS as usize;
         (0..others).for_each(|number| leader.register(&format!("other{number}"), None));
         let (answer, _) = leader.heartbeat(&body, 400);
@@ -547,7 +552,8 @@ mod tests {
         let (answer, read) = leader.heartbeat(&body, 200);
         assert_eq!((answer["renewed"].as_u64(), read), (Some(HEARTBEATS as u64), true));
         assert_eq!(leader.heard("i3"), 200);
-        // The instance can leave this session without any trace in the lease.
+        // An instance can leave a session that is not private without changing the lease, so this
+        // batch must not have been cached.
         leader.deregister("i3");
         let (answer, _) = leader.heartbeat(&body, 300);
         assert_eq!(answer["failed"][0]["id"], "i3", "{answer}");
@@ -575,8 +581,8 @@ mod tests {
         assert_eq!(leader.renewer(600).renew(&heartbeat), renewed);
     }
 
-    /// Looks the instances up in the name index only, because the catalogue would hide a missing
-    /// entry.
+    /// Queries the name index directly, because a heartbeat's fallback to the catalogue would hide
+    /// a missing entry.
     #[test]
     fn an_instance_on_a_private_session_is_found_by_its_name() {
         let mut leader = Leader::new();
@@ -689,14 +695,14 @@ mod tests {
             self.catalog.sessions().map(|(id, _)| (id, heard(id))).collect()
         }
 
-        /// Sends a heartbeat, alone and in a batch, and checks which session it renewed. `told` is
-        /// false while the leases do not know of the last change. Then a published session may have
-        /// no lease yet.
+        /// Sends a heartbeat, alone and in a batch, and checks which session it renewed.
+        /// `table_is_current` is false while the lease table does not know of the last change. Then
+        /// a published session may have no lease yet.
         fn heartbeats_as_expected(
             &self,
             name: usize,
             life: Life,
-            told: bool,
+            table_is_current: bool,
             now: u64,
         ) -> Result<(), TestCaseError> {
             let live = self.catalog.instance(&key(NAMES[name]));
@@ -711,7 +717,7 @@ mod tests {
             let target = HeartbeatTarget::Instance { key: key(NAMES[name]), incarnation: life };
             let renewer = self.renewer(now);
             let renewed = renewer.renew(&Heartbeat::of(target)).map(|renewed| renewed.session);
-            if !told && expected.is_ok() && renewed == Err(HeartbeatError::Ending) {
+            if !table_is_current && expected.is_ok() && renewed == Err(HeartbeatError::Ending) {
                 expected = Err(HeartbeatError::Ending);
             }
             prop_assert_eq!(&renewed, &expected);

@@ -3,23 +3,23 @@
 //! requests with one or many heartbeats. [`TtlScaling`], which is pure, computes the scale. Clients
 //! see a new scale once the command that sets it is applied.
 //!
-//! Two signals show that there are too many heartbeats. The first one is more calls than the
-//! cluster is configured for. It shows how large the scale must be, since clients with twice the
-//! interval call half as often. The second signal is heartbeats that wait too long for their
-//! confirmation, for several seconds. It does not show the necessary scale, so the scale rises by
-//! one step, and the next step waits for the effect.
+//! Two signals show that there are too many heartbeats. The first is a call rate above the
+//! configured one. The excess shows how large the scale must be, since clients with twice the
+//! interval call half as often. The second is heartbeats that wait too long for the leader's
+//! answer, for several seconds in a row. Late heartbeats do not show how large the scale must be,
+//! so the scale rises one step at a time, and each step gets time to take effect.
 //!
-//! Clients learn of a new scale only with their next heartbeat. Until then they call as often as an
-//! earlier scale asked for, so the calls do not show the exact demand (the calls that there would
-//! be without scaling). To raise the scale, the demand is estimated with the smallest recent scale.
-//! To lower it, the demand is estimated with the largest recent scale. So a constant demand is
-//! never overestimated on the way up or underestimated on the way down, and the scale does not
-//! oscillate.
+//! Clients learn of a new scale only with their next heartbeat. Until then they call at the
+//! interval of an earlier scale, so the calls do not show the exact demand (the call rate that
+//! there would be without scaling). To raise the scale, the demand is estimated with the smallest
+//! recent scale. To lower it, the demand is estimated with the largest recent scale. So a constant
+//! demand is never overestimated on the way up or underestimated on the way down, and the scale
+//! does not oscillate.
 //!
-//! Some clients ignore the scale: Sentinel's transports have a fixed interval. If all clients know
-//! of a larger scale but there are hardly fewer calls than before, the two numbers show how many
-//! calls come from such clients. From then on these calls are left out of the demand, so that no
-//! TTL is lengthened because of calls that no scale reduces.
+//! Some clients ignore the scale: Sentinel's transports have a fixed interval. If the call rate has
+//! hardly dropped after all clients have learned of a larger scale, the rates before and after the
+//! increase show how many calls come from such clients. From then on these calls are left out of
+//! the demand, so that no TTL is lengthened because of calls that no scale reduces.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -37,8 +37,8 @@ use crate::config::Config;
 /// Interval between two measurements.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
-/// Seconds in which every client whose TTL can be scaled sends a heartbeat: the longest interval
-/// between heartbeats, plus a tenth for late ones.
+/// Number of seconds until every client has learned of a new scale from the answer to a heartbeat:
+/// the longest interval between heartbeats of a scaled TTL, plus a tenth for late ones.
 const PROPAGATION_SECONDS: u64 = (SCALED_TTL_MS_MAX / HEARTBEATS_PER_TTL * 11 / 10).div_ceil(1_000);
 
 /// Available TTL scales, in percent of the TTL that a client asked for.
@@ -50,15 +50,15 @@ const UNSCALED: u32 = 100;
 /// Number of consecutive seconds with late heartbeats after which the scale may rise by a step.
 const LATE_SECONDS: u32 = 2;
 
-/// A second counts as late if more than one in this many calls is late.
+/// A second counts as having late heartbeats if more than `1 / LATE_PARTS` of its calls were late.
 const LATE_PARTS: u64 = 100;
 
-/// If the load is below the configured rate divided by this number, it is not the cause of late
-/// heartbeats.
+/// Late heartbeats are ignored while the load is at most `1 / IDLE_PARTS` of the configured rate.
+/// So little load cannot be their cause, and longer TTLs would not help.
 const IDLE_PARTS: u64 = 100;
 
-/// Minimum time between a change of the scale and a step up because of late heartbeats, in seconds.
-/// The change needs this time to show its effect.
+/// Minimum number of seconds after a change of the scale before late heartbeats may raise it. The
+/// change needs this time to show its effect.
 const REACTION_SECONDS: u64 = 10;
 
 /// Number of seconds over which calls are averaged before the scale rises.
@@ -70,21 +70,21 @@ const FALLING_SECONDS: usize = 10;
 /// The scale falls only if calls would stay below this percentage of the configured rate.
 const HEADROOM_PERCENT: u64 = 80;
 
-/// While clients still learn that the scale fell, it rises again only if calls exceed this
-/// percentage of the configured rate. During that time, the clients with the old interval and those
-/// with the new one may together make more calls than the rate.
+/// Percentage of the configured rate that calls must exceed to raise the scale while clients are
+/// still learning that it fell. During that time, the clients with the old interval and those with
+/// the new one may together exceed the rate temporarily.
 const OVERLAP_PERCENT: u64 = 150;
 
-/// A larger scale would remove a number of calls if all clients followed it. If it removes less
-/// than one in this many of them, it had no effect.
+/// An increase of the scale counts as having no effect if it saves less than `1 / NO_EFFECT_PARTS`
+/// of the calls that it would save if all clients followed it.
 const NO_EFFECT_PARTS: u64 = 4;
 
-/// Clients that follow the scale get at least the configured rate divided by this number, even if
-/// all other clients together exceed the rate.
+/// Clients that follow the scale may always use `1 / ROOM_PARTS` of the configured rate, even if
+/// the clients that ignore the scale exceed the rate by themselves.
 const ROOM_PARTS: u64 = 5;
 
-/// If heartbeats turn late after the scale fell, the delay before the next fall doubles, at most
-/// this many times in a row.
+/// Limit of the exponential backoff for lowering the scale. Each time that heartbeats become late
+/// after the scale was lowered, the delay before the next attempt doubles, at most this many times.
 const DOUBLINGS_MAX: u32 = 4;
 
 /// Settings of TTL scaling.
@@ -92,9 +92,9 @@ const DOUBLINGS_MAX: u32 = 4;
 pub struct TtlScalingLimits {
     /// Heartbeat calls per second that the cluster should serve, all nodes together.
     pub calls_per_second: u64,
-    /// Time of low load before the scale falls by a step, in seconds.
+    /// Number of seconds of low load after which the scale falls by a step.
     pub calm_seconds: u64,
-    /// Maximum time until every client knows of a new scale, in seconds.
+    /// Maximum number of seconds until every client knows of a new scale.
     pub propagation_seconds: usize,
 }
 
@@ -119,8 +119,8 @@ struct Load {
 /// Numbers of heartbeat calls to each node since its start, for all nodes that answered.
 type CallsByNode = BTreeMap<NodeId, HeartbeatCalls>;
 
-/// Adjusts the TTL scale while this node leads, until it stops. `calls_of_all` asks all nodes for
-/// their numbers of heartbeat calls.
+/// Adjusts the TTL scale whenever this node leads, and runs until the node stops. `calls_of_all`
+/// asks all nodes for their numbers of heartbeat calls.
 pub async fn run<C: Future<Output = CallsByNode>>(
     leader: Arc<Leader>,
     limits: TtlScalingLimits,
@@ -192,17 +192,20 @@ struct TtlScaling {
     calm_for: u64,
     /// Seconds since the advertised scale changed.
     unchanged_for: u64,
-    /// Number of consecutive falls after which heartbeats turned late again.
+    /// Number of times in a row that lowering the scale made heartbeats late again. Each time
+    /// doubles the delay before the scale is lowered again.
     relapses: u32,
-    /// True if the last change was a fall.
+    /// True if the last change lowered the scale.
     fell: bool,
-    /// Last increases of the scale because of too many calls, until their effect is known.
+    /// Recent increases of the scale whose effect on the call rate has yet to be measured.
     trial: Option<Trial>,
-    /// Calls per second that no scale reduces, as the last step without effect showed.
+    /// Estimated calls per second from clients that ignore the scale. The estimate comes from the
+    /// last increase that had no effect.
     fixed_calls: u64,
 }
 
-/// One or more increases of the scale because of too many calls, whose effect is to be checked.
+/// One or more consecutive increases of the scale because of too many calls. Comparing the call
+/// rates before and after them shows whether the clients follow the scale.
 #[derive(Clone, Copy, Debug)]
 struct Trial {
     /// Calls per second before the first step, when all clients knew the scale `before`.
@@ -218,14 +221,15 @@ impl Trial {
         self.advertised * 2 >= self.before * 3
     }
 
-    /// Returns the calls per second that no scale reduces, or `None` if the increase had an effect.
-    /// `now` is the number of calls per second since all clients know the last scale.
+    /// Estimates the calls per second from clients that ignore the scale, or returns `None` if the
+    /// increase had an effect. `now` is the call rate measured after all clients learned of the
+    /// increase.
     fn fixed_calls(&self, now: u64) -> Option<u64> {
         let (before, advertised) = (u64::from(self.before), u64::from(self.advertised));
         let hoped_for = self.calls - self.calls * before / advertised;
         let was_in_vain = now + hoped_for / NO_EFFECT_PARTS > self.calls;
-        // Calls of the clients that ignore the scale, if the calls of all others fell in proportion
-        // to it.
+        // Solves `now = fixed + (calls - fixed) * before / advertised` for `fixed`: only the calls
+        // of clients that follow the scale have dropped, in proportion to the increase.
         let fixed_calls =
             (now * advertised).saturating_sub(self.calls * before) / (advertised - before);
         was_in_vain.then_some(fixed_calls.min(now))
@@ -280,8 +284,8 @@ impl TtlScaling {
     }
 
     /// Checks the effect of the last increases, once all clients have learned of them and called
-    /// once more. Clients that learn of a new scale at the same time also call at the same time
-    /// later, so only the mean over a whole interval shows their number.
+    /// once more. Clients that learn of a new scale together keep calling in bursts, so the call
+    /// rate is averaged over a whole heartbeat interval.
     fn evaluate_trial(&mut self, advertised: u32) {
         let round = self.limits.propagation_seconds;
         let calls = self.calls_of_a_round();
@@ -296,8 +300,8 @@ impl TtlScaling {
     }
 
     /// Records an increase of the scale because of too many calls, to check its effect later. No
-    /// new trial begins while clients still learn of the last change, because their intervals are
-    /// not known then.
+    /// new trial begins while clients are still learning of the last change: they use a mix of
+    /// intervals then, so the call rate is no baseline to compare with.
     fn begin_trial(&mut self, advertised: u32, needed: u32) {
         let round = self.limits.propagation_seconds;
         let all_heard = self.unchanged_for >= round as u64;
@@ -307,8 +311,9 @@ impl TtlScaling {
         self.trial = begun.map(|trial| Trial { advertised: needed, ..trial });
     }
 
-    /// Returns whether the scale should stay as it is until the effect of the last increases is
-    /// known. That is the case if all clients know of them and there are no more calls than before.
+    /// Returns whether to postpone a further increase until the effect of the last ones is
+    /// measured. That is the case if all clients know of them, and the call rate is no higher than
+    /// before them.
     fn awaits_trial(&self) -> bool {
         let all_heard = self.unchanged_for + 1 >= self.limits.propagation_seconds as u64;
         let no_more_came = |trial: &Trial| self.mean_calls(RISING_SECONDS) <= trial.calls;
@@ -350,15 +355,15 @@ impl TtlScaling {
         self.needed(self.mean_calls(FALLING_SECONDS), advertised, rate)
     }
 
-    /// Returns the smallest scale that is enough for the clients that follow it. They may use the
-    /// part of `rate` that clients with a fixed interval leave.
+    /// Returns the smallest scale at which the clients that follow the scale fit into what remains
+    /// of `rate` after the calls of clients that ignore it.
     fn needed(&self, calls: u64, advertised: u32, rate: u64) -> u32 {
         let room = rate.saturating_sub(self.fixed_calls).max(rate / ROOM_PARTS);
         needed(calls.saturating_sub(self.fixed_calls), advertised, room)
     }
 
-    /// Returns the mean calls per second over the time in which every client calls, or since this
-    /// node leads if that is shorter.
+    /// Returns the mean calls per second over the longest heartbeat interval, in which every client
+    /// calls at least once. Uses the time since this node became leader if that is shorter.
     fn calls_of_a_round(&self) -> u64 {
         self.calls.iter().sum::<u64>() / (self.calls.len() as u64).max(1)
     }
@@ -408,21 +413,22 @@ mod tests {
     /// Time steps per second in the model.
     const PARTS: u64 = 10;
 
-    /// Model of very many clients that want the same interval and follow the scale in their last
-    /// answer. Times are in time steps.
+    /// Model of a large number of clients with the same unscaled heartbeat interval. Each follows
+    /// the scale in the last answer that it got. Times are in steps of `1 / PARTS` seconds.
     struct Fleet {
         /// Interval that each client wants.
         every: u64,
-        /// Number of heartbeats, by the time steps until they are due and by the position in
-        /// [`SCALES`] of the scale that their clients know. The numbers are fractions, since each
-        /// stands for many clients.
+        /// Numbers of pending heartbeats: `due[steps][scale]` heartbeats are due in `steps` time
+        /// steps, from clients that know the scale `SCALES[scale]`. The numbers are fractional
+        /// because the model spreads clients evenly over their possible delays.
         due: VecDeque<[f64; SCALES.len()]>,
     }
 
     impl Fleet {
         fn new(per_second: u64, every_seconds: u64) -> Self {
             let every = every_seconds * PARTS;
-            // The longest delay is a tenth more than the longest interval.
+            // The queue must cover the longest delay, which is a tenth more than the longest
+            // interval.
             let steps = every as usize * SCALES[SCALES.len() - 1] as usize / 100 * 2;
             let mut due = VecDeque::from(vec![[0.0; SCALES.len()]; steps]);
             for step in due.range_mut(..every as usize) {
@@ -581,7 +587,7 @@ mod tests {
 
     #[test]
     fn a_scale_that_is_needed_again_after_each_fall_falls_less_and_less_often() {
-        // The machine can serve less than configured, and shows it by late heartbeats.
+        // The machine cannot serve the configured rate, so heartbeats are late without scaling.
         let mut scaling = TtlScaling::new(LIMITS, UNSCALED);
         let late_at_full_rate = |_, advertised| match advertised {
             UNSCALED => Load { calls: RATE * 7 / 10, late: RATE / 10 },
@@ -631,7 +637,7 @@ mod tests {
             prop_assert!(advertised.iter().all(|advertised| *advertised == UNSCALED), "{:?}", advertised);
         }
 
-        /// Beside clients that ignore the scale, all others are slowed down as far as that helps,
+        /// If only some clients ignore the scale, the others are slowed down as far as that helps,
         /// and the scale settles.
         #[test]
         fn clients_that_follow_the_scale_make_room_for_those_that_ignore_it(

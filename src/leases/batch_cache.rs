@@ -1,11 +1,12 @@
-//! Cache for repeated heartbeat batches. A client that sends heartbeats for others sends the same
-//! bytes each time. The leader remembers which leases a batch renewed and at which revision it
-//! looked them up; the next time it neither parses the batch nor looks up its instances.
+//! Cache for repeated heartbeat batches. A client that sends heartbeats on behalf of many instances
+//! sends the same bytes each time. The leader remembers which leases a batch renewed, and the
+//! revision at which it looked them up. When the same batch arrives again, the leader neither
+//! parses it nor looks up its instances.
 //!
-//! A batch is cached only if it names nothing but sessions, and instances that have a private
-//! session. Both keep their session until it ends, or is touched by a registration or update. The
-//! lease shows these two events, so an outdated entry is never used: see
-//! [`super::table::LeaseTable::renew_at`].
+//! A batch is cached only if each of its heartbeats names a session, or an instance with a private
+//! session. Such a heartbeat renews the same lease until the session ends or is changed by a
+//! registration or update. The lease records both events, so an outdated cache entry is always
+//! detected: see [`super::table::LeaseTable::renew_at`].
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
@@ -18,14 +19,15 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use super::table::LeasePosition;
 
-/// Maximum number of leases per generation, 4 bytes each; there are two generations.
+/// Maximum number of lease positions, of 4 bytes each, in each of the two [`Generations`] of the
+/// cache.
 const POSITIONS_MAX: usize = 1 << 21;
 
-/// Shorter batches, of up to about ten heartbeats, are not cached: parsing them is as fast as a
-/// lookup.
+/// Minimum size of a cached batch, in bytes. A shorter batch has at most about ten heartbeats, and
+/// parsing it is as fast as a cache lookup.
 const BYTES_MIN: usize = 512;
 
-/// Result of parsing a heartbeat batch.
+/// Cache entry: the positions of the leases that a heartbeat batch renews.
 #[derive(Debug)]
 pub struct CachedBatch {
     /// Revision of the catalogue that the targets were looked up in.
@@ -46,8 +48,9 @@ pub struct BatchCache {
     generations: Mutex<Generations>,
 }
 
-/// The cached batches: `current` has those used since the last rotation, and `previous` those used
-/// between the last two rotations. A rotation drops all others.
+/// Cached batches in two generations, as a cheap approximation of LRU. New and recently used
+/// batches are in `current`. When `current` is full, it replaces `previous`, which drops the
+/// batches that were not used for a whole generation.
 #[derive(Debug, Default)]
 struct Generations {
     current: HashMap<Digest, Arc<CachedBatch>>,
@@ -69,9 +72,10 @@ pub fn random_key() -> [u8; 16] {
 }
 
 impl BatchCache {
-    /// Returns the digest of a batch, or `None` if it is too short to be worth caching.
-    /// `granted_at` is the last change of the caller's token: after each change, the batch is
-    /// parsed and checked against the grants again.
+    /// Returns the cache key of a batch, or `None` if the batch is too short to be worth caching.
+    /// `granted_at` is the revision at which the client's token last changed. It is part of the
+    /// key, so that after each change the batch is parsed and checked against the token's grants
+    /// again.
     pub fn digest(&self, body: &HeartbeatBatchBody, granted_at: Revision) -> Option<Digest> {
         (body.bytes.len() >= BYTES_MIN).then(|| self.digest_of(body, granted_at))
     }

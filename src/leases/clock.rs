@@ -1,15 +1,18 @@
-//! Clock for lease deadlines: monotonic, and paused during delays of the leader's own.
+//! Lease clock: the monotonic clock that session deadlines are measured with. The clock pauses
+//! while the leader itself is stalled.
 //!
-//! Time in which the leader could not confirm its leadership, or in which its tick came late, is no
-//! fault of the clients. Instead of extending every deadline by it, the clock leaves it out:
-//! earlier heartbeats simply look more recent.
+//! The leader's expiry loop ticks the clock in every iteration. A tick comes late if the node was
+//! stalled or could not confirm its leadership. Clients are not to blame for that time, so it must
+//! not count towards their TTLs. Instead of extending every deadline, the clock skips the stall,
+//! which makes all earlier heartbeats look more recent.
 //!
-//! A delay is noticed only once it is over. Heartbeats that arrive before that could get a time
-//! that includes the whole delay, and their sessions would expire that much too late. So during a
-//! leadership the clock has a ceiling: the latest time at which the next tick would still be
-//! punctual. The ceiling can only lengthen a TTL, by at most [`LATE_MS`] (invariants S4, L1): a
-//! heartbeat recorded at the ceiling came in during a delay, and the tick that ends the delay
-//! yields a time below the ceiling.
+//! A stall is detected only by the tick that ends it. A heartbeat recorded before that tick could
+//! get a timestamp that includes the whole stall, and its session would expire too late by that
+//! much. So while this node leads, the clock has a ceiling: the latest time at which the next tick
+//! would still be on time. A heartbeat that arrives during a stall is recorded at the ceiling, and
+//! the tick that ends the stall sets the clock back to at most [`LATE_MS`] below the ceiling. So
+//! the ceiling never shortens a TTL (invariant S4), and lengthens it by at most [`LATE_MS`]
+//! (invariant L1).
 //!
 //! Wall clocks are not used. The only assumption is that the monotonic clocks of the nodes run at
 //! nearly the same rate.
@@ -19,11 +22,12 @@ use std::time::Instant;
 
 use super::table::SLOT_MS;
 
-/// A tick that is late by more than this time counts as a delay of the leader itself, in
-/// milliseconds.
+/// Stall threshold in milliseconds. If the leader's expiry loop ticks the clock more than this much
+/// later than expected, the leader itself was stalled, and the lost time does not count towards
+/// session TTLs.
 pub const LATE_MS: u64 = 50;
 
-/// Ceiling while this node does not lead.
+/// Value of the ceiling while this node does not lead: the clock runs without an upper limit.
 const NO_CEILING: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -33,14 +37,14 @@ pub struct LeaseClock {
     ceiling: AtomicU64,
 }
 
-/// Ticks of one leadership. If they stop coming, the clock stops at its ceiling. Once this value is
-/// dropped, the clock runs freely.
+/// Handle with which the leader's expiry loop ticks the clock during one leadership. If the loop
+/// stops ticking, the clock stops at its ceiling. Dropping the handle removes the ceiling.
 #[derive(Debug)]
 pub struct Ticks<'a> {
     clock: &'a LeaseClock,
-    /// Time of the last tick, including delays.
+    /// Time of the last tick, in milliseconds since the clock was created, including stalls.
     last_ms: u64,
-    /// The next tick is punctual if it comes within this time, in milliseconds.
+    /// Expected number of milliseconds between the last tick and the next one.
     step_ms: u64,
 }
 
@@ -53,12 +57,12 @@ impl LeaseClock {
         }
     }
 
-    /// Returns the milliseconds since the start without the leader's own delays.
+    /// Returns the milliseconds since the clock was created, not counting stalls of the leader.
     pub fn now(&self) -> u64 {
         self.at(self.running_ms())
     }
 
-    /// Returns the sum of the leader's own delays since the start, in milliseconds.
+    /// Returns the total number of milliseconds that the clock has skipped because of stalls.
     pub fn paused_ms(&self) -> u64 {
         self.paused_ms.load(Ordering::Relaxed)
     }
@@ -71,12 +75,13 @@ impl LeaseClock {
         running_ms.saturating_sub(self.paused_ms.load(Ordering::Acquire))
     }
 
-    /// Returns the milliseconds since the start, including delays.
+    /// Returns the milliseconds since the clock was created, including stalls.
     fn running_ms(&self) -> u64 {
         self.origin.elapsed().as_millis() as u64
     }
 
-    /// Begins a leadership, in which the clock depends on ticks. Call before any lease is recorded.
+    /// Starts stall detection for a new leadership: from now on the clock keeps advancing only if
+    /// the caller ticks the returned handle. Call before any lease is recorded.
     pub fn ticks(&self) -> Ticks<'_> {
         Ticks::new(self, self.running_ms())
     }
@@ -89,8 +94,9 @@ impl<'a> Ticks<'a> {
         ticks
     }
 
-    /// Returns the time to compare deadlines with. If this tick is late, the clock advances only as
-    /// if it had been punctual. So a stall of this node does not expire sessions.
+    /// Ticks the clock and returns the time to compare deadlines with. If the tick is more than
+    /// [`LATE_MS`] late, the clock advances only as far as if the tick had been on time. So a stall
+    /// of this node does not expire sessions.
     pub fn tick(&mut self) -> u64 {
         self.tick_at(self.clock.running_ms())
     }
@@ -108,7 +114,8 @@ impl<'a> Ticks<'a> {
         self.expect_next_within(SLOT_MS)
     }
 
-    /// Ticks, and expects the next tick within `step_ms` instead of one slot. Returns the time.
+    /// Ticks the clock before a planned pause, and returns the time. The next tick is expected
+    /// within `step_ms` instead of the usual [`SLOT_MS`], so the pause is not mistaken for a stall.
     pub fn tick_before_pause(&mut self, step_ms: u64) -> u64 {
         self.tick();
         self.expect_next_within(step_ms)
@@ -138,7 +145,8 @@ mod tests {
     fn a_heartbeat_recorded_during_a_long_delay_is_barely_ahead_of_the_clock() {
         let clock = LeaseClock::new();
         let mut ticks = Ticks::new(&clock, 1_000);
-        // There was no majority for a long time; waiting heartbeats are renewed before the tick.
+        // The leader had no majority for a long time. The heartbeats that waited meanwhile are
+        // recorded before the tick that detects the stall.
         let heard = clock.at(1_000 + GAP);
         let judged = ticks.tick_at(1_000 + GAP);
         assert_eq!(judged, 1_000 + SLOT_MS);

@@ -4,24 +4,26 @@
 //!
 //! # Dead clients or a fault of our own
 //!
-//! When a client's heartbeats stop, the client has died, or the network or a node between it and
-//! the leader has failed. For a single client the two look the same. But many clients seldom die
-//! together, while a failed network or node always silences many. So a mass loss is taken for a
-//! fault of our own until an operator overrides that or much time has passed:
+//! When a client's heartbeats stop, either the client has died, or the network or a node between it
+//! and the leader has failed. For a single client the two cases look the same. But many clients
+//! seldom die together, while a failed network or node always silences many. So a mass loss is
+//! assumed to be our own fault until an operator overrides that or much time has passed. A mass
+//! loss is detected in two ways:
 //!
 //! - **By percentage.** More than a set percentage of one app's instances, or of all instances, is
 //!   lost: evicted within the configured time window, or expired now. Deregistered instances do not
-//!   count, nor those whose eviction an operator allowed. Small losses never count: an app with
-//!   three instances loses a third of them with one machine.
-//! - **By node.** The leader does not reach a member. Clients that send their heartbeats to this
-//!   member may be alive. So sessions whose last heartbeat came through the member are kept until
-//!   one TTL after it is back, even if they are only a few of their app. Clients that know another
-//!   node switch to it within a third of their TTL; a session that is late by then knows no other
-//!   node, or died with this one. If a machine with the member and a few services fails, these
-//!   services are really gone. So a few sessions that are late together are evicted at once, as any
-//!   single one is. A new leader does not know through which node the last heartbeats came, and the
-//!   old leader may have been that node. So sessions without a heartbeat since the election count
-//!   for every unreachable member.
+//!   count, nor those whose eviction an operator allowed. A loss of only a few instances never
+//!   counts, whatever its percentage: an app with three instances loses a third of them with one
+//!   machine.
+//! - **By node.** The leader cannot reach a member. Clients that send their heartbeats to this
+//!   member may be alive, so sessions whose last heartbeat came through it are kept until one TTL
+//!   after it is back, even if they are a small share of their app. Clients that know another node
+//!   switch to it within a third of their TTL. A session that is still silent after that either
+//!   knows no other node, or died together with the member. The latter is likely if only a few
+//!   sessions are silent, as when a machine runs the member and a few services, so these few are
+//!   evicted immediately. A new leader does not know through which node the last heartbeats came,
+//!   and the old leader may have been that node. So sessions without a heartbeat since the election
+//!   count for every unreachable member.
 //!
 //! A node that reaches the leader but not its clients cannot be detected here. If it silences many
 //! clients, the percentages show the loss.
@@ -34,9 +36,10 @@
 //! Self-preservation applies to a [`Scope`]: all instances, those of one app, or those whose last
 //! heartbeat came through one node. The expired sessions of a scope in self-preservation are
 //! evicted at a steady rate, the last one after the configured time. All other sessions are evicted
-//! at the ordinary rate. While the whole registry is in self-preservation, small losses of other
-//! apps are still evicted at once, but only a limited number in total: one lost instance in each of
-//! many tiny apps is a mass loss too.
+//! at the ordinary rate, the general limit on evictions per second. While the whole registry is in
+//! self-preservation, apps that lost only a few instances still have them evicted immediately, but
+//! only up to a limit for all apps together: one lost instance in each of many tiny apps is a mass
+//! loss too.
 //!
 //! A scope leaves self-preservation once its loss has been at most half of the threshold for a
 //! whole window.
@@ -60,21 +63,23 @@ use rate_limit::Bucket;
 use unreachable_nodes::Fault;
 use window::Window;
 
-/// Maximum number of groups of expired sessions that are examined per turn of the leader's loop.
-/// The others follow in later turns.
+/// Maximum number of [`Group`]s of expired sessions that are examined per iteration of the leader's
+/// expiry loop. The other groups follow in later iterations.
 const GROUPS_PER_TURN: usize = 2_000;
 
-/// Maximum number of sessions evicted per turn of the leader's loop, so that no turn takes long.
+/// Maximum number of sessions evicted per iteration of the leader's expiry loop, so that no
+/// iteration takes long.
 const SESSIONS_PER_TURN: usize = 2_000;
 
-/// Maximum number of sessions that are examined per turn of the leader's loop, to correct their
-/// suspect marks, or because their node can be reached again.
+/// Maximum number of sessions that each of these background checks examines per iteration of the
+/// leader's expiry loop: correcting suspect marks, and revisiting the sessions of a node that is
+/// reachable again.
 const EXAMINED_PER_TURN: usize = 1_000;
 
-/// Interval between checks whether a scope may leave self-preservation, in milliseconds.
+/// Interval in milliseconds between checks whether a scope may leave self-preservation.
 const EXIT_CHECK_EVERY_MS: u64 = 500;
 
-/// Limit of a burst at the ordinary rate: as many evictions as the rate allows in this time, in
+/// Burst size of the ordinary eviction rate limit: its token bucket holds the tokens for this many
 /// milliseconds.
 const ORDINARY_BURST_MS: u64 = 100;
 
@@ -91,8 +96,8 @@ pub enum LastSignOfLife {
     Node(NodeId),
     /// A registration under this leader, without a heartbeat since.
     Registration,
-    /// The session has sent nothing to this leader yet. Other processes may have sent heartbeats
-    /// for it.
+    /// The session has sent nothing to this leader yet. Other processes may have sent heartbeats on
+    /// its behalf.
     NoneYet,
 }
 
@@ -115,8 +120,8 @@ impl ExpiredSession {
         self.instances_by_app.iter().map(|(_, count)| count).sum()
     }
 
-    /// Returns the weight of the session in rates: the number of instances, or 1 if it only holds
-    /// locks.
+    /// Returns the number of rate limit tokens that evicting the session costs: one per instance,
+    /// or 1 if it has no instances.
     fn weight(&self) -> u64 {
         self.instances().max(1)
     }
@@ -132,7 +137,7 @@ impl ExpiredSession {
     }
 }
 
-/// Reported loss of a scope.
+/// Size of a scope's loss of instances, as reported in logs and in the replicated state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
     /// Number of expired instances.
@@ -158,7 +163,8 @@ struct ScopeInSelfPreservation {
     of: u64,
     removed: u64,
     recovered: u64,
-    /// Time at which the loss of the scope became small.
+    /// Time since which the scope's loss has been at most half of the threshold. The scope leaves
+    /// self-preservation one window later.
     quiet_since: Option<u64>,
     bucket: Bucket,
 }
@@ -166,7 +172,8 @@ struct ScopeInSelfPreservation {
 /// Losses of one app, of sessions without instances, or of the whole registry.
 #[derive(Clone, Debug)]
 struct Losses {
-    /// Instances of expired sessions, without those attributed to an unreachable node.
+    /// Number of instances of expired sessions, excluding sessions attributed to an unreachable
+    /// node.
     overdue: u64,
     /// Instances whose eviction is proposed and not applied yet.
     under_way: u64,
@@ -183,8 +190,8 @@ impl Losses {
         self.overdue + self.removed.sum()
     }
 
-    /// Returns the number of instances before the losses of the last window. `live` is the number
-    /// that the state has now.
+    /// Returns the number of instances that existed before the evictions of the last window. `live`
+    /// is the number of instances in the replicated state now.
     fn out_of(&self, live: u64) -> u64 {
         (live + self.removed.sum()).saturating_sub(self.under_way)
     }
@@ -218,13 +225,16 @@ pub struct EvictionPolicy {
     /// Apps whose loss increased since the last check.
     apps_to_check: BTreeSet<AppName>,
     preserved_scopes: BTreeMap<Scope, ScopeInSelfPreservation>,
-    /// Small losses evicted at once while the whole registry is in self-preservation.
+    /// Evictions that bypassed the self-preservation of the whole registry because their apps had
+    /// lost only a few instances. They are counted to limit their total per window.
     small_losses: Window,
     overrides: BTreeMap<Scope, EvictionMode>,
     faults: BTreeMap<NodeId, Fault>,
-    /// Sessions of nodes that are back, by the time at which the node is no longer blamed for them.
+    /// Expired sessions attributed to a node that is reachable again, by the time at which their
+    /// grace period ends. From then on they are treated like any other expired session.
     fault_ends: BTreeSet<(u64, SessionId)>,
-    /// Nodes whose sessions are being added to `fault_ends`, each with the last session examined.
+    /// Nodes that are reachable again, and whose sessions are still being added to `fault_ends`,
+    /// some in each iteration. The value is the last session examined.
     returned_nodes: BTreeMap<NodeId, Option<SessionId>>,
     /// Sessions whose suspect mark in the state may be outdated.
     marks_to_check: VecDeque<SessionId>,
@@ -236,7 +246,7 @@ pub struct EvictionPolicy {
 #[derive(Debug)]
 struct ProposedEviction {
     missing: ExpiredSession,
-    /// Limits that applied to the eviction, and so the rates that were charged for it.
+    /// Rate limits that were charged for the eviction, kept to refund them if it is cancelled.
     gate: Gate,
 }
 
@@ -262,8 +272,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Continues the self-preservation of an earlier leader at its rate. Call before
-    /// [`Self::expect`].
+    /// Puts a scope back into the self-preservation that an earlier leader began, with the same
+    /// eviction rate. Call before [`Self::expect`].
     pub fn resume(&mut self, scope: Scope, loss: Loss, now: u64) {
         if let Scope::Node(node) = scope {
             // The node counts as unreachable until this leader learns otherwise.
@@ -281,9 +291,9 @@ impl EvictionPolicy {
 
     // Methods for expired sessions.
 
-    /// Adds an expired session. Returns false while an earlier eviction of the session has no
-    /// outcome yet. That eviction may name an older registration and have no effect, so the caller
-    /// must add the session again later.
+    /// Adds an expired session. Returns false, and adds nothing, while an earlier eviction of the
+    /// session has no outcome yet. Apply ignores that eviction if the session has registered again
+    /// since, so the caller must add the session again later.
     #[must_use]
     pub fn take(&mut self, missing: ExpiredSession, now: u64) -> bool {
         if self.under_way.contains_key(&missing.session) {
@@ -294,8 +304,8 @@ impl EvictionPolicy {
             self.marks_to_check.push_back(missing.session);
         }
         let fault_of = match before {
-            // An earlier leader marked the session as suspect, so it expired before the current
-            // faults began.
+            // An earlier leader marked the session as suspect, so it expired before any node that
+            // became unreachable since then could be the cause. Keep its attribution.
             Some(before) if before.expected => before.fault_of,
             Some(_) | None => self.fault_in(&missing, now),
         };
@@ -333,13 +343,15 @@ impl EvictionPolicy {
         self.marks_to_check.push_back(session);
     }
 
-    /// Cancels an eviction that was certainly not proposed. The table reports the session again.
+    /// Cancels an eviction that was certainly not proposed. The lease table will report the session
+    /// as expired again.
     pub fn not_proposed(&mut self, session: SessionId) {
         self.revert_eviction(session);
     }
 
-    /// Reverts everything that was counted for an eviction. Else a session that is chosen again and
-    /// again but never evicted would count many times, and speed up the evictions of its scope.
+    /// Reverts everything that was counted for an eviction. Otherwise a session that is chosen
+    /// repeatedly but never evicted would count many times, and speed up the evictions of its
+    /// scope.
     fn revert_eviction(&mut self, session: SessionId) {
         let Some(ProposedEviction { missing, gate }) = self.under_way.remove(&session) else {
             return;
@@ -468,7 +480,8 @@ impl EvictionPolicy {
         }
         let (lost, min_instances) = (self.lost(scope), self.min_instances(scope));
         match self.threshold_percent(scope) {
-            // The app is covered by the self-preservation of the whole registry.
+            // While the whole registry is in self-preservation, an app need not enter it
+            // separately.
             Some(_) if self.preserved_scopes.contains_key(&Scope::All) => false,
             Some(percent) => lost > min_instances && lost * 100 > percent * self.of(scope, sizes),
             None => lost > min_instances,
@@ -548,7 +561,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the weight of all expired sessions of a scope, which determines its eviction rate.
+    /// Returns the total [weight](ExpiredSession::weight) of a scope's expired sessions, roughly
+    /// their number of instances. It determines the scope's eviction rate.
     fn weight(&self, scope: &Scope) -> u64 {
         match scope {
             Scope::All => {
@@ -593,9 +607,9 @@ impl EvictionPolicy {
 
     // Methods for evictions.
 
-    /// Chooses sessions to evict: as many as the rates allow, from each group in turn. The caller
-    /// reports the outcome of each with [`Self::gone`], [`Self::heard_in_time`] or
-    /// [`Self::not_proposed`].
+    /// Chooses as many sessions to evict as the rate limits allow, round-robin from the [`Group`]s
+    /// so that a large app cannot delay a small one. The caller reports the outcome of each
+    /// eviction with [`Self::gone`], [`Self::heard_in_time`] or [`Self::not_proposed`].
     pub fn release(&mut self, rng: &mut Rng, now: u64) -> Vec<SessionId> {
         self.fill(now);
         let may_go = |group: &Group| self.may_go(group);
@@ -636,8 +650,8 @@ impl EvictionPolicy {
             && (group.fault_of.is_some() || holds_one(&Scope::All) || is_single())
     }
 
-    /// Skips the time until `now`, in which nothing could be evicted. Otherwise, the evictions of
-    /// that time would follow in a burst.
+    /// Advances the rate limits to `now` without adding tokens. Call while evictions are
+    /// impossible; otherwise the tokens would accumulate, and a burst of evictions would follow.
     pub fn wait(&mut self, now: u64) {
         self.ordinary.wait(now);
         self.preserved_scopes.values_mut().for_each(|preserved| preserved.bucket.wait(now));
@@ -648,8 +662,8 @@ impl EvictionPolicy {
         let full = (rate * ORDINARY_BURST_MS / 1_000).max(1);
         self.ordinary.fill(now, rate, 1_000, full);
         for preserved in self.preserved_scopes.values_mut() {
-            // The limit is the size of the whole remaining loss, so that a session with most of the
-            // scope's instances can be evicted, too.
+            // The bucket can hold tokens for the whole remaining loss. With a smaller capacity, a
+            // session that has most of the scope's instances could never be evicted.
             let full = preserved.peak.saturating_sub(preserved.removed).max(1);
             preserved.bucket.fill(now, preserved.peak, self.settings.evict_within_ms, full);
         }
@@ -717,8 +731,9 @@ impl EvictionPolicy {
         Some(Gate { scopes, single, counted: true })
     }
 
-    /// Returns whether the loss of each of the session's apps is small, while the whole registry
-    /// has a mass loss. Such sessions are evicted at once, up to a limit for all of them.
+    /// Returns whether a session may bypass the self-preservation of the whole registry. It may if
+    /// each of its apps has lost only a few instances, and the limit on such evictions per window
+    /// is not reached.
     fn is_single(&self, held: &PendingEviction) -> bool {
         let is_small = |app: Option<&AppName>| {
             let lost = self.of_apps.get(&app.cloned()).map_or(0, Losses::lost);
@@ -729,9 +744,10 @@ impl EvictionPolicy {
                 <= self.settings.min_instances_of_all()
     }
 
-    /// Returns up to `limit` changes of suspect marks. An expired session has a mark unless it is
-    /// evicted at once; all others have none. `known` returns when the state last touched a
-    /// session, and whether it is marked there.
+    /// Returns up to `limit` changes to the suspect marks in the replicated state. An expired
+    /// session should be marked as suspect if its eviction is slowed down or suspended; no other
+    /// session should be. `known` looks a session up in the state, and returns the revision of its
+    /// last registration or update, and whether it is marked.
     pub fn marks(
         &mut self,
         limit: usize,
@@ -761,17 +777,18 @@ impl EvictionPolicy {
         marks.into_values().collect()
     }
 
-    /// Adds sessions whose marks the next calls of [`Self::marks`] check.
+    /// Queues sessions so that the next calls of [`Self::marks`] check their suspect marks.
     pub fn check_marks(&mut self, sessions: impl IntoIterator<Item = SessionId>) {
         self.marks_to_check.extend(sessions);
     }
 
-    /// Returns whether all marks in the state are right, as far as is known.
+    /// Returns whether no session is waiting for [`Self::marks`] to check its suspect mark.
     pub fn are_marks_checked(&self) -> bool {
         self.marks_to_check.is_empty()
     }
 
-    /// Returns the number of sessions that wait for eviction, including those of earlier leaders.
+    /// Returns the number of sessions that wait for eviction, including those that earlier leaders
+    /// marked as suspect.
     pub fn len(&self) -> usize {
         self.held.len()
     }
@@ -784,13 +801,14 @@ impl ScopeInSelfPreservation {
     }
 }
 
-/// Limits on the eviction of a session beside the ordinary rate.
+/// Limits that apply to the eviction of a session in addition to the ordinary rate limit.
 #[derive(Debug, Default)]
 struct Gate {
-    /// Scopes in self-preservation whose rates are charged, with the weight for each.
+    /// Scopes in self-preservation whose rate limits are charged, with the number of tokens for
+    /// each.
     scopes: Vec<(Scope, u64)>,
-    /// True for a small loss that is evicted at once while the whole registry is in
-    /// self-preservation.
+    /// True if the session bypasses the self-preservation of the whole registry because its apps
+    /// have lost only a few instances.
     single: bool,
     /// True if the eviction counts as a loss. False if an operator allowed it.
     counted: bool,

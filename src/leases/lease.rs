@@ -1,23 +1,24 @@
 //! Lease of one session on the leader: the time of the last heartbeat, the node that received it,
 //! and whether the session is being evicted.
 //!
-//! All of this is one atomic word. A heartbeat is a compare-exchange that fails if the session is
-//! being evicted. So no heartbeat is acknowledged once the session's eviction may have been
-//! proposed (invariant S5). An eviction marks the session by a compare-exchange, too, which expects
-//! the word whose deadline was checked. If a heartbeat has changed the word since, the session is
-//! not marked.
+//! These three values share one atomic word. A heartbeat updates the word with a compare-exchange,
+//! which fails if the session is marked for eviction. So no heartbeat is acknowledged once the
+//! session's eviction may have been proposed (invariant S5). The eviction mark is also set with a
+//! compare-exchange, which expects the value of the word that was found expired. If a heartbeat has
+//! changed the word since, the session is not marked.
 //!
 //! A registration or an update of a session is called a touch here. Touches are rarer than
 //! heartbeats and change more than the word: the lease also stores the revision of the last touch,
-//! which an eviction names. So a lock keeps a touch and a judgement (a check of the deadline) from
+//! which goes into the eviction command. So a lock keeps a touch and a check of the deadline from
 //! running at the same time:
 //!
-//! - If the touch is first, the judgement considers it, and the eviction names it.
-//! - If the judgement is first, the touch removes the eviction mark. The eviction names an older
-//!   touch, so apply drops it.
+//! - If the touch comes first, the check uses the new deadline, and an eviction carries the
+//!   revision of this touch.
+//! - If the check comes first, the touch removes the eviction mark. The eviction carries the
+//!   revision of an older touch, so apply ignores it.
 //!
-//! A heartbeat takes the lock only if it must compare the last touch: when its session was found by
-//! a cached position, or when it names an incarnation.
+//! A heartbeat takes the lock only if it must read the revision of the last touch: when the lease
+//! was found through the batch cache, or when the heartbeat names an incarnation.
 
 use roster_registry::command::Eviction;
 use roster_registry::eviction::scaled;
@@ -25,20 +26,22 @@ use roster_registry::names::{Revision, SessionId};
 
 use super::sync::{AtomicI64, AtomicU32, AtomicU64, Mutex, Ordering};
 
-/// Bit of the word for a session whose eviction may have been proposed. The other bits still hold
-/// the last heartbeat.
+/// Eviction mark: the bit of [`Word`] that is set once the session's eviction may have been
+/// proposed. The other bits still hold the last heartbeat.
 const ENDING: u64 = 1 << 63;
 
-/// Position in the word of the node that received the last heartbeat.
+/// Bit offset in [`Word`] of the [`Via`] number, which identifies the node that received the last
+/// heartbeat.
 const VIA_SHIFT: u32 = 56;
 
-/// Bits of the word for the time of the last heartbeat, in milliseconds: two million years.
+/// Mask of the bits of [`Word`] that hold the time of the last heartbeat in milliseconds. They are
+/// enough for two million years.
 const HEARD: u64 = (1 << VIA_SHIFT) - 1;
 
-/// Stands for the slot of a lease that is not in the timer wheel.
+/// Value of `Lease::scheduled` while the lease is not in the timer wheel.
 pub const NOWHERE: u64 = u64::MAX;
 
-/// Value of `Lease::mark` while the client has sent no number with its heartbeats.
+/// Value of `Lease::mark` until the client sends a version number with a heartbeat.
 const NO_MARK: i64 = i64::MIN;
 
 /// Node that received a heartbeat, as a small number assigned by the lease table; 0 is none.
@@ -51,7 +54,8 @@ impl Via {
     /// Maximum number of nodes that can be told apart.
     pub const COUNT: u8 = 127;
 
-    /// Returns the node with this number, from 0, or [`Via::NONE`] beyond [`Via::COUNT`].
+    /// Returns the value for a zero-based node number, or [`Via::NONE`] if the number is
+    /// [`Via::COUNT`] or higher.
     pub fn numbered(number: usize) -> Self {
         match u8::try_from(number) {
             Ok(number) if number < Self::COUNT => Self(number + 1),
@@ -59,13 +63,14 @@ impl Via {
         }
     }
 
-    /// Returns the number, from 0, if there is a node.
+    /// Returns the zero-based node number, or `None` for [`Via::NONE`].
     pub fn number(self) -> Option<usize> {
         self.0.checked_sub(1).map(usize::from)
     }
 }
 
-/// The atomic word of a lease, which the module documentation describes.
+/// Value of a lease's atomic word. From the highest bit down: the eviction mark (1 bit), the node
+/// that received the last heartbeat (7 bits), and the time of that heartbeat (56 bits).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Word(u64);
 
@@ -115,8 +120,8 @@ pub struct Lease {
     word: AtomicU64,
     /// The registered TTL, at most `TTL_MS_MAX`. 32 bits are enough for 49 days.
     ttl_ms: AtomicU32,
-    /// Last registration or update that apply reported. The lock is held while this value changes,
-    /// while the deadline is checked, and while an eviction mark is removed.
+    /// Last registration or update that apply reported. The lock is also held while the deadline is
+    /// checked and while an eviction mark is removed, so that neither races with a registration.
     touched: Mutex<Touched>,
     /// The last number that the client sent with a heartbeat (Sentinel's `heartbeatVersion`), or
     /// [`NO_MARK`].
@@ -128,11 +133,11 @@ pub struct Lease {
 /// Last registration or update of a session.
 #[derive(Clone, Copy, Debug)]
 struct Touched {
-    /// The revision as bytes: unlike a `u64`, they need no alignment, which saves memory beside the
-    /// lock.
+    /// Revision, stored as bytes. The alignment of a `u64` would add padding next to the mutex.
     revision: [u8; 8],
-    /// True if the only instance of this session is known to have registered at this revision. Then
-    /// the revision is the instance's incarnation, and not a later update.
+    /// True if the session's only instance is known to have registered at this revision, rather
+    /// than been updated. The revision is then the instance's incarnation, so a heartbeat's
+    /// incarnation can be checked without the catalogue.
     began: bool,
 }
 
@@ -150,7 +155,7 @@ fn short(ttl_ms: u64) -> u32 {
     u32::try_from(ttl_ms).unwrap_or(u32::MAX)
 }
 
-/// State of a lease at some time.
+/// Result of comparing a lease's deadline with the current time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Judgement {
     Lives {
@@ -171,19 +176,20 @@ pub enum Judgement {
 pub enum Marked {
     /// This call has marked the session.
     Due(Due),
-    /// The session was renewed or touched before the deadline passed.
+    /// The session was not marked, because a heartbeat, registration or update moved its deadline.
     Lives { deadline: u64 },
     /// An earlier call has marked the session.
     Before,
 }
 
-/// Session marked for eviction, with the values that the proposal names.
+/// Session marked for eviction, with the values that go into the `Evict` command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Due {
     pub session: SessionId,
     pub touched: Revision,
     pub silent_ms: u64,
-    /// Word before the mark, restored if the proposal was certainly not appended.
+    /// Value of the lease's word before it was marked. [`Lease::unmark`] restores this value if the
+    /// eviction was certainly not appended to the log.
     judged: Word,
 }
 
@@ -222,7 +228,7 @@ impl Lease {
         self.deadline_after(word.heard(), scale)
     }
 
-    /// Returns the deadline that a last heartbeat at `heard` would give.
+    /// Returns the deadline that the lease would have if its last heartbeat was at `heard`.
     pub fn deadline_after(&self, heard: u64, scale: ScalePercent) -> u64 {
         heard + scale.of(self.ttl_ms.load(Ordering::Acquire).into())
     }
@@ -256,28 +262,31 @@ impl Lease {
         Some((self.ttl_ms.load(Ordering::Relaxed).into(), Word(before).heard()))
     }
 
-    /// Records that the instance registered at revision `at`, if that is the last touch.
+    /// Records that the session's instance registered at revision `at`. Does nothing unless `at` is
+    /// the revision of the session's last registration or update.
     pub fn began(&self, at: Revision) {
         let mut touched = self.touched.lock();
         touched.began |= touched.revision() == at;
     }
 
-    /// Returns whether the last touch is known to be the instance's registration at revision `at`.
+    /// Returns whether the session's instance is known to have registered at revision `at`, with no
+    /// update since.
     pub fn is_known_to_have_begun(&self, at: Revision) -> bool {
         let touched = self.touched.lock();
         touched.began && touched.revision() == at
     }
 
     /// Renews the lease as [`Lease::renew`] does, unless the session was registered or updated
-    /// after the revision `seen`. Then it may have other instances than at that revision.
+    /// after the revision `seen`. In that case its instances may have changed, and the caller must
+    /// look it up again.
     pub fn renew_as_seen(&self, seen: Revision, via: Via, now: u64) -> Option<u64> {
         let unchanged = self.touched.lock().revision() <= seen;
         unchanged.then(|| self.renew(None, via, now)).flatten()
     }
 
     /// Records a registration or update and returns the new deadline. Removes an eviction mark,
-    /// since that eviction names an older touch and will be dropped. A concurrent heartbeat is not
-    /// lost.
+    /// because that eviction carries an older revision and apply will ignore it. A concurrent
+    /// heartbeat is not lost.
     pub fn touch(&self, ttl_ms: u64, touched: Revision, now: u64, scale: ScalePercent) -> u64 {
         let mut last_touched = self.touched.lock();
         *last_touched = Touched::at(touched);
@@ -325,8 +334,8 @@ impl Lease {
                 let touched = touched.revision();
                 Marked::Due(Due { session: self.session, touched, silent_ms, judged })
             }
-            // A heartbeat has changed the word: all other changes wait while this function holds
-            // the lock.
+            // Only a heartbeat can have changed the word, because all other changes wait for the
+            // lock that this function holds.
             Err(renewed) => Marked::Lives { deadline: self.deadline_of(Word(renewed), scale) },
         }
     }
@@ -356,8 +365,9 @@ impl Lease {
         self.word().via()
     }
 
-    /// Returns the node that received the last heartbeat if half of the TTL passed since: a client
-    /// on schedule would have sent another one.
+    /// Returns the node that received the last heartbeat if the session has missed a heartbeat
+    /// since. A heartbeat counts as missed after half of the TTL, by when a healthy client would
+    /// have sent one.
     pub fn late(&self, now: u64, scale: ScalePercent) -> Option<Via> {
         let word = self.word();
         let silent_ms = now.saturating_sub(word.heard());

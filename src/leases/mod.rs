@@ -6,10 +6,11 @@
 //! numbers):
 //!
 //! 1. The leader receives a heartbeat, then confirms its leadership, then renews, then answers.
-//! 2. A new leader opens its table once its first read index is applied, and gives every session a
-//!    full TTL plus one lease.
+//! 2. A new leader opens its lease table once its first read index is applied, and gives every
+//!    session a full TTL plus one leader lease.
 //! 3. A heartbeat is not acknowledged once the session's eviction may have been proposed.
-//! 4. An eviction names the registration that it judged; apply drops it if there is a newer one.
+//! 4. An eviction carries the revision of the last registration that the leader saw. Apply ignores
+//!    the eviction if the session has registered again since.
 //! 5. The node's own delays do not count towards deadlines.
 
 pub mod batch_cache;
@@ -53,8 +54,8 @@ pub use table::{
 /// takes well below a millisecond.
 const SESSIONS_PER_FILL: usize = 1_024;
 
-/// Histogram buckets for the time from a session's deadline to its eviction, in milliseconds. A
-/// single session is evicted within tens of milliseconds, in self-preservation within 15 minutes.
+/// Histogram buckets, in milliseconds, for the time from a session's deadline to its eviction. That
+/// takes tens of milliseconds for a single session, and up to 15 minutes in self-preservation.
 const EVICTION_DELAY_BUCKETS_MS: &[u64] =
     &[20, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000, 300_000, 900_000];
 
@@ -68,11 +69,13 @@ pub struct Leases {
     opening: Mutex<()>,
     /// Acknowledged ring epochs; `None` while the node does not lead.
     ring_epochs: Mutex<Option<RingEpochs>>,
-    /// Ids that several processes use; empty while the node does not lead.
+    /// Instance ids for which several processes send heartbeats; empty while the node does not
+    /// lead.
     pub shared_ids: SharedIds,
     applied: watch::Sender<u64>,
     heartbeats: EventCounter,
-    /// TTL scale in the answers to clients, in percent. Never above the scale of the deadlines.
+    /// TTL scale that clients are told, in percent. Never above the scale that the lease table
+    /// enforces, so no session expires before the TTL that its client knows.
     advertised_percent: AtomicU32,
     /// Time from a session's deadline to its eviction by this node, in milliseconds.
     pub eviction_delays: Histogram,
@@ -100,9 +103,9 @@ impl Leases {
         self.table.load_full()
     }
 
-    /// Announces the revision of the loaded state. After a start from a complete snapshot, it can
-    /// take long until the next entry is applied, and readers that wait for a revision in the
-    /// snapshot must not hang until then.
+    /// Announces the revision of the state that was loaded at startup to subscribers of
+    /// [`Leases::applied`]. If no log entries follow the snapshot, nothing may be applied for a
+    /// long time, and readers that wait for a revision in the snapshot would hang until then.
     pub fn begin(&self, revision: Revision) {
         self.applied.send_replace(revision.0);
     }
@@ -112,9 +115,9 @@ impl Leases {
         self.applied.subscribe()
     }
 
-    /// Opens the lease table of a new leadership. Every session gets its full TTL plus one lease
-    /// from now on (rule 2), since the old leader may have acknowledged heartbeats for up to one
-    /// lease.
+    /// Opens the lease table of a new leadership. Every session gets its full TTL plus one leader
+    /// lease (`lease_ms`) from now on, because the old leader may acknowledge heartbeats until its
+    /// leader lease ends (rule 2).
     ///
     /// Heartbeats and apply use the table while it is being filled: a million sessions take up to
     /// two seconds, and neither may wait that long. Returns `None` if the leadership ends meanwhile,
@@ -156,8 +159,8 @@ impl Leases {
         (table, version)
     }
 
-    /// Takes over the TTL scale of the replicated state. The deadlines get it first, since clients
-    /// rely on a longer TTL as soon as they learn of it.
+    /// Copies the TTL scale from the replicated state. The table must enforce a larger scale before
+    /// it is advertised, because clients rely on a longer TTL as soon as they learn of it.
     fn take_ttl_scale(&self, table: &LeaseTable, catalog: &Catalog) {
         let ttl_scale = catalog.ttl_scale();
         table.set_scale(ttl_scale.enforced_percent);
@@ -206,7 +209,7 @@ impl Leases {
         self.heartbeats.add(count);
     }
 
-    /// Returns the number of heartbeats taken as leader since the start of this node.
+    /// Returns the number of heartbeats that this node has processed as leader since it started.
     pub fn heartbeats_total(&self) -> u64 {
         self.heartbeats.total()
     }
@@ -261,7 +264,8 @@ impl Observer for Leases {
                         Event::InstancePut { now: began, ttl_ms, before: None, .. } => {
                             let began = &began.instance;
                             table.touch(began.session, *ttl_ms, revision, now);
-                            // The session may have ended in the same batch.
+                            // The catalogue lacks the session if a later change in this batch ended
+                            // it.
                             if let Some(session) = version.catalog.session(began.session) {
                                 table.name(began.session, session, Some(began.incarnation));
                             }

@@ -20,10 +20,12 @@ use super::batch_cache::random_key;
 use super::stable_vec::StableVec;
 use super::table::LeasePosition;
 
-/// Number of parts, each with its own lock, so that growing one does not block others for long.
+/// Number of parts that the index is sharded into. Each has its own lock and grows separately, so
+/// growing never blocks lookups for long.
 const PARTS: u64 = 256;
 
-/// 4 KiB per chunk: smaller chunks need more pointers, and fewer of those stay in the CPU caches.
+/// Number of slots per chunk, which makes a chunk 4 KiB. Smaller chunks would need more chunk
+/// pointers, and fewer of the pointers would stay in the CPU caches.
 const SLOTS_PER_CHUNK: usize = 256;
 
 /// Index of the instance names of one leadership.
@@ -34,15 +36,17 @@ pub struct NameIndex {
     parts: Vec<RwLock<Part>>,
 }
 
-/// Hash of an instance's name: 72 bits, including the part. Two of a million names collide once in
-/// 10 billion leaderships; heartbeats of one of them then renew the other.
+/// Hash of an instance's name, 72 bits in total: 8 select the part of the index, and 64 are the tag
+/// that is the key within that part. With a million names, a collision is expected once in 10
+/// billion leaderships. Heartbeats for one of the two instances would then renew the other.
 #[derive(Clone, Copy, Debug)]
 pub struct NameHash {
     part: usize,
     tag: NonZeroU64,
 }
 
-/// Position of a lease, and the session that it belonged to.
+/// Entry of the index: the position of a lease, and the session that had this position when the
+/// entry was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamedLease {
     pub position: LeasePosition,
@@ -58,8 +62,8 @@ impl NamedLease {
         self.session.wrapping_sub(other.session).cast_signed() > 0
     }
 
-    /// Returns whether the lease belonged to this session. Compares only the lower 32 bits of the
-    /// sequential session ids, which are equal only for two ids that are four billion apart.
+    /// Returns whether this entry was added for `session`. Compares only the lower 32 bits of the
+    /// ids. Session ids are sequential, so a false match needs two ids that are four billion apart.
     pub fn is_of(self, session: SessionId) -> bool {
         self.session == low(session)
     }
@@ -76,9 +80,9 @@ struct Slot {
 }
 
 /// Hash table with open addressing and linear probing that needs no tombstones (Knuth, The Art of
-/// Computer Programming, vol. 3, 6.4, algorithm R). It is made to save memory: it grows by a
-/// quarter without a copy, so that a million names take 18 to 24 bytes each. Tables that double
-/// take up to 39, and leave as much unused memory in the allocator.
+/// Computer Programming, vol. 3, 6.4, algorithm R). It is hand-written to save memory: it grows in
+/// place by a quarter at a time, so a million names take 18 to 24 bytes each. A table that doubles
+/// takes up to 39 bytes per name, and leaves as much again unused in the allocator.
 #[derive(Debug, Default)]
 struct Part {
     slots: StableVec<Option<Slot>, SLOTS_PER_CHUNK>,
@@ -95,7 +99,7 @@ impl NameIndex {
     pub fn name(&self, app: &str, id: &str) -> NameHash {
         let mut hasher = SipHasher13::new_with_key(&self.key);
         hasher.write(app.as_bytes());
-        // Separates the names of app and instance, since no name contains this byte.
+        // Separates the app name from the instance id. The byte never occurs in UTF-8.
         hasher.write_u8(0xff);
         hasher.write(id.as_bytes());
         let hash = hasher.finish128();
@@ -118,7 +122,7 @@ impl NameIndex {
         self.parts.iter().map(|part| part.read().taken).sum()
     }
 
-    /// Removes a name, unless a later session has it.
+    /// Removes a name, unless the name now belongs to a later session than `session`.
     pub fn remove(&self, name: NameHash, session: SessionId) {
         let mut part = self.parts[name.part].write();
         if part.find(name.tag).is_some_and(|known| known.is_of(session)) {
@@ -133,7 +137,8 @@ fn preferred_slot(tag: NonZeroU64, slots: usize) -> usize {
 }
 
 impl Part {
-    /// Returns the slot of a tag, or else the free slot for it. There must be a free slot.
+    /// Returns `Ok` with the slot that holds the tag, or `Err` with the free slot where it belongs.
+    /// The table must have a free slot.
     fn position(&self, tag: NonZeroU64) -> Result<usize, usize> {
         let mut at = preferred_slot(tag, self.slots.len());
         loop {
@@ -186,7 +191,8 @@ impl Part {
         }
     }
 
-    /// Removes a tag. Moves up the entries after it that would no longer be found.
+    /// Removes a tag. A lookup stops at the first empty slot, so later entries that the hole would
+    /// hide are shifted back into it.
     fn remove(&mut self, tag: NonZeroU64) {
         if self.taken == 0 {
             return;

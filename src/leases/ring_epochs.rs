@@ -2,11 +2,12 @@
 //! to an owner. It is stable once every member has stopped work on the keys that it does not own
 //! under this epoch, so that the new owners may begin.
 //!
-//! The leader learns from heartbeats which epochs the members acknowledge. It keeps this in memory,
-//! and nothing of it is in the log. The tracked stable epoch may be too old, but never too new. An
-//! epoch becomes stable once every member acknowledged it *while it was the ring's newest*. It
-//! would be wrong to use the lowest acknowledged epoch: a worker that goes from epoch 1 directly to
-//! 3, and owns a key under both, keeps working on it during epoch 2, when another worker owns it.
+//! The leader learns from heartbeats which epochs the members acknowledge. It keeps the
+//! acknowledgements in memory only, not in the log. The tracked stable epoch may be too old, but
+//! never too new. An epoch becomes stable once every member has acknowledged it *while it was the
+//! ring's newest*. Using the lowest acknowledged epoch would be wrong: a worker that goes from
+//! epoch 1 directly to 3, and owns a key under both, keeps working on the key during epoch 2, when
+//! another worker owns it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -38,8 +39,9 @@ struct Member {
 }
 
 impl RingEpochs {
-    /// Starts for a new leader, which knows of no acknowledgement until the next heartbeats. Live
-    /// instances outside the ring count as members, since they may have been in it before.
+    /// Creates the state for a new leader, which has no acknowledgements until the next heartbeats
+    /// arrive. Live instances outside the ring count as members too: they may have been on the ring
+    /// earlier, and may still be working on its keys.
     pub fn open(catalog: &Catalog) -> Self {
         let mut ring_epochs = Self::default();
         for (name, app) in catalog.apps_after(None) {
@@ -121,7 +123,8 @@ impl EpochAcks {
         epoch_ack
     }
 
-    /// Begins a new epoch. Instances that joined with this epoch have no work to stop.
+    /// Begins a new epoch, which all members must acknowledge. Instances that join with this epoch
+    /// have no work to stop, so they count as having acknowledged it.
     fn turn(&mut self, ring: &Ring, fresh: impl Fn(&InstanceId) -> bool) {
         self.epoch = ring.epoch();
         for member in self.members.values_mut() {
@@ -140,8 +143,8 @@ impl EpochAcks {
         };
         member.acked = true;
         self.missing -= 1;
-        // The instance is not on the ring and has stopped all work. If it joins the ring again, it
-        // has nothing to stop.
+        // The instance is not on the ring and has stopped all work, so later epochs need not wait
+        // for it.
         if !member.on_ring {
             self.members.remove(id);
         }

@@ -1,7 +1,7 @@
-//! Finds instance ids that several processes use at the same time, such as machines behind a NAT
-//! that all send the same address. Only heartbeats that describe their sender are checked. Pure:
-//! times are arguments, in milliseconds of the lease clock; only the time in alarms is wall-clock
-//! time.
+//! Detects instance ids that several processes use at the same time, for example on machines behind
+//! a NAT that all report the same address. Only heartbeats that identify their sender are checked.
+//! The module reads no clock: times are arguments, in milliseconds of the lease clock. Only the
+//! start time that is reported in alarms is wall-clock time.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,15 @@ use parking_lot::Mutex;
 use roster_api::registry::Sender;
 use roster_registry::names::InstanceKey;
 
-/// Maximum number of processes that are remembered and named for one id.
+/// Maximum number of processes that are tracked, and listed in the alarm, for one instance id.
 const PROCESSES_MAX: usize = 16;
 
-/// Maximum number of ids with a description of their own. Further ids share one.
+/// Maximum number of ids that [`SharedIds::describe`] describes individually. The rest are only
+/// counted.
 const DESCRIBED_MAX: usize = 20;
 
-/// The ids whose heartbeats came from another process than the one in the instance's record.
+/// Instance ids that may be shared, because a heartbeat for them came from a process other than the
+/// registered one.
 #[derive(Debug, Default)]
 pub struct SharedIds(Mutex<BTreeMap<InstanceKey, Users>>);
 
@@ -38,9 +40,10 @@ struct Process {
 }
 
 impl SharedIds {
-    /// Records a heartbeat of `sender`; `recorded` is the process in the instance's record. Returns
-    /// whether several processes use the id: one was heard again after another one. A process that
-    /// follows another, as after a restart, does not count. `wall_ms` returns the wall-clock time.
+    /// Records a heartbeat from `sender`; `recorded` is the process that the instance is registered
+    /// with. Returns whether several processes use the id, which shows in their heartbeats
+    /// interleaving (A, B, A). A process that merely succeeds another, as after a restart, does not
+    /// count. `wall_ms` returns the wall-clock time.
     pub fn heard(
         &self,
         key: &InstanceKey,
@@ -55,8 +58,8 @@ impl SharedIds {
         let Some(users) = ids.get_mut(key) else {
             if !is_recorded {
                 forget_silent(&mut ids, now);
-                // The process in the instance's record may still be running and send heartbeats
-                // again.
+                // The registered process may still be running. Track it too, so that its next
+                // heartbeat reveals that the id is shared.
                 let earlier = Sender { process: recorded.into(), address: "".into() };
                 let earlier = Process { sender: earlier, first: 0, last: now };
                 let processes = vec![earlier, Process::new(sender, now)];
@@ -79,8 +82,9 @@ impl SharedIds {
         ids.values().filter(|users| users.shared_since.is_some()).count()
     }
 
-    /// Describes for people each id that several processes use, with the wall-clock time at which
-    /// that began. The last description counts the ids beyond the first 20.
+    /// Returns a human-readable description of each id that several processes use, with the
+    /// wall-clock time at which the sharing began. Ids beyond the first 20 are only counted, in one
+    /// last entry.
     pub fn describe(&self, now: u64) -> Vec<(u64, String)> {
         let mut ids = self.0.lock();
         forget_silent(&mut ids, now);

@@ -1,9 +1,9 @@
 //! Vector that grows without moving its items.
 //!
-//! The parts of the lease table fill evenly, so plain vectors would all outgrow their capacity at
-//! the same time. With a million sessions, plain vectors moved 50 MB within a few hundred
-//! registrations. The indexes of the parts doubled at the same time, and all other work was blocked
-//! for 60 ms. When this vector grows, it moves only one pointer per chunk.
+//! The lease table is split into parts that fill evenly, so plain vectors would all reallocate at
+//! the same time. With a million sessions, they copied 50 MB within a few hundred registrations.
+//! Together with the parts' hash tables, which doubled at the same time, that blocked all other
+//! work for 60 ms. When this vector grows, it copies only one pointer per chunk.
 
 use std::ops::{Index, IndexMut};
 
@@ -12,7 +12,7 @@ use std::ops::{Index, IndexMut};
 pub struct StableVec<T, const CHUNK: usize> {
     /// All chunks but the last are full.
     chunks: Vec<Vec<T>>,
-    /// Total number of items, kept here to save a memory access.
+    /// Total number of items. Computing it from `chunks` would cost another memory access.
     len: usize,
 }
 

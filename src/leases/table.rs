@@ -1,11 +1,12 @@
 //! Lease table of a leader: the last heartbeat of each session, and the deadlines that passed.
 //! Pure: every call takes `now`, in milliseconds of the lease clock (see [`super::clock`]).
 //!
-//! Each lease ([`super::lease`]) is in one of many parts, by its session's id. A heartbeat locks
-//! its part for reading and changes one atomic word; opening or ending a session locks it for
-//! writing. A part keeps its leases in chunks, and an index with four bytes for each. A million
-//! sessions cost 60 to 80 bytes each, including the timer wheel. A session that can be found by the
-//! name of its instance costs 18 to 24 bytes more ([`super::name_index`]).
+//! The leases ([`super::lease`]) are sharded by session id into [`PARTS`] parts, each with its own
+//! lock. A heartbeat locks its part for reading and changes one atomic word; opening or ending a
+//! session locks the part for writing. A part keeps its leases in chunks, and a hash index with
+//! four bytes per lease. A million sessions cost 60 to 80 bytes each, including the timer wheel. A
+//! session that can be found by the name of its instance costs 18 to 24 bytes more
+//! ([`super::name_index`]).
 //!
 //! Deadlines are kept in a lazy timer wheel: a heartbeat does not move its lease. A lease is
 //! examined when the slot of its last known deadline comes due, or after [`SCHEDULED_AHEAD_MS`] if
@@ -14,8 +15,8 @@
 //! it, which checks the deadline once more.
 //!
 //! The table of a new leader is filled step by step while apply and heartbeats already use it.
-//! Until that is done each part remembers the sessions that ended, so that none of them is added
-//! afterwards. Session ids are never reused.
+//! Until the table is complete, each part remembers the sessions that ended, so that filling does
+//! not bring them back. Session ids are never reused.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::OnceLock;
@@ -32,34 +33,35 @@ use super::lease::{Judgement, Lease, Marked, NOWHERE, ScalePercent, Via};
 use super::name_index::NameIndex;
 use super::stable_vec::StableVec;
 
-/// Width of a wheel slot, and so the maximum delay in noticing a deadline, in milliseconds.
+/// Width of a timer wheel slot in milliseconds. A deadline is noticed at most this much late.
 pub const SLOT_MS: u64 = 20;
 
 /// Number of parts. Each has its own lock, so that registrations and heartbeats of different
 /// sessions do not wait for each other, and a part that grows does not block others for long.
 pub const PARTS: u64 = 256;
 
-/// Maximum time that a lease is scheduled ahead, in milliseconds. A lease with a later deadline is
-/// examined and scheduled again, until its deadline comes. So leases of ended sessions leave the
-/// wheel within this time.
+/// Maximum number of milliseconds that a lease is scheduled ahead in the timer wheel. A lease with
+/// a later deadline is examined after this time and scheduled again. The limit ensures that the
+/// entries of ended sessions leave the wheel soon, even if their TTLs are long.
 const SCHEDULED_AHEAD_MS: u64 = 60_000;
 
 /// Number of leases that one call of [`LeaseTable::take_due`] reschedules after TTLs became
 /// shorter: a million leases take 2.5 s, with one call per slot.
 const RESCHEDULED_PER_CALL: usize = 8_192;
 
-/// Number of leases per chunk. A chunk takes 3 KiB, which is the memory wasted by a part with few
-/// leases.
+/// Number of leases per chunk. A chunk takes 3 KiB, so a part with few leases wastes at most that
+/// much memory.
 const LEASES_PER_CHUNK: usize = 64;
 
-/// Expired session. It can still be renewed. The table has taken it out of the timer wheel. It is
-/// in the wheel again after [`LeaseTable::put_back`], after a registration or update, and if
-/// [`LeaseTable::end`] or [`LeaseTable::look`] finds that it was renewed. Then the table may return
-/// it a second time while the caller still has it.
+/// Session whose deadline has passed, but which can still be renewed. The table has taken its lease
+/// out of the timer wheel. The lease returns to the wheel after [`LeaseTable::put_back`], after a
+/// registration or update, or when [`LeaseTable::end`] or [`LeaseTable::look`] finds that it was
+/// renewed. After that, the table may report the session as expired again, even while the caller
+/// still holds the first report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiredLease {
     pub session: SessionId,
-    /// Last registration or update that this leader saw.
+    /// Revision of the last registration or update that this leader saw.
     pub touched: Revision,
     /// Time of the last heartbeat, in milliseconds of the lease clock.
     pub heard: u64,
@@ -79,7 +81,7 @@ pub enum Ended {
     Gone,
 }
 
-/// State of a session that was returned as expired.
+/// Current state of a session that [`LeaseTable::take_due`] reported as expired earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseState {
     /// The session is still expired.
@@ -104,26 +106,26 @@ pub struct LastHeard {
     /// received none.
     pub ago_ms: u64,
     pub mark: Option<i64>,
-    /// True if only heartbeats that others sent keep the session alive: its own last one is older
-    /// than its TTL, or unknown to this leader.
+    /// True if the session is alive only because other processes send heartbeats on its behalf: its
+    /// own last heartbeat is older than its TTL, or unknown to this leader.
     pub is_observed: bool,
 }
 
-/// Last heartbeat that another process sent for a session. The session's own heartbeats are not
-/// recorded here, since the lease has them.
+/// Last heartbeat that another process sent on behalf of a session (`observed=true`). The lease
+/// does not distinguish such heartbeats from the session's own, so this record does.
 #[derive(Clone, Copy, Debug)]
 struct ObservedHeartbeat {
     at: u64,
-    /// Time of the session's own last heartbeat before this one; `None` without one under this
-    /// leader.
+    /// Time of the last heartbeat that the session sent itself before this one; `None` if this
+    /// leader has received none.
     own: Option<u64>,
 }
 
 impl ObservedHeartbeat {
-    /// Returns whether the session itself has sent no heartbeat since this one. `heard` is the time
-    /// of the session's last heartbeat, and `via` the node that received its own last one. The time
-    /// alone is not enough: during its first lease, a new leader records all heartbeats with the
-    /// time at which that lease ends.
+    /// Returns whether the session itself has sent no heartbeat since this observed one. `heard` is
+    /// the time of the last heartbeat of either kind, and `via` the node that received the
+    /// session's own last one. Comparing times is not enough: for one leader lease after its
+    /// election, a leader records all heartbeats with the same time, the end of that leader lease.
     fn is_last(&self, heard: u64, via: Via) -> bool {
         self.at == heard && (self.own.is_some() || via == Via::NONE)
     }
@@ -135,28 +137,30 @@ pub struct RenewedByName {
     pub session: SessionId,
     /// Registered TTL, not scaled.
     pub ttl_ms: u64,
-    /// Position to cache; see [`LeaseTable::position`].
+    /// Position of the lease for the batch cache; see [`LeaseTable::position`].
     pub position: Option<LeasePosition>,
 }
 
 /// Numbers of sessions that missed a heartbeat, by the node that received their last one.
 #[derive(Debug, Default)]
 pub struct LateCount {
-    /// Number of parts counted so far.
+    /// Number of parts of the lease table that have been counted so far.
     parts: usize,
     by_node: BTreeMap<NodeId, u64>,
-    /// Sessions without any heartbeat since the table was opened.
+    /// Number of sessions without any heartbeat since the table was opened. They may use any node,
+    /// so they count for every node.
     by_nobody: u64,
 }
 
 impl LateCount {
-    /// Returns the number of sessions whose heartbeats may be missing because the leader does not
-    /// reach this node.
+    /// Returns the number of sessions whose heartbeats may be missing because the leader cannot
+    /// reach `node`.
     pub fn by(&self, node: NodeId) -> u64 {
         self.by_node.get(&node).copied().unwrap_or(0) + self.by_nobody
     }
 
-    /// Raises each number to that of another count, which may be incomplete.
+    /// Raises each number in `self` to at least the corresponding number in `other`, which may be
+    /// an unfinished count.
     pub fn raise_to(&mut self, other: &Self) {
         for (node, late) in &other.by_node {
             let known = self.by_node.entry(*node).or_default();
@@ -181,8 +185,8 @@ pub struct LeaseTable {
     wheel: Mutex<Wheel>,
     /// Enforced TTL scale, in percent.
     scale: AtomicU32,
-    /// Position, counted over all parts, from which on leases must be rescheduled; see
-    /// [`LeaseTable::set_scale`].
+    /// Next lease to reschedule after the TTL scale was lowered; `None` if no rescheduling is in
+    /// progress. See [`LeaseTable::set_scale`].
     to_reschedule: Mutex<Option<LeasePosition>>,
     /// Cache of heartbeat batches.
     pub batch_cache: BatchCache,
@@ -190,8 +194,8 @@ pub struct LeaseTable {
     name_index: NameIndex,
 }
 
-/// Position of a lease: the part in the lowest bits, then the index in that part. It is reused once
-/// the session ended.
+/// Position of a lease in the table: the number of its part in the low bits, and its index in that
+/// part in the high bits. Once a session has ended, another one may get its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePosition(u32);
 
@@ -209,23 +213,23 @@ impl LeasePosition {
     }
 }
 
-/// Leases of one part of the sessions.
+/// One shard of the lease table.
 #[derive(Debug, Default)]
 struct Part {
     /// Indexes in `leases`, by session.
     index: HashTable<u32>,
-    /// Includes leases of ended sessions, whose positions are free: the wheel may still refer to
-    /// them.
+    /// Leases, including those of ended sessions, because the timer wheel may still refer to them.
+    /// Their indexes are in `free` until new sessions reuse them.
     leases: StableVec<Lease, LEASES_PER_CHUNK>,
     free: Vec<u32>,
-    /// Sessions for which others sent heartbeats: few or none.
+    /// Sessions on whose behalf other processes sent heartbeats. Usually there are few or none.
     observed: Mutex<HashMap<SessionId, ObservedHeartbeat>>,
     /// Sessions that ended while the table is being filled; `None` once it is complete.
     ended: Option<HashSet<SessionId>>,
 }
 
-/// Returns the hash of a session id. The ids of one part have equal distances, because session ids
-/// are consecutive, and a multiplication spreads such numbers well.
+/// Returns the hash of a session id. Session ids are consecutive, so those in one part are evenly
+/// spaced, and a single multiplication spreads them well.
 fn hash(session: SessionId) -> u64 {
     (session.0 / PARTS).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -263,8 +267,8 @@ impl Part {
         };
         let leases = &self.leases;
         let hash_of = |number: &u32| hash(leases[*number as usize].session);
-        // `room` is the usable capacity of the hash table. Hashbrown's own number leaves out the
-        // slots of removed entries.
+        // `room` is the usable capacity of the hash table. Hashbrown's `capacity()` is not used
+        // because it does not count the slots of removed entries.
         let (taken, room) = (self.index.len(), self.index.num_buckets() * 7 / 8);
         if taken >= sessions_before_growth(session.0 % PARTS, room) {
             self.index.reserve(room + 1 - taken, hash_of);
@@ -288,7 +292,8 @@ impl Part {
     }
 }
 
-/// Nodes that received heartbeats, numbered because a lease has no room for their ids.
+/// Maps the ids of the nodes that received heartbeats to small numbers ([`Via`]), because a lease
+/// has no room for a whole node id.
 #[derive(Debug)]
 struct ReceivingNodes([OnceLock<NodeId>; Via::COUNT as usize]);
 
@@ -299,8 +304,9 @@ impl Default for ReceivingNodes {
 }
 
 impl ReceivingNodes {
-    /// Returns the number of a node, without a lock if it is known already. Nodes beyond
-    /// [`Via::COUNT`] count as none: a cluster never has that many members during one leadership.
+    /// Returns the number of a node, and assigns one on first use. Known nodes need no lock. Once
+    /// [`Via::COUNT`] numbers are assigned, further nodes get [`Via::NONE`], but a cluster never
+    /// has that many members during one leadership.
     fn number(&self, node: NodeId) -> Via {
         let is_its = |known: &OnceLock<NodeId>| *known.get_or_init(|| node) == node;
         self.0.iter().position(is_its).map_or(Via::NONE, Via::numbered)
@@ -311,16 +317,18 @@ impl ReceivingNodes {
     }
 }
 
-/// Timer wheel: leases by the slot in which they are examined. This slot is never later than the
-/// one of their deadline. A lease that was renewed is scheduled again when it is examined. The
-/// wheel may have a lease in several slots, but only the slot that the lease itself names counts.
-/// Other entries, and leases of ended sessions, are dropped when their slot comes due.
+/// Timer wheel: lease positions by the time slot in which they are examined next. A lease is never
+/// scheduled later than the slot of its deadline, and is scheduled again if it turns out to have
+/// been renewed. A lease may have entries in several slots, but only the one in
+/// [`Lease::scheduled`] counts. The other entries, and those of ended sessions, are dropped when
+/// their slot comes due.
 #[derive(Debug, Default)]
 struct Wheel {
     slots: BTreeMap<u64, Vec<LeasePosition>>,
 }
 
-/// Returns the slot in which a lease with this deadline is examined: the next one at the earliest.
+/// Returns the slot in which to examine a lease with this deadline. The slot is always later than
+/// the current one.
 fn slot_of(deadline: u64, now: u64) -> u64 {
     deadline.clamp(now, now + SCHEDULED_AHEAD_MS) / SLOT_MS + 1
 }
@@ -330,7 +338,7 @@ impl Wheel {
         self.slots.entry(slot).or_default().push(position);
     }
 
-    /// Takes up to `limit` positions out of the first slot. Returns `None` if that is not due.
+    /// Takes up to `limit` positions out of the earliest slot. Returns `None` if no slot is due.
     fn take(&mut self, now: u64, limit: usize) -> Option<(u64, Vec<LeasePosition>)> {
         let mut first = self.slots.first_entry().filter(|first| *first.key() <= now / SLOT_MS)?;
         let slot = *first.key();
@@ -393,7 +401,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the enforced TTL for a registered one, both in milliseconds.
+    /// Returns the TTL that is enforced for a session registered with `ttl_ms`, by applying the
+    /// current TTL scale.
     pub fn counted(&self, ttl_ms: u64) -> u64 {
         self.scale().of(ttl_ms)
     }
@@ -436,7 +445,8 @@ impl LeaseTable {
         }
     }
 
-    /// Records that apply opened or touched a session: it lives for a full TTL from `heard`.
+    /// Records that a session was opened, or touched by a registration or update, at the revision
+    /// `touched`. The session lives for a full TTL from the time `heard`.
     pub fn touch(&self, session: SessionId, ttl_ms: u64, touched: Revision, heard: u64) {
         let touch_known = |part: &Part| {
             let Some((number, lease)) = part.find(session) else { return false };
@@ -448,7 +458,7 @@ impl LeaseTable {
             return;
         }
         let mut part = self.part(session).write();
-        // The session may have been added meanwhile.
+        // Another thread may have added the session between the read lock and the write lock.
         if !touch_known(&part) {
             let heard = heard.max(self.heard_at_least);
             self.insert(&mut part, session, ttl_ms, touched, heard);
@@ -522,8 +532,8 @@ impl LeaseTable {
         lease.renew(mark, via, now).ok_or(NotRenewed::Ending)
     }
 
-    /// Renews a session as [`LeaseTable::renew`] does, for a heartbeat that another process sent
-    /// for it.
+    /// Renews a session as [`LeaseTable::renew`] does, for a heartbeat that another process sent on
+    /// the session's behalf.
     pub fn renew_observed(&self, session: SessionId, now: u64) -> Result<u64, NotRenewed> {
         let part = self.part(session).read();
         let (_, lease) = part.find(session).ok_or(NotRenewed::Unknown)?;
@@ -538,10 +548,11 @@ impl LeaseTable {
         Ok(ttl_ms)
     }
 
-    /// Renews the session of an instance on a private session, as [`LeaseTable::renew`] does.
-    /// Returns `None` if the caller must look the instance up in the catalogue. That is also
-    /// necessary if the table cannot confirm the given incarnation, because the session was touched
-    /// since it registered or [`LeaseTable::record_incarnation`] was not called.
+    /// Finds an instance in the name index and renews its private session, as [`LeaseTable::renew`]
+    /// does. Returns `None` if the caller must look the instance up in the catalogue instead. That
+    /// includes the case that the table cannot verify `incarnation`, because the instance was
+    /// updated since it registered, or [`LeaseTable::record_incarnation`] has not been called for
+    /// it.
     pub fn renew_named(
         &self,
         (app, id): (&str, &str),
@@ -561,8 +572,9 @@ impl LeaseTable {
         Some(RenewedByName { session: lease.session, ttl_ms, position })
     }
 
-    /// Returns the position of a session's lease, to be cached. `None` while the table is being
-    /// filled, because then an older session may take the position of an ended one.
+    /// Returns the position of a session's lease for the batch cache, or `None` while the table is
+    /// being filled. Filling may give the position of an ended session to an older one, and
+    /// [`LeaseTable::renew_at`] detects a reused position only if the new session is newer.
     pub fn position(&self, session: SessionId) -> Option<LeasePosition> {
         let part = self.part(session).read();
         let number = part.number(session).filter(|_| part.ended.is_none())?;
@@ -601,8 +613,8 @@ impl LeaseTable {
 
     /// Takes up to `limit` leases out of the slots that are due at `now`, and reschedules the
     /// renewed ones. Returns those that expired (see [`ExpiredLease`]), or `None` if no slot is
-    /// due. Call it until it returns `None`, each time with the current time, so that a long turn
-    /// does not use an old one.
+    /// due. Call repeatedly until the result is `None`, and read the clock before each call so that
+    /// `now` does not go stale.
     pub fn take_due(&self, now: u64, limit: usize) -> Option<Vec<ExpiredLease>> {
         self.reschedule(now);
         let (slot, positions) = self.wheel.lock().take(now, limit)?;
@@ -645,7 +657,8 @@ impl LeaseTable {
         ExpiredLease { session: lease.session, touched, heard, via: self.receiving_nodes.node(via) }
     }
 
-    /// Reschedules some more of the leases after TTLs became shorter.
+    /// Reschedules the next [`RESCHEDULED_PER_CALL`] leases if the TTL scale was lowered, since
+    /// their deadlines may now be earlier than their slots.
     fn reschedule(&self, now: u64) {
         let mut to_reschedule = self.to_reschedule.lock();
         let Some(LeasePosition(begin)) = *to_reschedule else { return };
@@ -709,16 +722,18 @@ impl LeaseTable {
         heard == self.heard_at_least && heard > 0
     }
 
-    /// Returns whether all heartbeats of a session under this leader were sent by others, the last
-    /// one at `heard`. Such a session may have sent its own heartbeats to an unreachable node.
+    /// Returns whether this leader has only received heartbeats that other processes sent on the
+    /// session's behalf, the last one at `heard`. The session may be sending its own heartbeats to
+    /// a node that the leader cannot reach.
     pub fn was_only_observed(&self, session: SessionId, heard: u64) -> bool {
         let part = self.part(session).read();
         let observed = part.observed.lock();
         observed.get(&session).is_some_and(|last| last.at == heard && last.own.is_none())
     }
 
-    /// Continues a count of sessions that missed a heartbeat, by at least `limit` examined
-    /// sessions. Returns whether the count is complete.
+    /// Continues counting the sessions that missed a heartbeat. Stops after the part of the table
+    /// in which the number of examined sessions reaches `limit`. Returns whether the count is
+    /// complete.
     pub fn count_late(&self, count: &mut LateCount, now: u64, limit: usize) -> bool {
         let mut looked_at = 0;
         let scale = self.scale();
@@ -752,8 +767,8 @@ impl LeaseTable {
         }
     }
 
-    /// Allows heartbeats again for sessions whose eviction was certainly not appended. They are
-    /// examined in the next slot, not in one that is already due.
+    /// Allows heartbeats again for sessions whose eviction was certainly not appended to the log.
+    /// They are examined again in the next slot, not in one that is already due.
     pub fn unmark(&self, due: impl IntoIterator<Item = Due>, now: u64) {
         for due in due {
             let part = self.part(due.session).read();
@@ -799,7 +814,8 @@ mod tests {
         overdue.filter_map(end).collect()
     }
 
-    /// A name can become stale if its session ends while the table is being filled.
+    /// An entry of the name index can outlive its session if the session ends while the table is
+    /// being filled.
     #[test]
     fn a_stale_name_does_not_renew_the_next_session_at_the_same_position() {
         let table = LeaseTable::new(1);
@@ -936,7 +952,8 @@ mod tests {
         let table = LeaseTable::new(1);
         table.touch(S, 1_000, Revision(1), 0);
         let dropped = all_due(&table, 2_000);
-        // At the same time as before, so that only the touch distinguishes the two marks.
+        // The touch has the same time as the first one, so the two eviction marks differ only in
+        // their revision.
         table.touch(S, 1_000, Revision(2), 0);
         assert_eq!(all_due(&table, 2_000 + SLOT_MS)[0].touched, Revision(2));
         table.unmark(dropped, 2_100);
@@ -1082,10 +1099,10 @@ mod tests {
             assert!(table.count_late(&mut count, now, 1_000));
             count.by(VIA)
         };
-        let told = ScalePercent(800).of(15_000);
-        assert_eq!(late(told / 3), 0, "its next heartbeat is due only now");
-        assert_eq!(late(told / 2), 0);
-        assert_eq!(late(told / 2 + 1), 1);
+        let advertised = ScalePercent(800).of(15_000);
+        assert_eq!(late(advertised / 3), 0, "its next heartbeat is due only now");
+        assert_eq!(late(advertised / 2), 0);
+        assert_eq!(late(advertised / 2 + 1), 1);
     }
 
     #[test]
@@ -1106,7 +1123,7 @@ mod tests {
         assert_eq!(table.renew(ended, None, VIA, begun), Err(NotRenewed::Unknown));
         assert!(!table.fill(ended, 1_000, Revision(1)), "it may have ended before it was opened");
         assert_eq!(table.len(), 3);
-        // The old leader may have acknowledged heartbeats for up to one lease.
+        // The old leader may have acknowledged heartbeats for up to one leader lease.
         assert_eq!(taken(&table, begun + lease + 999), []);
         assert_eq!(taken(&table, begun + lease + 1_000 + SLOT_MS).len(), 1);
         assert_eq!(taken(&table, begun + lease + 1_999), []);
@@ -1148,7 +1165,7 @@ mod tests {
         assert_eq!(all_due(&table, 1_100 + 2 * SLOT_MS).len(), 1);
     }
 
-    /// Changes, renews and evicts one session at the same time, each in a thread.
+    /// State shared by three threads that concurrently update, renew and evict the same session.
     struct Race {
         table: LeaseTable,
         now: AtomicU64,
@@ -1224,7 +1241,8 @@ mod tests {
 
     #[test]
     fn touches_heartbeats_and_evictions_may_run_at_the_same_time() {
-        // Many short races, since only the end of one shows whether the lease was lost.
+        // Runs many short races, because a lease that fell out of the timer wheel is only detected
+        // at the end of a race.
         for rounds in (1..=40).cycle().take(2_000) {
             let race = Race {
                 table: LeaseTable::new(1),
@@ -1264,7 +1282,7 @@ mod tests {
     fn act() -> impl Strategy<Value = Act> {
         // Several sessions per part, so that one takes the position of another that ended.
         let session = || (0..3u64, 0..2u64).prop_map(|(part, round)| part + round * PARTS);
-        // Some TTLs are longer than leases are scheduled ahead.
+        // Some TTLs exceed `SCHEDULED_AHEAD_MS`, so their leases are scheduled more than once.
         let ttl = || prop_oneof![9 => 20..400u64, 1 => SCHEDULED_AHEAD_MS..SCHEDULED_AHEAD_MS * 3];
         prop_oneof![
             2 => (session(), ttl()).prop_map(|(s, ttl)| Act::Touch(s, ttl)),

@@ -7,8 +7,8 @@ use roster_registry::events::{Change, Event};
 use roster_registry::names::Revision;
 use tracing::Level;
 
-/// Maximum removals by one Raft entry that get a log line each. More removals share one line,
-/// because applying an entry waits until its lines are written.
+/// Maximum number of removals in one Raft entry that are logged on a line each. An entry with more
+/// removals gets one summary line, because logging blocks the applying of entries.
 const LINES_PER_ENTRY_MAX: usize = 8;
 
 /// Logger of removed instances. Removals are logged at `info`. Two kinds are logged at `debug`

@@ -17,9 +17,9 @@ use tracing_subscriber::util::SubscriberInitExt;
 use crate::config::{ConfigError, LogFormat};
 
 /// Filters for noisy dependencies. openraft logs every vote and timeout, so only its errors are
-/// kept. Two of its modules are off, because they log errors whenever a node stops: the heartbeats,
-/// and the calls to openraft's core, whose errors Roster gets as return values anyway. chunked_wal
-/// warns at each start about a file that belongs to Roster.
+/// kept. Two of its modules are off entirely, because they log errors whenever a node stops:
+/// `heartbeat`, and `raft_inner`, whose errors Roster also gets as return values. chunked_wal would
+/// warn at each start about a file that Roster keeps in the log folder.
 const QUIET: &str = "openraft=error,openraft::core::heartbeat=off,openraft::raft::raft_inner=off,raft_log=warn,chunked_wal=error,h2=warn,hyper=warn";
 
 fn wrong(problem: String) -> ConfigError {

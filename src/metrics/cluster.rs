@@ -74,8 +74,8 @@ fn raft(
             "raft_applied_index",
             "Index of the last log entry that this node has applied, which is its revision.",
         ),
-        // No value before this node has a state: the difference to the commit index would be
-        // meaningless.
+        // Omitted until this node has a state. Log indexes start at the cluster's creation time in
+        // microseconds, so an applied index of 0 would show as an enormous lag.
         version.map(|version| version.revision().0 as f64).filter(|applied| *applied > 0.0),
     )?;
     let members = running.map(|running| {

@@ -5,8 +5,9 @@
 //! [`cluster`] those of Raft, the registry and the leader. `docs/metrics.md` lists all families; a
 //! test compares it with a live node.
 //!
-//! Names given by clients (apps, ids, paths) never become labels. Labels are constants of this
-//! program, route templates and the ids of member nodes.
+//! To keep the number of series bounded, label values are constants of this program, route
+//! templates and the ids of member nodes. The only names chosen by clients are those of apps whose
+//! policy opts in to metrics.
 
 mod cluster;
 pub mod counts;

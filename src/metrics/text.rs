@@ -1,8 +1,8 @@
 //! Converts OpenMetrics to the older text format of Prometheus, which names counters differently
 //! and has neither units nor an end marker.
 
-/// `open_metrics` is a complete OpenMetrics text as prometheus-client writes it: help, type and
-/// unit of each family in this order.
+/// Converts a complete OpenMetrics text to the Prometheus text format. Relies on the order in which
+/// prometheus-client writes each family's header: help, type, unit.
 pub fn from_open_metrics(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;

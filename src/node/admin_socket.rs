@@ -1,5 +1,6 @@
-//! The admin socket: a Unix socket with the HTTP API for the node's own user and root, who need no
-//! token. It serves to create the first token, and to get in after all tokens are lost.
+//! The admin socket: a Unix socket that serves the HTTP API without a token to root and the node's
+//! own user. Operators use it to create the first token, and to regain access if all tokens are
+//! lost.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -20,8 +21,8 @@ use tokio_util::task::TaskTracker;
 use crate::config::ConfigError;
 use crate::node::http_server::{ACCEPT_PAUSE, Caller, HttpService, serve_http};
 
-/// Maximum length of a socket's path, in bytes; [`listen`] uses a shorter form of longer paths.
-/// Linux allows 107 bytes.
+/// Maximum length in bytes of a socket path that is bound directly; Linux allows 107. [`listen`]
+/// reaches longer paths through `/proc/self/fd`.
 const ADDRESS_BYTES_MAX: usize = 100;
 
 #[derive(Debug)]
@@ -31,10 +32,10 @@ pub struct AdminSocket {
 }
 
 impl AdminSocket {
-    /// Creates the socket for connections that `threads` serve. Replaces the socket of a process
-    /// that has ended. The error names the setting.
+    /// Binds the socket on the runtime `threads`, which will serve its connections. Replaces a
+    /// stale socket left by an earlier process. The error names the setting.
     pub fn bind(path: PathBuf, threads: &Handle) -> Result<Self, ConfigError> {
-        let _made_there = threads.enter();
+        let _runtime_guard = threads.enter();
         match listen(&path).and_then(UnixListener::from_std) {
             Ok(listener) => Ok(Self { path, listener }),
             Err(e) => Err(ConfigError {

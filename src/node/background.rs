@@ -1,7 +1,9 @@
-//! Runs slow work, such as searches, on the background threads, a few tasks at a time. Waiting
-//! tasks are limited in number and time; beyond these limits, work is refused before it begins.
-//! Parts of responses that have already begun, such as a watch's initial state, are never refused.
-//! They have slots of their own, so that neither kind of work waits for the other.
+//! Runs slow work, such as searches, on the background threads, a few tasks at a time. A task is
+//! refused before it starts if too many tasks are waiting or if it has waited too long.
+//!
+//! Work that produces the next part of a streaming response, such as a watch's initial state, is
+//! never refused, because the response has already started. Such parts have separate slots, so that
+//! neither kind of work waits for the other.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,12 +19,14 @@ use tokio_util::task::AbortOnDropHandle;
 /// computes.
 const TASKS_PER_THREAD: usize = 2;
 
-/// Parts of begun responses per background thread that run at the same time. Each part is short, so
-/// several fit between two steps of a search, and thousands of them do not delay a search.
+/// Parts of streaming responses that are produced concurrently per background thread. Each part is
+/// short, so this many fit between two steps of a search without delaying it much, even if
+/// thousands more are waiting.
 const RESPONSE_PARTS_PER_THREAD: usize = 8;
 
-/// Maximum number of waiting tasks. A page of a search over a million instances takes about half a
-/// second of a thread: with more tasks waiting, clients would give up before they get an answer.
+/// Maximum number of waiting tasks. One page of a search over a million instances occupies a thread
+/// for about half a second, so with a longer queue, clients would give up before they get an
+/// answer.
 const WAITING_MAX: usize = 64;
 
 /// Background threads with their slots.
@@ -30,7 +34,7 @@ const WAITING_MAX: usize = 64;
 pub struct BackgroundPool {
     threads: Handle,
     slots: Semaphore,
-    /// Slots for work that cannot be refused and waits as long as necessary.
+    /// Slots for parts of streaming responses, which are never refused and wait as long as needed.
     response_slots: Semaphore,
     waiting: Semaphore,
     /// Maximum time that refusable work waits for a slot.
@@ -54,7 +58,7 @@ pub struct BackgroundLoad {
 }
 
 impl BackgroundPool {
-    /// `count` is the number of `threads`.
+    /// Creates a pool on the runtime `threads`, which has `count` worker threads.
     pub fn new(threads: Handle, count: usize, wait_max: Duration) -> Self {
         Self {
             threads,

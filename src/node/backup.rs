@@ -1,9 +1,10 @@
 //! Reads the state of a stopped node for a backup, and implements `--restore`: the node with the
 //! lowest id creates a new cluster from a backup.
 //!
-//! `--restore` may stay set: a node whose data folder was created from this backup ignores it, so
-//! that a service manager can restart the node. With any other data in the folder the node refuses
-//! to start, since it would run without the backup.
+//! `--restore` may stay set after the restore, so that a service manager can restart the node with
+//! the same settings: a node ignores the flag if its data folder was created from that backup. If
+//! the folder holds any other data, the node refuses to start rather than silently skip the
+//! restore.
 
 use std::path::Path;
 
@@ -32,7 +33,7 @@ pub fn read(config: &Config) -> Result<Option<Backup>, ConfigError> {
             ))),
         },
         (Some(_), _) if config.cluster.lowest() != Some(config.node_id) => Ok(None),
-        // The node joins a cluster and creates none. The setting is still there from an earlier restore.
+        // This node joins an existing cluster, so `--restore` is left over from an earlier restore.
         (Some(_), None) if config.replace_disk || !config.join.is_empty() => Ok(None),
         (Some(file), Some(cluster)) if cluster.restore.as_ref() != Some(file) => {
             Err(refused(format!(

@@ -19,8 +19,8 @@ use crate::wall_ms;
 /// Interval at which free space is checked. At 500 MB/s a reserve of 256 MiB lasts for two checks.
 pub const CHECK_EVERY: Duration = Duration::from_millis(250);
 
-/// Maximum free space above the reserve, in bytes, that a node with a full disk needs before it
-/// accepts writes again.
+/// Upper limit for the recovery margin: the bytes that must be free on top of the reserve before a
+/// node with a full disk accepts writes again.
 const RECOVERY_MARGIN_MAX: u64 = 32 << 20;
 
 #[derive(Debug)]
@@ -29,13 +29,13 @@ pub struct DiskGuard {
     path: PathBuf,
     reserve_bytes: u64,
     full: watch::Sender<FullDisks>,
-    /// Nodes that reported a full disk in their last answer to this node as the leader.
+    /// Nodes whose last status answer reported a full disk. Updated only while this node leads.
     full_nodes: Mutex<BTreeSet<NodeId>>,
     /// Reason why the free space could not be checked.
     problem: Mutex<RepeatedProblem>,
 }
 
-/// Full disks that concern this node.
+/// Disk shortages that keep this node from accepting writes.
 #[derive(Clone, Debug, Default)]
 pub struct FullDisks {
     /// Set while the disk of this node is full.
@@ -47,7 +47,7 @@ pub struct FullDisks {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Full {
-    /// Wall clock, milliseconds since 1970.
+    /// Start of the shortage, in milliseconds since 1970.
     pub since_ms: u64,
     /// Message for users: which disks are full, and what to do.
     pub why: String,

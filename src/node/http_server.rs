@@ -46,8 +46,8 @@ const _: () = assert!(EARLY_TIMER.as_secs() < HEAD_TIMEOUT.as_secs(), "it must f
 /// Time limit for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A new connection of another node that has not finished its TLS handshake is closed once this
-/// number of newer ones has arrived.
+/// Limit for pending connections on the peer port: a connection that has not finished its TLS
+/// handshake is closed once this many newer connections have arrived.
 const OPENING_NODES_MAX: usize = 256;
 
 /// Answer to a request without TLS on a port that requires it.
@@ -62,45 +62,50 @@ const NEEDS_HTTPS: &str = concat!(
 /// Time limit for unfinished requests when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time after which a client that reads or acknowledges nothing is disconnected.
+/// Milliseconds after which a client is disconnected if it has stopped reading its response or
+/// acknowledging TCP segments.
 const STALLED_MS: u32 = 60_000;
 
 /// Write buffer of one HTTP/1 connection, and the maximum length of a request head.
 const CLIENT_BUFFER_BYTES: usize = 128 * 1024;
 
-/// Number of times that the server tries to make room for a connection before it refuses it.
+/// Attempts to make room for a new connection at the connection limit, before it is refused. Each
+/// attempt closes unused connections and yields, so that their tasks can end.
 const YIELDS_AT_LIMIT: usize = 64;
 
-/// Age at which an unused connection is closed to make room for a new one. A client that has just
-/// connected gets this time for its TLS handshake and the begin of its first request.
+/// Age at which a connection that has sent no request may be closed to make room for a new one. A
+/// client has this long to finish its TLS handshake and send the head of its first request.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of connections that are checked at once to make room.
+/// Maximum number of connections that one attempt to make room examines.
 const CHECKED_AT_ONCE: usize = 64;
 
-/// Connections beyond the limit that get a response at the same time; further ones are just closed.
+/// Maximum number of over-limit connections that are being sent an error response at the same time.
+/// Further ones are closed without a response.
 const REFUSED_AT_ONCE: usize = 128;
 
 /// Limits for refusing one connection: duration, and bytes read of its request.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSED_BYTES_MAX: u64 = 64 * 1024;
 
-/// Connections that may wait until they are accepted. Further clients have to try again a second
-/// later. tokio's default of 128 is too low when a node was restarted and all clients come back.
+/// Length of the listen backlog. When it is full, a connecting client is delayed by a second until
+/// TCP retries. tokio's default of 128 is too low for a restart, when all clients reconnect
+/// together.
 const BACKLOG: u32 = 4096;
 
-/// Delay after an error of `accept`. When no file descriptors are left, trying again at once does
-/// not help.
+/// Delay after `accept` fails. If the process has run out of file descriptors, an immediate retry
+/// would only spin.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Binds the port for connections that `threads` serve. The error names the setting.
+/// Binds a port on the runtime `threads`, which will serve its connections. The error names
+/// `setting`.
 pub fn bind(
     setting: &str,
     address: SocketAddr,
     threads: &Handle,
 ) -> Result<TcpListener, ConfigError> {
     // A socket belongs to the runtime that is entered while the socket is created.
-    let _made_there = threads.enter();
+    let _runtime_guard = threads.enter();
     let listen = |socket: TcpSocket| {
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
@@ -143,8 +148,9 @@ impl ConnectionLimit {
 #[derive(Clone)]
 pub enum Callers {
     Clients(ConnectionLimit),
-    /// Other nodes. The number of their connections is unlimited, and idle ones stay open. A caller
-    /// without a node's certificate is refused, and the reason is added to these refusals.
+    /// Other nodes. Their connections are not limited in number, and idle ones stay open. If TLS is
+    /// required, a caller without a node certificate is refused, and the reason is recorded in the
+    /// [`Refusals`].
     Nodes(Arc<Refusals>),
 }
 
@@ -173,7 +179,8 @@ impl HttpService for Router {
 }
 
 /// Serves until `stop` is cancelled, then lets unfinished requests end. Connections beyond the
-/// limit are refused at once instead of being left to wait, so that the client can try another node.
+/// limit are refused immediately instead of being left to wait, so that the client can try another
+/// node.
 pub async fn serve(
     listener: TcpListener,
     handler: impl HttpService,
@@ -197,7 +204,8 @@ pub async fn serve(
             if limit.as_ref().is_none_or(|limit| connections.len() < limit.connections) {
                 break;
             }
-            // The closed connections end as soon as their tasks run.
+            // At the connection limit: closes unused connections, then yields so that their tasks
+            // can end and free their slots.
             port.opening.close_oldest();
             yield_now().await;
         }
@@ -237,9 +245,9 @@ struct Port<H> {
     stop: CancellationToken,
 }
 
-/// Closes unused new connections while many others arrive, so that they cannot keep others out. A
-/// client's connection is unused until its first request begins, another node's until its TLS
-/// handshake ends.
+/// Tracks new connections, and closes unused ones when many more arrive, so that silent callers
+/// cannot use up the connection limit. A client's connection is unused until its first request
+/// begins; a peer's connection is unused until its TLS handshake ends.
 struct Opening {
     /// Cancellation tokens of the newest connections, with the times of their arrival. A token has no
     /// effect on a connection in use.
@@ -281,19 +289,19 @@ impl Opening {
 /// Sends a response without looking at the request. Then reads the request for a moment: closing a
 /// socket with unread data resets the connection, and the client might lose the response.
 async fn refuse(mut stream: TcpStream, answer: Vec<u8>) {
-    let told = async {
+    let respond = async {
         stream.write_all(&answer).await?;
         stream.shutdown().await?;
         tokio::io::copy(&mut stream.take(REFUSED_BYTES_MAX), &mut tokio::io::sink()).await
     };
     // A client that does not read the response is disconnected.
-    drop(timeout(REFUSAL_TIMEOUT, told).await);
+    drop(timeout(REFUSAL_TIMEOUT, respond).await);
 }
 
 /// First bytes of an HTTP/2 connection. No HTTP/1 method begins with them.
 const HTTP2: &[u8; 4] = b"PRI ";
 
-/// Delay before [`detect`] looks again if only a part of these first bytes has arrived.
+/// Delay before [`detect`] peeks again when only part of the [`HTTP2`] prefix has arrived.
 const PEEK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Protocol of a new connection.
@@ -352,7 +360,8 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
             Encryption::Optional(certificates) | Encryption::Required(certificates),
             Protocol::Tls,
         ) => {
-            // On the heap, so that plain connections do not need the memory of encrypted ones.
+            // Boxed, so that the large TLS future does not enlarge the task of every plain
+            // connection.
             Box::pin(serve_tls(stream, certificates, caller, &port, closed)).await;
         }
         (Encryption::Required(_), Protocol::Http1 | Protocol::Http2) => match &port.callers {
@@ -435,7 +444,8 @@ pub async fn serve_http(
         }
     });
     if http2 {
-        // On the heap, so that HTTP/1 connections do not need its memory.
+        // Boxed, so that the large HTTP/2 future does not enlarge the task of every HTTP/1
+        // connection.
         let mut served = Box::pin(
             http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
@@ -465,8 +475,9 @@ async fn run_connection(
     unused: Pin<&mut impl Future<Output = ()>>,
     stop: &CancellationToken,
 ) {
-    // `FuturesUnordered` polls its future only after a wake-up. `select!` alone would poll it, and
-    // take its locks, for every request.
+    // The `FuturesUnordered` wrapper is an optimization: it polls the inner future only when that
+    // future was woken. A bare `select!` would poll it for every request, and each poll locks the
+    // cancellation tokens.
     let mut interrupted = FuturesUnordered::from_iter([stop.run_until_cancelled(unused)]);
     let ended = tokio::select! {
         ended = &mut served => ended,
@@ -491,7 +502,7 @@ mod tests {
 
     const ASK: &[u8] = b"GET / HTTP/1.1\r\nhost: roster\r\n\r\n";
 
-    /// Sends a request and returns the begin of the response; empty if the connection was closed.
+    /// Sends a request and returns the start of the response; empty if the connection was closed.
     async fn ask(client: &mut TcpStream) -> String {
         client.write_all(ASK).await.expect("it is sent");
         let mut begin = [0; 12];
@@ -536,7 +547,7 @@ mod tests {
         });
         let connect =
             async |port: usize| TcpStream::connect(ports[port]).await.expect("it is open");
-        // Before this time, an unused connection does not close by itself.
+        // Shorter than `HEAD_TIMEOUT`, so a connection closed by then was closed to make room.
         let soon = HEAD_TIMEOUT / 2;
         let mut unused = Vec::new();
         for port in [0, 0, 1, 1] {

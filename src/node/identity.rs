@@ -40,11 +40,12 @@ pub struct ClusterIdentity {
     /// Value of `--restore` when this node created or joined the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<PathBuf>,
-    /// True if this disk created the cluster, and so may initialize Raft. A replacement disk may
-    /// not: the cluster already has entries.
+    /// True if the node created the cluster with this disk, and so may write the cluster's first
+    /// state. After a disk replacement the node must not do that again, because the cluster already
+    /// has entries.
     pub made_here: bool,
-    /// Log index of a membership that includes this disk; 0 for the nodes with which the cluster
-    /// began. A later membership without this node means that the node was removed.
+    /// Log index of a Raft membership that lists this node with this disk; 0 for the cluster's
+    /// initial nodes. If a membership with a higher index lacks this node, the node was removed.
     #[serde(default)]
     pub joined_at: u64,
 }
@@ -142,8 +143,9 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// Makes the folder private, because it has secrets. Has no effect on the root folder of a
-    /// volume that belongs to another user; the files in the folder are private in any case.
+    /// Restricts the folder to its owner (mode 0700), because it holds secrets. A failure is
+    /// ignored: the folder may be the root of a volume that another user owns, and the files inside
+    /// are private anyway.
     fn close_to_others(&self) {
         let is_open = |folder: &fs::Metadata| folder.permissions().mode() & 0o077 != 0;
         if fs::metadata(&self.path).is_ok_and(|folder| is_open(&folder))
@@ -159,8 +161,8 @@ impl DataDir {
         let others = fs::read_dir(&self.path)
             .and_then(|entries| entries.map(|e| Ok(e?.file_name())).collect::<io::Result<Vec<_>>>())
             .map_err(unusable)?;
-        // A new folder may have these files: the lock, the remains of a crash while the first
-        // identity was written, and what file systems create.
+        // The folder still counts as empty if it has only the lock file, a temporary file left by a
+        // crash while the first identity was written, or the file system's `lost+found`.
         let known = [LOCK.to_owned(), format!("{FILE}.tmp"), "lost+found".to_owned()];
         if others.iter().any(|name| !known.iter().any(|k| name == k.as_str())) {
             return Err(IdentityError::Missing { path: path.clone() });
@@ -199,7 +201,7 @@ pub fn random_id() -> io::Result<String> {
     Ok(random_bytes()?.iter().map(|b| format!("{b:02x}")).collect())
 }
 
-/// Returns 128 random bits that nobody can guess.
+/// Returns 128 cryptographically secure random bits.
 pub fn random_bytes() -> io::Result<[u8; 16]> {
     let mut bytes = [0; 16];
     io::Read::read_exact(&mut File::open("/dev/urandom")?, &mut bytes)?;

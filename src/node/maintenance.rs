@@ -15,13 +15,13 @@ use crate::logging::repeated_problem::RepeatedProblem;
 type Fatal = openraft::errors::Fatal<TypeConfig>;
 
 /// Interval at which a node checks that it can reach a leader.
-const SERVICE_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
+const LEADER_CHECK_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// Time limit for the leader's answer, in election timeouts. It is longer than an election, so that
-/// a node stays ready during one.
-const SERVICE_WITHIN: u32 = 4;
+/// Time limit for the leader's answer, as a multiple of the election timeout. The limit is longer
+/// than an election takes, so that a node stays ready during an election.
+const LEADER_CHECK_TIMEOUTS: u32 = 4;
 
-/// The Raft log counts as idle if it grows by less than this between two checks, in bytes.
+/// The Raft log counts as idle if it grows by fewer than this many bytes between two checks.
 const QUIET_BYTES: u64 = 64 << 10;
 
 /// Consecutive checks with an idle log after which its cached entries are dropped from memory. If
@@ -29,11 +29,11 @@ const QUIET_BYTES: u64 = 64 << 10;
 /// idle.
 const QUIET_CHECKS: u32 = 40;
 
-/// Part of the disk reserve that is not available for a snapshot, because votes must be written
-/// too.
+/// Disk space that a snapshot must leave free, so that the node can still store its Raft votes.
 pub const VOTES_BYTES: u64 = 16 << 20;
 
-/// Growth of the state between two snapshots that always counts as possible, in bytes.
+/// Bytes by which the state is assumed to be able to grow between two snapshots, in addition to a
+/// quarter of its size. Used to estimate the disk space that the next snapshot needs.
 const USUAL_GROWTH_BYTES: u64 = 64 << 20;
 
 /// Runs the maintenance loop until the node stops.
@@ -48,7 +48,7 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
         ticks.tick().await;
         running.disk.measure();
         growth.measure(running.log.bytes());
-        tell_of_snapshot(&running, &mut newest);
+        log_new_snapshot(&running, &mut newest);
         if growth.quiet_checks == QUIET_CHECKS {
             running.log.drop_cached();
         }
@@ -56,8 +56,9 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
         let done = if writable {
             snapshot_if_due(&running, &mut growth, &mut problem).await
         } else {
-            // The leader keeps its leadership if no majority has free disk space: a new leader
-            // would have to commit an entry before it could serve reads and heartbeats.
+            // A leader with a full disk transfers its leadership, unless no majority has free disk
+            // space. A new leader could then not commit its first entry, which it must do before it
+            // serves reads and heartbeats.
             if running.leader.term().is_some()
                 && running.find_full_majority().await.is_none()
                 && let Err(why) = running.hand_over(None).await
@@ -69,14 +70,15 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
         running.watches.set_behind(running.can_apply(running.commit()).is_err());
         was_writable = writable;
         if let Err(fatal) = done {
-            // The node stops with this error; see `start`.
+            // Only logged at debug level: `start::run` also notices that Raft has failed, and stops
+            // the node with the error.
             tracing::debug!("Raft stopped: {fatal}");
         }
     }
 }
 
 /// Logs the newest snapshot, unless `last_logged` is its index already.
-fn tell_of_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
+fn log_new_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
     let Some(newest) = running.snapshots.newest() else { return };
     let index = newest.index();
     if *last_logged != Some(index) {
@@ -86,8 +88,8 @@ fn tell_of_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
     }
 }
 
-/// Growth of the Raft log since the last snapshot was triggered, in bytes. It is summed up at each
-/// check, because a purge shrinks the log.
+/// Bytes appended to the Raft log since the last snapshot was triggered. The increases are added up
+/// check by check, because a purge shrinks the log, so its size does not show the growth.
 #[derive(Debug, Default)]
 struct Growth {
     bytes: u64,
@@ -105,7 +107,7 @@ impl Growth {
     }
 }
 
-/// Indexes that show what a new snapshot would add and a purge would remove.
+/// Log indexes of the last applied entry, the newest snapshot and the last purged entry.
 struct Progress {
     applied: u64,
     snapshot: u64,
@@ -125,16 +127,16 @@ impl Progress {
     }
 }
 
-/// Triggers a snapshot after enough new entries or bytes of the Raft log, or if the newest one is
-/// damaged. The limits are slightly higher on each further node, so that the nodes do not all write
-/// at the same time.
+/// Triggers a snapshot once the Raft log has grown by enough entries or bytes, or if the newest
+/// snapshot is damaged. Nodes with higher ids use slightly higher limits, so that the nodes do not
+/// all write their snapshots at the same time.
 ///
-/// The byte limit is at least the size of the newest snapshot. Otherwise a large, growing state
-/// would be written again after each small part; with this limit, it is written about twice in
-/// total.
+/// The byte limit is at least the size of the newest snapshot. With a fixed limit, a large, growing
+/// state would be rewritten in full after every small increase. This way, all its snapshots
+/// together are only about twice its final size.
 ///
-/// Also purges the log up to the snapshot if the log is larger than twice the byte limit, although
-/// slow nodes may need these entries.
+/// Also purges the log up to the snapshot once the log exceeds twice the byte limit, even though
+/// lagging nodes may then need a snapshot to catch up.
 async fn snapshot_if_due(
     running: &RaftNode,
     growth: &mut Growth,
@@ -149,9 +151,9 @@ async fn snapshot_if_due(
     let is_due = new >= staggered(running.config.snapshot_every)
         || (new > 0 && growth.bytes >= staggered(limit))
         || running.snapshots.newest().is_some_and(|snapshot| snapshot.is_damaged());
-    // Without room, the log grows until the disk counts as full: a snapshot that fails would stop
-    // the node. Most new entries replace earlier ones, so the state hardly grows by more than a
-    // quarter, or 64 MiB.
+    // A failed snapshot would stop the node, so the snapshot is skipped if it may not fit. The log
+    // then grows until the disk counts as full. To estimate the size: most entries overwrite
+    // existing records, so the state rarely grows by more than a quarter plus `USUAL_GROWTH_BYTES`.
     let growth_max = growth.bytes.min(newest / 4 + USUAL_GROWTH_BYTES);
     if is_due && has_room_for_snapshot(running, growth_max, problem) {
         growth.bytes = 0;
@@ -163,8 +165,8 @@ async fn snapshot_if_due(
     Ok(())
 }
 
-/// Returns whether there is disk space for a snapshot that is larger than the last one by at most
-/// `growth` bytes, and logs if there is not.
+/// Returns whether the disk has room for a snapshot that is `growth` bytes larger than the last
+/// one. Logs a warning if not.
 fn has_room_for_snapshot(running: &RaftNode, growth: u64, problem: &mut RepeatedProblem) -> bool {
     let newest = running.snapshots.newest().map_or(0, |snapshot| snapshot.bytes);
     let needed = newest.saturating_add(growth).saturating_add(VOTES_BYTES);
@@ -195,8 +197,8 @@ async fn free_disk_space(
         growth.bytes = 0;
         running.raft.trigger().snapshot().await?;
     }
-    // The spare file is kept for the last snapshot, which is triggered at the first check with a
-    // full disk. After that it is not needed, because the next snapshot is not due soon.
+    // The first check that finds the disk full triggers a last snapshot, which reuses the spare
+    // file. Later checks delete the spare file, because no further snapshot is due soon.
     if !was_writable && let Err(e) = running.snapshots.delete_spare() {
         problem.report(format!("cannot release the disk space reserved for snapshots: {e}"));
     }
@@ -215,9 +217,9 @@ async fn purge(running: &RaftNode, progress: &Progress) -> Result<(), Fatal> {
 /// have no majority; a node that gets no answer from it is not ready, so that clients use another
 /// node. Also finds out whether the cluster accepts writes, and takes the samples for charts.
 pub async fn check_leader(running: Arc<RaftNode>) {
-    let mut ticks = interval(SERVICE_EVERY);
+    let mut ticks = interval(LEADER_CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let limit = running.config.election_timeout * SERVICE_WITHIN;
+    let limit = running.config.election_timeout * LEADER_CHECK_TIMEOUTS;
     loop {
         ticks.tick().await;
         let answer = timeout(limit, running.forward.check_leader());
@@ -230,8 +232,8 @@ pub async fn check_leader(running: Arc<RaftNode>) {
             Err(_) => Err(format!("no answer from a leader with a majority within {limit:?}")),
         };
         if answered.is_err() {
-            // Asking all nodes measures the round trips to them, because long round trips may be
-            // the cause.
+            // A slow network may be the reason why no leader answers. Querying all nodes measures
+            // the round trips, which raises the `slow-network` alarm if they are too long.
             let running = running.clone();
             tokio::spawn(async move { running.ask_all().await });
         }

@@ -1,5 +1,5 @@
-//! Changes of the members, made by the leader: it adds nodes, chooses the voters, hands its
-//! leadership over, and removes nodes.
+//! Raft membership changes, which the leader makes: adding nodes, choosing the voters, transferring
+//! its leadership, and removing nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,11 +35,12 @@ const RETRY: Duration = Duration::from_millis(20);
 /// A node can take over the leadership if it lacks at most this number of log entries.
 const LEADER_LAG_MAX: u64 = 100;
 
-/// Lag of a member to which this leader has not sent any entries yet, or whose disk is full.
+/// Placeholder for the lag of a member that has not acknowledged any entries to this leader yet, or
+/// whose disk is full. Such a member counts as far behind.
 const UNKNOWN_LAG: u64 = u64::MAX;
 
-/// Time that a node has to take over the leadership before the next one is tried. Meanwhile the
-/// former leader accepts no writes.
+/// Time that a leadership transfer may take before the leader tries the next candidate. The leader
+/// accepts no writes during a transfer.
 const TAKES_OVER_WITHIN: Duration = Duration::from_millis(500);
 
 /// The smallest number of voters that tolerates the loss of one.
@@ -80,8 +81,8 @@ impl RaftNode {
         })
     }
 
-    /// Returns the members as this leader sees them. A member that has not answered this leader yet
-    /// counts as silent for the time `led_for`.
+    /// Returns the members as this leader sees them. `led_for` is the time since this node became
+    /// leader; a member that has never answered it counts as silent for that long.
     fn see_members(&self, led_for: Duration) -> Seen {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -118,10 +119,12 @@ impl RaftNode {
         }
     }
 
-    /// Changes the members, unless they have changed since the log entry `entry`. With `retain`,
-    /// former voters stay as standbys. Completes the change even if the caller is gone, because
-    /// until then the cluster needs both a majority of the former voters and a majority of the next
-    /// ones.
+    /// Changes the membership, but only if `entry` is still the latest membership entry in the log.
+    /// With `retain`, former voters stay as standbys.
+    ///
+    /// The change runs in its own task, so that it completes even if the caller is dropped. A
+    /// half-done change would leave the cluster in joint consensus, where it needs majorities of
+    /// both the old and the new voters.
     async fn change_members(
         &self,
         entry: Option<LogId>,
@@ -160,7 +163,8 @@ impl RaftNode {
         if self.members().get(&id) == Some(&new) {
             return Ok(());
         }
-        // Once the node is a member, only an operator could correct its address.
+        // Verifies the advertised address first: once the node is a member, only an operator can
+        // correct a wrong address.
         if !self.is_at_its_address(id, &new).await {
             return Err(format!(
                 "the leader does not reach node {id} at {}, the address that this node advertises \
@@ -193,7 +197,8 @@ impl RaftNode {
         self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await
     }
 
-    /// Returns whether a node that is joining answers at the address of this member, with its disk.
+    /// Returns whether the joining node answers at the address in `member`, with the expected node
+    /// id and disk id.
     async fn is_at_its_address(&self, id: NodeId, member: &PeerNode) -> bool {
         let question = Probe {
             node: self.config.node_id,
@@ -201,7 +206,8 @@ impl RaftNode {
             list: self.config.cluster.clone(),
             member: true,
         };
-        // The shared link stays connected to the present member with this id.
+        // Uses a separate connection, because the shared link for this node id must stay connected
+        // to the existing member, if there is one.
         let link = self.peers.own_link(id, member.clone(), Protocol::Http2);
         let answer = link.call::<_, ProbeAnswer>(path::PROBE, &question, PROBE_TIMEOUT).await;
         answer.is_ok_and(|answer| answer.node == id && answer.member.disk_id == member.disk_id)
@@ -268,8 +274,8 @@ impl RaftNode {
             .filter(|(.., answer)| answer.as_ref().is_some_and(|answer| answer.can_lead))
             .map(|(id, ..)| *id)
             .collect();
-        // These answers are newer than those that `see_members` knows: a node may have stopped or
-        // come back in between.
+        // Updates Raft's view of the members with the status answers, which are more recent: a node
+        // may have stopped or come back since Raft last heard from it.
         for (member, _, answer) in answers {
             seen.members.all.entry(member).and_modify(|member| match answer {
                 Some(answer) => {
@@ -296,8 +302,8 @@ impl RaftNode {
             NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(NodeRefusal::NotReady)),
             NodeChange::Remove { shrink } => match self.plan_removal(&seen, id, shrink) {
                 Err(refusal) => Ok(Err(refusal)),
-                // The only node that votes cannot hand over. Its successor is elected once this one is
-                // removed.
+                // A sole voter has no other voter to transfer its leadership to. Its successor is
+                // elected only after the removal, so the successor must be able to lead.
                 Ok(ChangeMembers::ReplaceAllVoters(next))
                     if seen.members.voters().len() == 1 && next.is_disjoint(&able_to_lead) =>
                 {
@@ -324,9 +330,10 @@ impl RaftNode {
         }
     }
 
-    /// Returns how many log entries a member lacks that has given this answer. `known` is what Raft
-    /// knows; a new leader does not know it of nodes that accept no entries now, for example because
-    /// their disk is full.
+    /// Returns the number of log entries that a member lacks. `known` is the lag according to Raft.
+    /// If that is unknown, the lag is estimated from the member's status `answer`. A new leader
+    /// does not learn the lag of a node that accepts no entries, for example because its disk is
+    /// full.
     fn lag(&self, known: u64, answer: &StatusAnswer) -> u64 {
         match known {
             UNKNOWN_LAG => {
@@ -492,8 +499,8 @@ fn why_unchanged(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
 }
 
 /// Changes the voters when necessary while this node leads, and completes changes that an earlier
-/// leader left half done. Has a loop of its own, so that other maintenance does not wait for a
-/// majority.
+/// leader left half done. A change blocks until a majority commits it, so this loop is separate
+/// from the maintenance loop.
 pub async fn adjust_voters(running: Arc<RaftNode>) {
     let adjust = |term| {
         let running = &running;

@@ -64,7 +64,8 @@ pub struct Node {
     pub loading: Arc<StartupProgress>,
     /// Forwards heartbeats to the leader until Raft runs here.
     startup_forwarding: OnceLock<StartupForwarding>,
-    /// Probe by a node with a different `--cluster` list, received before the cluster was created.
+    /// A probe from another new node whose `--cluster` list differs from this node's. The bootstrap
+    /// loop checks this field and stops the node with an error that shows both lists.
     other_list: Mutex<Option<Probe>>,
     /// The members of the cluster that this node joins, once another node has reported them.
     learned_list: Mutex<Option<ClusterList>>,
@@ -84,7 +85,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// `background` runs long requests, such as searches.
+    /// Creates a node on which Raft does not run yet. `background` is the runtime for slow
+    /// requests, such as searches.
     pub fn new(
         config: Config,
         encryption: Encryption,
@@ -201,7 +203,7 @@ impl Node {
         }
     }
 
-    /// Returns the record of a cluster that this disk creates or joins now.
+    /// Builds the record for `identity.json` of the cluster that this node is creating or joining.
     pub fn new_cluster(&self, id: String, made_here: bool) -> ClusterIdentity {
         let (made_from, restore) = (self.cluster_list(), self.config.restore.clone());
         ClusterIdentity { id, made_from, restore, made_here, joined_at: 0 }
@@ -246,8 +248,9 @@ impl Node {
         Ok(())
     }
 
-    /// Answers another node's probe with this node's identity. If both nodes are new and their
-    /// `--cluster` lists differ, stores the probe; then both nodes stop with an error.
+    /// Answers another node's probe with this node's identity. If neither node belongs to a cluster
+    /// yet and their `--cluster` lists differ, both must stop with an error: the caller sees the
+    /// difference in the answer, and this node stores the probe for its bootstrap loop.
     pub fn answer_probe(&self, question: Probe) -> ProbeAnswer {
         let both_are_new = self.identity.borrow().cluster.is_none() && !question.member;
         if both_are_new && question.list != self.config.cluster {
@@ -273,8 +276,8 @@ impl Node {
         self.other_list.lock().clone()
     }
 
-    /// Joins a new cluster when the node that creates it asks for that. Fails if this node's disk
-    /// changed in the meantime.
+    /// Joins a new cluster at the request of the node that creates it. Fails if the request does
+    /// not list this node's current disk id, as when the disk was replaced after it was probed.
     pub fn join_new_cluster(&self, form: FormCluster) -> Result<(), String> {
         let me = form.members.get(&self.config.node_id);
         if me.is_none_or(|member| member.disk_id != self.identity.borrow().disk_id) {

@@ -38,8 +38,9 @@ use crate::{VERSION, wall_ms};
 /// Time limit for another node's answer to a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum number of committed entries that a node may still have to apply, if it is to be ready or
-/// to take over the leadership. Under load a node always lags a little.
+/// Maximum number of committed but unapplied entries at which a node still counts as caught up.
+/// Only such a node is ready or may take over the leadership. The limit is not zero, because a node
+/// under load always lags a little.
 pub const CAUGHT_UP_WITHIN: u64 = 10_000;
 
 /// A node on which Raft runs.
@@ -84,8 +85,8 @@ impl RaftNode {
         self.raft.voter_ids().filter(|id| *id != self.config.node_id).collect()
     }
 
-    /// Returns whether a node runs at the address of this member, with the disk that the membership
-    /// names.
+    /// Returns whether the member answers at its address and still has the disk id that the
+    /// membership records for it.
     pub(super) async fn answers(&self, id: NodeId, member: &PeerNode) -> bool {
         let link = self.peers.link_to(id, member.clone(), Purpose::Status);
         link.call::<_, StatusAnswer>(path::STATUS, &(), STATUS_TIMEOUT).await.is_ok()
@@ -185,8 +186,9 @@ impl RaftNode {
         Some(answer)
     }
 
-    /// Returns the reason while no majority of the nodes has free disk space. The leader asks all
-    /// nodes, the others ask the leader.
+    /// Checks whether full disks leave the cluster without a majority that can store entries, and
+    /// returns the explanation if so. The leader finds out by asking all nodes; any other node asks
+    /// the leader.
     pub async fn find_full_majority(&self) -> Option<Full> {
         let leader = known_leader(&self.raft)?;
         if leader != self.config.node_id {
@@ -208,7 +210,7 @@ impl RaftNode {
         Some(Full { since_ms, why })
     }
 
-    /// Takes a sample for charts if one is due.
+    /// Records a sample of the cluster's load for the dashboard's charts, if one is due.
     pub async fn take_sample(&self) {
         if !self.samples.is_due(wall_ms()) {
             return;
@@ -221,8 +223,8 @@ impl RaftNode {
         self.samples.add(wall_ms(), &self.published.load().catalog, heartbeats);
     }
 
-    /// Waits until this node has applied `index`, for at most `limit`. Fails at once if full disks
-    /// prevent that.
+    /// Waits until this node has applied `index`, for at most `limit`. Fails immediately if full
+    /// disks keep this node from reaching `index`.
     pub async fn wait_applied(&self, index: u64, limit: Duration) -> Result<(), Unavailable> {
         let mut applied = self.leases.applied();
         let waiting = timeout(limit, applied.wait_for(|applied| *applied >= index));
@@ -237,15 +239,16 @@ impl RaftNode {
         }
     }
 
-    /// Waits until this node has applied a revision that a client has seen, for at most `limit`.
-    /// Returns `false` if the leader has not reached the revision either. Clients see only
-    /// committed revisions, so this one is from an earlier cluster at the same addresses.
+    /// Waits until this node has applied `seen`, a revision that a client has seen, for at most
+    /// `limit`. Returns `false` if even the leader has not reached `seen`. Clients see only
+    /// committed revisions, so `seen` must then come from an earlier cluster at the same addresses,
+    /// and waiting is pointless.
     pub async fn wait_seen(&self, seen: Revision, limit: Duration) -> Result<bool, Unavailable> {
         tokio::select! {
             biased;
             applied = self.wait_applied(seen.0, limit) => match applied {
-                // `limit` may be shorter than the time to ask the leader, so this asks again
-                // without a limit.
+                // `limit` may have run out before the leader answered the check in the branch
+                // below. Repeats that check without `limit` before reporting a timeout.
                 Err(Unavailable::Timeout(_)) if self.is_of_earlier_cluster(seen).await => Ok(false),
                 applied => applied.map(|()| true),
             },

@@ -29,8 +29,8 @@ use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
 use crate::raft::rpc::{ForwardedHeartbeats, StatusAnswer};
 
-/// Maximum sessions per `last_heard` call to the leader. The leader needs less than 2 ms for such a
-/// call.
+/// Maximum number of sessions whose last heartbeat is requested from the leader in one call. The
+/// leader handles a call of this size in less than 2 ms.
 const LAST_HEARD_AT_ONCE: usize = 4_096;
 
 impl Node {
@@ -45,7 +45,8 @@ impl Node {
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving()?;
         running.disk.writable().map_err(Unavailable::ReadOnly)?;
-        // The level never falls, so this node's state is good enough even if it is outdated.
+        // Checking the local state is safe even if it is stale: the cluster's level never falls, so
+        // a stale level can only refuse a command, never admit one that some node cannot read.
         let level = running.published.load().catalog.clock().level;
         if command.level() > level {
             return Err(Unavailable::NeedsUpgrade(format!(
@@ -73,8 +74,9 @@ impl Node {
         };
         let cluster = match self.refusals.recent() {
             _ if running.members().is_empty() => Err(self.waiting.lock().clone()),
-            // A refusal counts only if no leader answers this node. If one does, the cluster
-            // accepts this node, and the refusals concern other nodes.
+            // A recently refused call between this node and a peer fails the check only if no
+            // leader answers. If a leader answers, the cluster accepts this node, so the peer is at
+            // fault.
             Some(refused) if leader.is_err() => Err(refused),
             Some(_) | None => running.check_addresses(),
         };
@@ -124,9 +126,9 @@ impl Registry for Node {
         command: Command,
         author: Option<Author>,
     ) -> Result<Outcome, Unavailable> {
-        let told = self.take_proposal(&command, author).await;
-        self.counts.count_proposal(&told);
-        told
+        let outcome = self.take_proposal(&command, author).await;
+        self.counts.count_proposal(&outcome);
+        outcome
     }
 
     async fn raise_level(
@@ -164,8 +166,8 @@ impl Registry for Node {
     ) -> Result<Arc<Version>, Unavailable> {
         let running = self.serving()?;
         let wanted = match consistency {
-            // The read index is at least `min_revision`, unless that is a revision of an earlier
-            // cluster.
+            // `min_revision` can be ignored: the read index covers every revision that a client can
+            // have seen in this cluster.
             Consistency::Linearizable => Revision(running.forward.read_index().await?),
             Consistency::Stale => min_revision.unwrap_or_default(),
         };
@@ -407,7 +409,7 @@ fn reported_alarms(answers: &[StatusAnswer]) -> impl Iterator<Item = Alarm> {
     let others = answers.iter().flat_map(|answer| &answer.alarms).cloned();
     let (slow_network, others): (Vec<_>, Vec<_>) =
         others.partition(|alarm| alarm.code == SLOW_NETWORK);
-    // Distant nodes all report the same distance.
+    // Nodes at both ends of a slow link raise this alarm, so only the first one is reported.
     let slow_network = slow_network.into_iter().take(1);
     slow_network.chain(full_disks.map(|full| full.alarm("disk-full"))).chain(others)
 }

@@ -12,15 +12,15 @@ use crate::wall_ms;
 /// Code of the alarm.
 pub const SLOW_NETWORK: &str = "slow-network";
 
-/// Number of latest answers that are kept per node. The fastest of them counts as the round trip: a
-/// busy node sometimes answers late, a distant one always does.
+/// Number of recent response times kept per node. The shortest counts as the round trip, because a
+/// busy node is slow only sometimes, whereas a distant node is always slow.
 const ANSWERS: usize = 10;
 
-/// The answers of a node count for this time after the last one. A follower asks the other followers
-/// only while there is no leader.
+/// Time after a node's last answer at which its response times are ignored as outdated. They can
+/// become outdated because a follower queries other followers only while no leader answers.
 const RECENT: Duration = Duration::from_secs(60);
 
-/// The recommended election timeout is this number of round trips long.
+/// Election timeout that the alarm recommends, as a multiple of the round trip.
 const ROUND_TRIPS_ADVISED: u64 = 4;
 
 /// Consecutive checks without an answer after which the leader logs that a node is unreachable.
@@ -38,7 +38,8 @@ pub struct RoundTrips {
 struct State {
     /// The latest answers of each node.
     answers: BTreeMap<NodeId, Answers>,
-    /// Number of consecutive checks by this node, as the leader, that each node did not answer.
+    /// Number of consecutive status requests that each node has failed to answer. Only the leader
+    /// counts them.
     missed: BTreeMap<NodeId, u32>,
     /// Start of the alarm, in milliseconds since 1970.
     too_long_since_ms: Option<u64>,
@@ -46,7 +47,8 @@ struct State {
 
 #[derive(Debug)]
 struct Answers {
-    /// Times that the latest answers took; zero for those that are still to come.
+    /// Latest response times, newest first. Unused slots are zero, so no alarm is raised until all
+    /// slots are filled.
     took: [Duration; ANSWERS],
     last: Instant,
 }
@@ -81,7 +83,8 @@ impl RoundTrips {
         }
     }
 
-    /// Records whether a node answered a check by this node as the leader, and logs a change.
+    /// Records whether a node answered the leader's periodic status request. Logs when the node
+    /// becomes unreachable and when it is back.
     pub fn note_answer(&self, node: NodeId, answered: bool) {
         let mut state = self.state.lock();
         let missed = state.missed.entry(node).or_default();
@@ -110,8 +113,9 @@ impl RoundTrips {
         let fastest = recent.map(|(to, answers)| (answers.took.iter().min(), to));
         let (longest, to) = fastest.max()?;
         let longest = *longest?;
-        // A heartbeat may wait for the answer to the one before, and both must fit into the
-        // timeout. The threshold to recover is lower, so that the alarm does not flap.
+        // A Raft heartbeat may have to wait for the answer to the previous one, so two round trips
+        // must fit into the election timeout, with some margin. The alarm clears only at a lower
+        // threshold, so that it does not flap.
         let limit = self.election_timeout * 2 / 5;
         let limit = if state.too_long_since_ms.is_some() { limit * 9 / 10 } else { limit };
         if longest <= limit {

@@ -17,8 +17,8 @@ use tokio::time::sleep;
 /// get about a tenth of its time.
 const BACKGROUND_NICE: i32 = 10;
 
-/// Time limit for tasks left on the core after the node has ended. A DNS server that does not
-/// answer blocks a thread for many seconds, longer than service managers wait before they kill the
+/// Time limit for blocking tasks that still run on the core after the node has ended. Without it, a
+/// lookup at an unresponsive DNS server could delay the exit until the service manager kills the
 /// process.
 const LAST_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -68,8 +68,8 @@ impl Threads {
         }
     }
 
-    /// Runs a node on the core. When it ends, tasks on the other threads are dropped at once, and
-    /// tasks on the core after [`LAST_WORK_TIMEOUT`].
+    /// Runs a node on the core threads. When the node ends, shuts the other two runtimes down
+    /// immediately, and waits at most [`LAST_WORK_TIMEOUT`] for the core's remaining work.
     pub fn run<T>(self, node: impl Future<Output = T>) -> T {
         let ended = self.core.block_on(node);
         self.background.shutdown_background();
@@ -85,9 +85,9 @@ fn group(name: &str, threads: usize) -> Builder {
     builder
 }
 
-/// Keeps a timer pending that fires earlier than the header timeouts that each request sets. This
-/// saves system calls: tokio needs one to wake the thread that waits for timers, whenever a new
-/// timer is earlier than all others.
+/// Saves a system call per request by always keeping a short timer pending. Whenever a new timer is
+/// the earliest of all, tokio makes a system call to wake its timer driver. Each HTTP request sets
+/// a timer for its header timeout, which is never the earliest while this one is pending.
 async fn keep_early_timer() {
     loop {
         sleep(EARLY_TIMER).await;

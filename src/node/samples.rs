@@ -1,5 +1,5 @@
-//! Numbers that a node keeps in memory for charts: the cluster's load in the last day, and the
-//! changes of the desired numbers of workers.
+//! Time series that a node keeps in memory for the dashboard's charts: the cluster's load over the
+//! last day, and the desired number of workers of each shard set.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use roster_api::registry::{DesiredWorkers, Sample};
 use roster_registry::catalog::Catalog;
 use roster_registry::names::ShardSetName;
 
-/// Maximum number of changes of desired numbers of workers, in all shard sets together.
+/// Maximum number of changes to a desired worker count that are kept, over all shard sets.
 const CHANGES_MAX: usize = 1_000;
 
 /// The samples of a node, at most 100 KiB.
@@ -87,7 +87,7 @@ impl Samples {
         }
     }
 
-    /// Returns the samples, oldest first. Those of the last minutes are closer together.
+    /// Returns the samples, oldest first. Samples of the last ten minutes are more closely spaced.
     pub fn all(&self) -> Vec<Sample> {
         let State { recent, day, .. } = &*self.0.lock();
         let begin = recent.samples.front().map_or(0, |first| first.at_ms);

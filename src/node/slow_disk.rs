@@ -1,5 +1,6 @@
-//! Warns when the disk is too slow for elections: an election needs two writes to the Raft log,
-//! first on one node and then on another, before the next node starts a new election.
+//! Warns when the disk is too slow for elections. An election needs two consecutive writes to the
+//! Raft log: the candidate stores its vote, then a voter does. Both must finish before another node
+//! times out and starts a new election.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use tokio::time::sleep;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Minimum number of writes for which the average duration is checked. Fewer writes are checked
-/// together with later ones, so that a single slow write causes no warning.
+/// Minimum number of new writes over which the duration is averaged. Fewer writes are carried over
+/// to the next check, so that a single slow write causes no warning.
 const WRITES_MIN: u64 = 3;
 
 /// Checks the disk until the node stops. `election` is the shortest election timeout.
@@ -52,8 +53,8 @@ struct WriteSpeed {
 }
 
 impl WriteSpeed {
-    /// Returns a change between slow and fast. `all` holds the durations of all writes since the
-    /// start, in nanoseconds.
+    /// Averages the writes since the last evaluation, and returns a change if the disk has become
+    /// slow or fast again. `all` holds the durations, in nanoseconds, of all writes since startup.
     fn measure(&mut self, all: &Distribution, election: Duration) -> Option<SpeedChange> {
         let writes = all.counts.iter().map(|(_, count)| count).sum::<u64>();
         let lately = writes - self.writes;

@@ -61,20 +61,21 @@ const HISTORY_DIR: &str = "history";
 /// Time to wait for Raft's own error after a task of the node has ended.
 const RAFT_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum time that a stopping leader waits, in total, until another node leads, the others know
-/// the new leader, and its own proposals have an outcome.
+/// Total time limit for a stopping leader to transfer its leadership, wait until the other nodes
+/// know the new leader, and learn the outcome of its pending proposals.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval at which a stopping leader asks another node which leader it knows.
-const ASK_AGAIN: Duration = Duration::from_millis(5);
+/// Interval at which a stopping leader polls another node to see if it knows the new leader yet.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reason why a node did not start or stopped by itself. The exit code is never 0.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Address not available. Unlike other errors in settings this one may pass: the process that
-    /// uses the address may end, and an interface may come up later.
+    /// A listen address is not available. Unlike a `Config` error, this may be temporary, so a
+    /// restart can help: the process that holds the address may exit, or the network interface may
+    /// come up later.
     #[error(transparent)]
     Listen(ConfigError),
     #[error(transparent)]
@@ -132,8 +133,8 @@ pub async fn run(
     };
     let admin = match AdminSocket::bind(config.admin_socket.clone(), &runtimes.clients) {
         Ok(admin) => Some(admin),
-        // Some volumes cannot have sockets. In the data folder, where the socket is by default,
-        // this is no error.
+        // Some file systems do not support Unix sockets. If the socket's path is in the data
+        // folder, as it is by default, the node therefore starts without the socket.
         Err(why) if config.admin_socket.starts_with(&config.data_dir) => {
             tracing::warn!(
                 "this node has no admin socket, so the first token cannot be created on it: {why}"
@@ -205,8 +206,8 @@ pub async fn run(
     ended
 }
 
-/// Lets only this user read new files: a node's state has the digests of tokens and the key of
-/// session ids.
+/// Sets the umask so that only this user can read new files. The node's state contains token
+/// digests and the secret key for session ids.
 pub(super) fn make_files_private() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
@@ -261,8 +262,8 @@ async fn join_cluster(
     node.forward_heartbeats_at_startup();
     let opened = open_disk(node, runtimes, stop, first).await?;
     let running = start_raft(node, runtimes, opened).await?;
-    // This task is not one of the `tasks` below, since those are dropped at shutdown before the
-    // watchers are closed.
+    // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
+    // task before it has closed the watchers.
     runtimes.clients.spawn(close_watchers(running.watches.clone()));
     node.set_running(running.clone());
     tracing::info!(
@@ -293,7 +294,8 @@ async fn join_cluster(
     tasks.spawn(running.leaders.clone().follow());
     tasks.spawn(slow_disk::report(log.clone(), config.data_dir.clone(), election_min));
     if is_creator {
-        // Does not wait for an election timeout, since no other node can lead yet.
+        // The node that created the cluster starts an election immediately instead of waiting for a
+        // timeout, since no other node can lead yet.
         running.raft.trigger().elect(false).await.map_err(|e| StartError::Raft(e.to_string()))?;
     }
     tokio::select! {
@@ -306,9 +308,9 @@ async fn join_cluster(
     }
 }
 
-/// Creates the first state of the cluster on disk and returns it, if this disk creates the cluster.
-/// Other nodes get this state only once this node leads, so an interrupted creation can be
-/// repeated.
+/// Writes the cluster's first state to disk and returns it, if this node is creating the cluster.
+/// An interrupted creation is safe to repeat, because the other nodes receive the state only after
+/// this node has become leader.
 async fn create_state_if_new(
     node: &Arc<Node>,
     backup: Option<Backup>,
@@ -359,8 +361,9 @@ fn warn_of_changed_settings(running: &RaftNode) {
 
 /// Waits until Raft has failed, then returns the reason.
 async fn wait_for_raft_error(running: &RaftNode) -> String {
-    // The server metrics close when Raft's core ends. Waiting for the metrics that have the reason
-    // would wake this task hundreds of times a second.
+    // Waits for the channel of the server metrics to close, which happens when Raft's core ends.
+    // The reason is in the full metrics, but those change hundreds of times a second and would wake
+    // this task each time.
     let mut until_closed = running.raft.server_metrics();
     while until_closed.changed().await.is_ok() {}
     match &running.raft.metrics().borrow_watched().running_state {
@@ -432,8 +435,9 @@ async fn open_disk(
     let open = move || Disk::open(&folder, LogOptions::default(), observer, first);
     let opened = tokio::task::spawn_blocking(open);
     let mut disk = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
-    // The log's first file is durable now, and no vote was cast yet: after a crash before or after
-    // this line the node can start again.
+    // Records that the log exists, so that a missing log is an error from now on. A crash just
+    // before this line is harmless, because the log holds no vote yet. So is a crash just after it,
+    // because the log's first file is already durable.
     node.mark_log_created()?;
     let end = disk.log.get_log_state().await?.last_log_id;
     let end = Revision(end.map_or(0, |id| id.index));
@@ -489,7 +493,8 @@ async fn start_raft(
     let raft = Raft::new(config.node_id, raft_config, network, disk.log, disk.state_machine)
         .await
         .map_err(|e| stopped(&e))?;
-    // Once the core has answered, its metrics show the members stored on this disk.
+    // This call also waits until Raft's core runs. Only then do Raft's metrics show the members
+    // stored on this disk.
     let has_state = raft.is_initialized().await.map_err(|e| stopped(&e))?;
     if let Some(cluster) = node.identity().cluster.filter(|cluster| cluster.made_here && !has_state)
     {
@@ -557,9 +562,9 @@ async fn transfer_leadership_before_stop(running: &RaftNode) {
         Ok(Err(why)) => tracing::info!(
             "stopping as leader, since no other node takes over the leadership: {why}"
         ),
-        // Nodes that still take this one for the leader forward requests here, so this node must
-        // stay reachable until they know the new leader. It also waits for the outcome of its own
-        // proposals, which the new leader reports.
+        // Nodes that still consider this node the leader forward requests here, so it stays
+        // reachable until they know the new leader. It also waits for its pending proposals, whose
+        // outcome it learns from the new leader.
         Ok(Ok(())) => {
             drop(timeout_at(deadline, wait_until_others_know_new_leader(running)).await);
             drop(timeout_at(deadline, running.leader.wait_for_proposals()).await);
@@ -567,7 +572,7 @@ async fn transfer_leadership_before_stop(running: &RaftNode) {
     }
 }
 
-/// Returns when no reachable node takes this one for the leader any more.
+/// Waits until no reachable node considers this node the leader any more.
 async fn wait_until_others_know_new_leader(running: &RaftNode) {
     let id = running.config.node_id;
     let question = Probe {
@@ -582,7 +587,7 @@ async fn wait_until_others_know_new_leader(running: &RaftNode) {
         };
         let known = || link.call::<_, ProbeAnswer>(path::PROBE, &question, HAND_OVER_TIMEOUT);
         while known().await.is_ok_and(|answer| answer.leader == Some(id)) {
-            sleep(ASK_AGAIN).await;
+            sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 }

@@ -44,17 +44,19 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for a node to write the new cluster id to disk.
 const FORM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The revision after which a new cluster begins is the time of its creation, in milliseconds since
-/// 1970, multiplied by this number. No cluster writes as many log entries per millisecond over its
-/// whole life, so each cluster has higher revisions than all earlier ones.
+/// Factor that converts a cluster's creation time (milliseconds since 1970) into the revision after
+/// which its log begins. No cluster averages this many log entries per millisecond over its life,
+/// so each cluster has higher revisions than all earlier ones.
 const REVISIONS_PER_MS: u64 = 1_000;
 
-/// Revisions that are left out after the end of a restored backup. The old cluster may have written
-/// more log entries after the backup, but not this many.
+/// Number of revisions that a restored cluster skips after the backup's last revision, if the clock
+/// does not yield a higher one. The old cluster may have written more log entries after the backup,
+/// but not this many.
 const REVISIONS_AFTER_BACKUP: u64 = 1 << 40;
 
-/// The highest revision after which a cluster begins. JavaScript reads numbers up to 2^53 exactly.
-/// This limit stands for the year 2112, so only a wrong clock reaches it.
+/// Upper limit for the starting revision that is derived from the clock. Keeps revisions below
+/// 2^53, up to which JavaScript represents integers exactly. The limit corresponds to the year
+/// 2112, so only a wrong clock reaches it.
 const BEGAN_AFTER_MAX: u64 = 1 << 52;
 
 /// Time limit for a membership change, including the transfer of a snapshot.
@@ -151,13 +153,14 @@ fn probe(node: &Node) -> Probe {
         node: node.config.node_id,
         disk_id: node.identity().disk_id,
         list: node.cluster_list(),
-        // Like a member, a joining node may have an outdated list, which others should not compare
-        // with theirs.
+        // A joining node presents itself as a member, so that other nodes do not compare its
+        // `--cluster` list with theirs. Like a member's list, it may be outdated.
         member: is_joining(node),
     }
 }
 
-/// Returns the most complete answer of a node that belongs to a cluster, if there is one.
+/// Returns the cluster id and the answer of a node that belongs to a cluster, if there is one.
+/// Prefers answers that list the members, then answers that name a leader.
 fn existing_cluster(answers: &Answers) -> Option<(&str, &ProbeAnswer)> {
     answers
         .values()
@@ -174,8 +177,8 @@ async fn ask_all(node: &Arc<Node>) -> Result<Answers, BootstrapError> {
         let answer = link.call::<_, ProbeAnswer>(path::PROBE, &question, PROBE_TIMEOUT).await;
         answer.ok().map(|answer| (*id, address, answer))
     });
-    // All nodes are probed before any answer is checked. So if the lists differ, every node learns
-    // of it.
+    // All nodes are probed before any answer is checked. So if the `--cluster` lists differ, every
+    // node sees this node's list and can report the mismatch before this node exits.
     let mut answers = BTreeMap::new();
     for (id, address, answer) in join_all(asked).await.into_iter().flatten() {
         check_answer(&question, id, address, &answer)?;
@@ -184,8 +187,9 @@ async fn ask_all(node: &Arc<Node>) -> Result<Answers, BootstrapError> {
     Ok(answers)
 }
 
-/// Fails if a node with another list has probed this one: that node stops as well when it gets the
-/// answer.
+/// Fails if a node with a different `--cluster` list has probed this one. That node exits when it
+/// sees this node's list in the answer, so this node's own probes might never discover the
+/// mismatch.
 fn ensure_lists_agree(node: &Arc<Node>) -> Result<(), BootstrapError> {
     match node.probe_with_another_list() {
         None => Ok(()),
@@ -310,11 +314,11 @@ pub async fn form_cluster(node: &Arc<Node>, backup: Summary) -> Result<NewCluste
     }
 }
 
-/// Returns the revision after which a new cluster begins: the present time in microseconds. So
+/// Returns the revision after which a new cluster begins: the current time in microseconds. So
 /// revisions, and everything that is numbered by them, are higher than those of every earlier
-/// cluster at the same addresses, and clients cannot mistake one for the other. The latest of all
-/// nodes' clocks counts, since any of them may be behind. If a restored backup ends at an even
-/// later revision, `backup_end`, the cluster begins after that.
+/// cluster at the same addresses, and clients cannot confuse the two clusters. Uses the clock that
+/// is furthest ahead, since any node's clock may be behind. If a restored backup ends at an even
+/// later revision, `backup_end`, the cluster begins [`REVISIONS_AFTER_BACKUP`] after that.
 fn began_after(clocks_ms: impl Iterator<Item = u64>, backup_end: Revision) -> Revision {
     let now_ms = clocks_ms.fold(wall_ms(), u64::max);
     match Revision(now_ms.saturating_mul(REVISIONS_PER_MS).min(BEGAN_AFTER_MAX)) {
@@ -371,9 +375,9 @@ async fn join(
     Ok(())
 }
 
-/// Handles a cluster without members: it is being created, or its nodes are starting. If this node
-/// was creating the cluster when it lost its disk, no node will initialize Raft, so the operator
-/// must act.
+/// Reports why this node waits when other nodes have a cluster id but know no members. Usually the
+/// cluster is being created, or its nodes are starting. But if this node was creating the cluster
+/// when it lost its disk, no node will initialize Raft, so the operator must act.
 fn wait_for_members(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
     let config = &node.config;
     let all_are_new = config.cluster.0.len() == answers.len() + 1
@@ -392,7 +396,8 @@ fn wait_for_members(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
 }
 
 /// Asks the leader to add this node with its disk. A node that has lost its leader still names the
-/// old one, which may have been this node; such answers are ignored.
+/// old one in its answer. The old leader may have been this very node before it lost its disk, so
+/// answers that name this node are ignored.
 async fn request_membership(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
     let own = node.config.node_id;
     let leaders = answers.values().filter_map(|answer| {

@@ -12,18 +12,18 @@ use tokio::time::sleep;
 
 use super::{Raft, known_leader};
 
-/// Number of election timeouts for which a leader may be silent before Raft's own election timer
-/// runs. The timer alone would replace a leader whose heartbeats are late by two election timeouts,
-/// as happens on busy machines. A leader whose process has died is replaced sooner, see
-/// [`super::fast_election`].
+/// Number of election timeouts for which a leader may be silent before this node enables openraft's
+/// election timer. If the timer were always on, it would replace a leader whose heartbeats are two
+/// election timeouts late, as happens on busy machines. A leader whose process has died is replaced
+/// sooner, see [`super::fast_election`].
 pub const SILENT_TIMEOUTS: u32 = 4;
 
-/// The time between elections doubles up to this number of times, so that even nodes that are very
-/// busy at last elect a leader.
+/// Maximum number of times that the wait between failed elections doubles. The growing wait lets
+/// even very busy nodes finish an election eventually.
 const DOUBLINGS_MAX: u64 = 4;
 
-/// Decides whether this node may stand for election: only if the members include it as a voter with
-/// this very disk, and it is not drained.
+/// Decides whether this node may stand for election: only if the membership lists it as a voter
+/// with its current disk id, and an operator has not drained it for maintenance.
 ///
 /// A node with a new disk may have the id of an earlier node. It first receives old log entries,
 /// and some of these may have memberships in which this id votes, perhaps alone. Without this
@@ -32,7 +32,8 @@ pub struct Candidacy {
     raft: Raft,
     disk_id: String,
     is_drained: AtomicBool,
-    /// Set by [`Self::follow_patience`].
+    /// True while the election timer must stay off because this node leads, has recently heard from
+    /// a leader, or waits after a failed election. Set by [`Self::follow_patience`].
     is_patient: AtomicBool,
 }
 
@@ -70,27 +71,29 @@ impl Candidacy {
         members.filter(|(id, _)| **id < own).count() as u32
     }
 
-    /// Allows or forbids the elections that Raft begins by itself. Raft's ticks are only needed for
-    /// them, and are off otherwise, because each tick wakes an idle node.
+    /// Turns openraft's election timer on or off, by way of the periodic ticks that drive it.
+    /// Roster needs the ticks for nothing else, and each tick wakes an idle node.
     fn apply(&self) {
         self.raft
             .runtime_config()
             .tick(self.is_allowed() && !self.is_patient.load(Ordering::Relaxed));
     }
 
-    /// Turns Raft's election timer off while this node leads or has to be patient, until Raft
-    /// stops. A node is patient for [`SILENT_TIMEOUTS`] after the last message of a leader, and
-    /// after each failed election for twice as long as before. Elections that follow each other too
-    /// soon would end each other.
+    /// Keeps openraft's election timer off while this node leads or is "patient". Runs until Raft
+    /// stops. A node is patient for [`SILENT_TIMEOUTS`] election timeouts after the last message
+    /// from a leader. It is also patient after a failed election, twice as long after each further
+    /// one, because a new election that starts too soon aborts the one in progress.
     pub async fn follow_patience(self: Arc<Self>, election_timeout: Duration) {
         let mut metrics = self.raft.server_metrics();
         let mut last_term_with_leader = None;
-        // Until the first message, this is the time of the node's own start.
+        // openraft initializes the vote's timestamp with the node's start time. That value is
+        // ignored below, since it does not stand for a message from a leader.
         let started = self.raft.with_raft_state(|state| state.vote_last_modified());
         let Ok(started) = started.await else { return };
         loop {
             drop(metrics.borrow_and_update());
-            // The vote changes with every election, and its time with every message of the leader.
+            // The vote changes with every election, and every message from the leader renews the
+            // vote's timestamp.
             let vote = self.raft.with_raft_state(move |state| {
                 let changed =
                     state.vote_last_modified().filter(|changed| Some(*changed) != started);
@@ -109,18 +112,19 @@ impl Candidacy {
             };
             // Nodes that wait equally long would split the vote.
             let patience = election_timeout * timeouts + election_timeout * self.position() / 4;
-            let left = since.and_then(|since| patience.checked_sub(since));
+            let remaining = since.and_then(|since| patience.checked_sub(since));
             let leads = known_leader(&self.raft).as_ref() == Some(self.raft.node_id());
-            self.is_patient.store(leads || left.is_some(), Ordering::Relaxed);
+            self.is_patient.store(leads || remaining.is_some(), Ordering::Relaxed);
             self.apply();
             tokio::select! {
-                () = sleep(left.unwrap_or(election_timeout)), if !leads => {}
+                () = sleep(remaining.unwrap_or(election_timeout)), if !leads => {}
                 changed = metrics.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    /// Follows and logs the members until Raft stops.
+    /// Logs each membership change and checks again whether this node may stand for election. Runs
+    /// until Raft stops.
     pub async fn follow(self: Arc<Self>) {
         let mut metrics = self.raft.server_metrics();
         let mut logged = None;
@@ -146,7 +150,7 @@ fn log_members(members: &StoredMembership) {
     let (index, members) = (members.log_id().map(|id| id.index), members.membership());
     let voters: Vec<_> = members.get_joint_config().iter().map(list).collect();
     let standbys = list(&members.learner_ids().collect());
-    // While a change is half done, the voters before and after it decide together.
+    // During joint consensus there are two sets of voters, which are logged as "old -> new".
     tracing::info!(index, voters = voters.join(" -> "), standbys, "members changed");
 }
 

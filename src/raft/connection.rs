@@ -44,17 +44,17 @@ pub fn keep_alive(stream: &TcpStream) -> std::io::Result<()> {
 /// Concurrency of calls over a connection, which decides the HTTP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Any number of calls, over HTTP/2. A peer that stops says which calls it did not process;
-    /// those can be repeated safely.
+    /// Any number of concurrent calls, over HTTP/2. A peer that shuts down reports which calls it
+    /// did not process; those can be repeated safely.
     Http2,
-    /// Calls one after another, over HTTP/1.1. Takes about a tenth less CPU time per heartbeat. If
-    /// the connection closes during a call, its outcome is unknown, so this is only for calls that
-    /// may be repeated.
+    /// One call at a time, over HTTP/1.1. Takes about 10 % less CPU time per heartbeat than HTTP/2.
+    /// If the connection closes during a call, the call's outcome is unknown, so this is only for
+    /// calls that are safe to repeat.
     Http1,
 }
 
 impl Protocol {
-    /// Returns the name in a TLS handshake.
+    /// Returns the protocol's ALPN id for the TLS handshake.
     fn alpn(self) -> &'static [u8] {
         match self {
             Self::Http2 => tls::HTTP2,
@@ -136,8 +136,8 @@ impl Connection {
             }
             Self::Http2(_) => None,
             Self::Http1(mut sender) => {
-                // Ready at once, except for the moment until hyper notices that the last response
-                // was read.
+                // Waits only briefly, if hyper has not yet noticed that the previous response was
+                // read.
                 sender.ready().await.ok()?;
                 Some(Self::Http1(sender))
             }
@@ -173,7 +173,7 @@ fn serve(
     ended: watch::Sender<u64>,
 ) {
     tokio::spawn(async move {
-        // The calls in progress report the error.
+        // A connection error can be ignored here, since the calls in progress fail with it.
         drop(connection.await);
         ended.send_modify(|count| *count += 1);
     });

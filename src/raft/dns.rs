@@ -1,7 +1,7 @@
-//! DNS lookups of peers. A DNS server that hangs takes longer than a call waits for its connection,
-//! so a lookup continues after its caller has given up, and the next caller joins it or gets its
-//! answer. If each call began a new lookup, none would ever finish in time, and more and more
-//! threads would wait for the DNS server.
+//! DNS lookups of peers. A slow DNS server can take longer to answer than a call waits for its
+//! connection. So a lookup continues after its caller has given up, and the next caller waits for
+//! the same lookup or reuses its answer. If each call began a new lookup, none would ever finish in
+//! time, and more and more threads would wait for the DNS server.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,9 +1,10 @@
-//! Fast elections: shortens the outage after a leader's death. A follower keeps a connection to the
-//! leader; when the leader's process dies, its kernel closes that connection at once, long before
-//! an election timeout. The follower then starts a pre-vote every few milliseconds until an
-//! election begins. If the leader is alive after all, that is harmless: nobody grants a vote while
-//! the leader's lease holds. An election that is in progress gets some time, because a new one
-//! would end it before two disks have written the vote.
+//! Fast elections, which shorten the outage after a leader's death. A follower keeps a connection
+//! to the leader; when the leader's process dies, its kernel closes that connection immediately,
+//! long before an election timeout. The follower then starts a pre-vote every few milliseconds
+//! until an election begins. If the leader is alive after all, the pre-votes are harmless: nobody
+//! grants a vote while the leader's lease holds. Once an election has begun, the follower pauses,
+//! because a new election would abort it before the candidate and a voter have written the vote to
+//! disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,31 +24,33 @@ use super::{Raft, known_leader, leader_becomes};
 const STEP: Duration = Duration::from_millis(10);
 const STAGGER: Duration = Duration::from_millis(5);
 
-/// The node with the lowest id waits this long, plus [`ROUND_TRIPS`], for the result of an election
-/// before it starts another one. The time doubles with each election, so that at last even the
-/// slowest disk can write its vote. The nodes with the next ids wait two and three times as long,
-/// so that nodes that have split the vote do not do so again.
+/// Time that the node with the lowest id waits for the result of an election before it starts
+/// another one, in addition to [`ROUND_TRIPS`] round trips. The time doubles with each election, so
+/// that eventually even the slowest disk can write its vote. The nodes with the next ids wait two
+/// and three times as long, so that nodes that have split the vote do not do so again.
 const ELECTION: Duration = Duration::from_millis(100);
 
-/// Round trips from the first vote until the other nodes know the new leader, which has to open
-/// connections to them.
+/// Number of network round trips from the first vote request until the other nodes know the new
+/// leader. Includes the new leader opening its connections to them.
 const ROUND_TRIPS: u32 = 3;
 
 /// Time limit for measuring the round trip to the leader.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time after which fast elections stop: the leader is alive, or there is no majority to elect
-/// another. openraft's own election timeouts still apply.
+/// Time after which [`elect_if_down`] gives up: the leader is alive, or there is no majority to
+/// elect another. [`watch_leader`] then starts over, with the initial waits, if the leader is still
+/// unreachable.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
-/// A refusal that takes longer than this does not count as a sign that the leader is down.
+/// Time within which a connection attempt must fail to count as a sign that the leader's process is
+/// dead. A slower failure suggests a busy machine.
 const REFUSED_WITHIN: Duration = Duration::from_millis(400);
 
 /// Delay before the next attempt to connect to the leader.
 const RECONNECT: Duration = Duration::from_millis(100);
 
-/// Watches the connection to the leader until the node stops. A node that started less than
-/// `patience` ago starts no fast elections.
+/// Watches the connection to the leader and starts fast elections when it is lost. Runs until the
+/// node stops. Starts no elections during the first `patience` after the node's start.
 pub async fn watch_leader(
     raft: Raft,
     peers: Arc<Peers>,
@@ -74,8 +77,8 @@ pub async fn watch_leader(
     }
 }
 
-/// Returns true when the connection to the leader is lost, and false when another node leads.
-/// Measures the round trip to the leader.
+/// Waits until the connection to the leader is lost (returns true) or the leader changes (returns
+/// false). Stores the measured round-trip time to the leader in `round_trip`.
 async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
     let mut endings = link.endings();
     match link.connect().await {
@@ -112,15 +115,15 @@ async fn elect_if_down(raft: &Raft, link: &Link, position: u32, round_trip: Dura
         if link.connect().await.is_ok() {
             return sleep(RECONNECT).await;
         }
-        // The machine of a dead process refuses connections at once. An attempt that takes long
-        // rather means that the leader's machine is busy.
+        // If the leader's process is dead, its machine refuses connections immediately. A slow
+        // failure more likely means that the machine is busy, so it triggers no election.
         if asked.elapsed() >= REFUSED_WITHIN {
             continue;
         }
-        // The vote is read from Raft's core, which does not answer while it writes a vote to disk.
-        // With the vote from the metrics, this loop would go on meanwhile, and all pre-votes that
-        // it triggers would run after the write. For the same reason, there must be no await
-        // between this line and the trigger.
+        // The vote is read from Raft's core rather than from the metrics, because the core does not
+        // answer while it writes a vote to disk, which pauses this loop. Otherwise the loop would
+        // keep queueing pre-votes, and all of them would run after the write. For the same reason,
+        // there must be no await between this line and the trigger.
         let Ok(vote) = raft.with_raft_state(|state| *state.vote_ref()).await else { return };
         if voted != Some(vote) {
             (voted, since) = (Some(vote), Instant::now());

@@ -1,10 +1,9 @@
 //! The leader as this node sees it, for clients, the log and metrics.
 //!
-//! After a leader has died or lost its majority, Raft still reports it until another one is
-//! elected. Even the leader itself does, if it runs without a majority. Requests must still be
-//! forwarded to this leader ([`known_leader`]). But it answers none, so this node does not report
-//! it to clients: use [`LeaderStatus::leader`] and [`LeaderStatus::role`] for everything that
-//! leaves this node.
+//! After a leader has died or lost its majority, Raft still reports it as the leader until another
+//! one is elected. This is true even on the old leader itself. Requests must still be forwarded to
+//! that node ([`known_leader`]). But it cannot answer them, so it is not shown to clients: use
+//! [`LeaderStatus::leader`] and [`LeaderStatus::role`] for everything that this node reports.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,14 +19,14 @@ use super::{Raft, known_leader};
 use crate::leader::Leader;
 use crate::wall_ms;
 
-/// After the start of a node, a missing leader is logged only once it lasts this long, since the
-/// first election takes a moment.
+/// Time after the start of a node during which a missing leader is not logged, since the first
+/// election takes a moment.
 const LEADERLESS_START: Duration = Duration::from_secs(10);
 
 /// Leader changes and availability, as seen by this node.
 pub struct LeaderStatus {
     raft: Raft,
-    /// The leadership of this node itself.
+    /// This node's own leader state, which tells whether it leads and has a majority.
     own: Arc<Leader>,
     changes: AtomicU64,
     service: RwLock<Service>,
@@ -38,9 +37,9 @@ pub struct LeaderStatus {
 struct Service {
     /// `Ok` if a leader with a majority answered, else the reason why none did.
     answered: Result<(), String>,
-    /// Start of this condition, in milliseconds since 1970.
+    /// Time at which `answered` last changed between `Ok` and `Err`, in milliseconds since 1970.
     since_ms: u64,
-    /// True if the last logged change was that there is no leader.
+    /// True if the current lack of a leader has been logged, so that it is logged only once.
     is_logged: bool,
 }
 
@@ -86,9 +85,9 @@ impl LeaderStatus {
         service.answered = answered;
     }
 
-    /// Returns the leader that this node reports. It reports itself only if a majority acknowledged
-    /// it within the lease, and another node only if that answers the availability checks, which
-    /// requires a majority.
+    /// Returns the leader that this node reports to clients. This node names itself only if a
+    /// majority acknowledged it within the lease. It names another node only if the last
+    /// availability check succeeded, which shows that the leader has a majority.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = known_leader(&self.raft)?;
         let serves = match leader == *self.raft.node_id() {
@@ -116,8 +115,8 @@ impl LeaderStatus {
         }
     }
 
-    /// Returns an alarm if this node has no leader. `heard` of `all` voters answer this node,
-    /// itself included.
+    /// Returns an alarm if this node has no leader. `all` is the number of voters, and `heard` the
+    /// number of those that this node reaches, itself included.
     pub fn alarm(&self, heard: usize, all: usize) -> Option<Alarm> {
         if all == 0 || self.leader().is_some() {
             return None;

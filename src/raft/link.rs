@@ -28,13 +28,15 @@ use super::rpc::header;
 use crate::node::identity::Identity;
 use crate::tls::Encryption;
 
-/// Time limit for opening a connection to a peer. Longer than the time limits of some calls.
+/// Time limit for opening a connection to a peer. Some calls have a shorter limit; the attempt then
+/// continues without them, see [`KeptConnection::opening`].
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum size of a peer's response. A batch of results is far smaller.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// Reason why a call failed, by what the caller may do next.
+/// Reason why a call failed. The variant tells the caller whether the request may have been
+/// executed, and so whether a retry is safe.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CallError {
     /// The peer did not get the request; it can be sent again safely.
@@ -48,8 +50,9 @@ pub enum CallError {
     Unanswered(String),
 }
 
-/// Identity that this node sends with each call, and the encryption of the calls. Also has the
-/// shared records of refusals, of this node's removal and of DNS lookups.
+/// State that all links of this node share: the identity sent with each call, the TLS settings, the
+/// DNS cache, and the places to report that a peer has refused this node or says that it was
+/// removed.
 #[derive(Debug)]
 pub struct PeerIdentity {
     identity: watch::Receiver<Identity>,
@@ -105,10 +108,12 @@ pub struct Link {
     node: PeerNode,
     peer_identity: Arc<PeerIdentity>,
     protocol: Protocol,
-    /// Runtime on which the link was created; it serves the connection, whoever opens it.
+    /// Runtime on which the link was created. It drives the connection, even if a task on another
+    /// runtime opens it.
     threads: Handle,
     connection: Mutex<KeptConnection>,
-    /// Number of closed connections, for tasks that want to be notified at once.
+    /// Number of connections of this link that have closed. Tasks subscribe to it to learn of a
+    /// lost connection immediately.
     ended: watch::Sender<u64>,
 }
 
@@ -117,13 +122,13 @@ pub struct Link {
 struct KeptConnection {
     open: Option<Connection>,
     /// Attempt to open a connection. It continues after its caller has given up, and the next call
-    /// joins it or gets its connection: otherwise a peer could not be reached if opening a
-    /// connection and one call together take longer than the time limit of the call.
+    /// waits for the same attempt or uses its connection. Otherwise a peer would never be reached
+    /// if connecting takes longer than a call may wait.
     opening: Option<AbortOnDropHandle<Result<Connection, String>>>,
 }
 
 impl Link {
-    /// Must be called on the runtime that is to serve the connections.
+    /// Creates a link without connecting yet. The current runtime will drive its connections.
     pub fn new(
         target: NodeId,
         node: PeerNode,
@@ -421,13 +426,13 @@ mod tests {
         // RST_STREAM of the call: refused, or cancelled.
         let refuses: &[u8] = &[0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 7];
         let breaks_off: &[u8] = &[0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 2];
-        for told in [stops, refuses] {
-            let failed = failure_after_frame(told).await;
-            assert!(matches!(failed, CallError::Refused(_)), "{told:?}: {failed:?}");
+        for frame in [stops, refuses] {
+            let failed = failure_after_frame(frame).await;
+            assert!(matches!(failed, CallError::Refused(_)), "{frame:?}: {failed:?}");
         }
-        for told in [stops_after_it, is_lost, breaks_off, &[]] {
-            let failed = failure_after_frame(told).await;
-            assert!(matches!(failed, CallError::Unanswered(_)), "{told:?}: {failed:?}");
+        for frame in [stops_after_it, is_lost, breaks_off, &[]] {
+            let failed = failure_after_frame(frame).await;
+            assert!(matches!(failed, CallError::Unanswered(_)), "{frame:?}: {failed:?}");
         }
     }
 

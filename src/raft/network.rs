@@ -1,6 +1,6 @@
 //! openraft's network: one client per peer and lane (log entries, heartbeats or snapshots). Each
 //! client has a connection of its own, so that a snapshot or a backlog of log entries never delays
-//! a heartbeat. All votes that are requested from a peer share one more connection. The pre-vote
+//! a heartbeat. Pre-vote and vote requests to a peer share one further connection. The pre-vote
 //! opens it, so that the vote takes only one round trip.
 
 use std::iter;
@@ -34,14 +34,14 @@ use super::peers::{Peers, Purpose};
 use super::rpc::{SnapshotHead, path};
 use crate::logging::repeated_problem::RepeatedProblem;
 
-/// Minimum time limit for a peer to append a batch of entries. openraft suggests its heartbeat
-/// interval, but sending a batch again does not help a peer with a slow disk. Heartbeats are not
-/// delayed by this, since they have a connection of their own.
+/// Minimum time limit for a peer to append a batch of entries. openraft suggests its much shorter
+/// heartbeat interval, but timing out and sending the batch again does not help a peer with a slow
+/// disk. The long limit does not delay heartbeats, since they have a connection of their own.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval at which this node tries again to send log entries to an unreachable peer. A peer that
-/// is back may lack entries for this time, and its reads wait for them. While an attempt is in
-/// progress, openraft purges no entries that it sends.
+/// Interval between attempts to send log entries to an unreachable peer. After the peer returns,
+/// its reads wait up to this long for the missing entries. openraft can purge these entries only
+/// between attempts, not while it is sending them.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 
 /// Size of the chunks in which a snapshot is sent.
@@ -59,10 +59,12 @@ const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct ReportedCommit(Arc<AtomicU64>);
 
 impl ReportedCommit {
-    /// Records an index. Must be called before the index is sent: a client that learns of it from
-    /// another node must not get a lower revision from this one.
+    /// Records a commit index. Must be called before the index is sent to a follower: a client may
+    /// see the index there, and must not get a lower revision from this node afterwards (invariant
+    /// S2).
     pub fn record(&self, Revision(index): Revision) {
-        // Most calls change nothing, and a read does not invalidate the other threads' cache lines.
+        // Reads first: most calls change nothing, and a read, unlike `fetch_max`, does not
+        // invalidate the other threads' cache lines.
         if index > self.0.load(Ordering::Acquire) {
             self.0.fetch_max(index, Ordering::AcqRel);
         }
@@ -281,9 +283,9 @@ impl Client {
     }
 }
 
-/// Returns when the peer stops reading although there is more to send. Once the peer has read
-/// everything, releases `turn`, so that the next peer can get its snapshot, and never returns: the
-/// call itself limits the time to install the snapshot.
+/// Returns if the peer reads nothing of the snapshot for `limit` although there is more to send.
+/// Once the peer has read everything, releases `turn`, so that the next peer can get its snapshot,
+/// and never returns: from then on only the time limit of the whole call applies.
 async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, turn: SemaphorePermit<'_>) {
     while let Ok(changed) = timeout(limit, taken.changed()).await {
         if changed.is_err() {

@@ -27,8 +27,8 @@ pub enum Purpose {
 impl Purpose {
     pub const COUNT: usize = Self::Elections as usize + 1;
 
-    /// Heartbeat batches are sent one after another and may be sent twice, so HTTP/1.1 suffices for
-    /// them.
+    /// Batches of forwarded heartbeats are sent one after another and are safe to repeat, so
+    /// HTTP/1.1 suffices for them.
     fn protocol(self) -> Protocol {
         match self {
             Self::Heartbeats => Protocol::Http1,
@@ -40,14 +40,16 @@ impl Purpose {
 #[derive(Debug)]
 pub struct Peers {
     peer_identity: Arc<PeerIdentity>,
-    /// Runtime that serves the links' connections, even if another runtime's thread requests them.
+    /// Runtime that drives the links' connections, even if a link is requested from another
+    /// runtime. Links for heartbeats use `heartbeat_threads` instead.
     threads: Handle,
     heartbeat_threads: Handle,
     links: Mutex<HashMap<(NodeId, Purpose), Arc<Link>>>,
 }
 
 impl Peers {
-    /// Must be called on the runtime that is to serve the links, except those for heartbeats.
+    /// Creates an empty set of links. The current runtime will drive their connections, except
+    /// those for heartbeats, which run on `heartbeat_threads`.
     pub fn new(peer_identity: Arc<PeerIdentity>, heartbeat_threads: Handle) -> Self {
         Self {
             peer_identity,
@@ -74,7 +76,8 @@ impl Peers {
         Some(self.link_to(target, node, purpose))
     }
 
-    /// Creates a link that nobody else uses. Must be called on the runtime that is to serve it.
+    /// Creates a link that is not shared with other callers. The current runtime will drive its
+    /// connection.
     pub fn own_link(&self, target: NodeId, node: PeerNode, protocol: Protocol) -> Link {
         Link::new(target, node, self.peer_identity.clone(), protocol)
     }
@@ -84,7 +87,7 @@ impl Peers {
         match links.get(&(target, purpose)) {
             Some(link) if *link.node() == node => link.clone(),
             _ => {
-                let _made_there = self.threads_of(purpose).enter();
+                let _runtime_guard = self.threads_of(purpose).enter();
                 let link = Link::new(target, node, self.peer_identity.clone(), purpose.protocol());
                 let link = Arc::new(link);
                 links.insert((target, purpose), link.clone());

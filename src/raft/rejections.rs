@@ -1,6 +1,6 @@
-//! Calls between this node and others that were refused, because one of them has another cluster or
-//! disk than the other expects (invariant S14). Each reason is logged once; a node without a leader
-//! reports the last one in its readiness check.
+//! A record of refused calls to and from this node. A call is refused if one side has another
+//! cluster id or disk id than the other side expects (invariant S14). Each reason is logged once; a
+//! node without a leader reports the last reason in its readiness check.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,11 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time for which a refusal counts as current. Peers call each other more often than that.
+/// Time for which a refusal counts as current. Peers call each other more often than this, so a
+/// problem that persists is always current.
 const RECENT_WITHIN: Duration = Duration::from_secs(10);
 
-/// Maximum number of reasons that are remembered, and so logged. They contain data sent by
-/// strangers and must be bounded.
+/// Maximum number of different reasons that are logged and remembered. A reason quotes headers from
+/// an untrusted caller, so the set must be bounded.
 const LOGGED_MAX: usize = 64;
 
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 
 use tokio::sync::watch;
 
-/// The message of another node that this one was removed.
+/// Holds the message with which another node has told this one that it was removed, if any.
 #[derive(Debug, Default)]
 pub struct Removal {
     why: watch::Sender<Option<String>>,

@@ -174,7 +174,8 @@ impl<'a> Caller<'a> {
         [self.cluster, self.from, self.from_disk, self.to_disk].iter().all(|said| said.is_empty())
     }
 
-    /// Refuses callers of another cluster, or with another disk than the membership has.
+    /// Refuses a caller that belongs to another cluster, that expects another disk on this node, or
+    /// whose own disk id differs from the one in the membership.
     fn check(&self, running: &RaftNode) -> Result<Standing, String> {
         let own = running.identity.cluster_id();
         if self.cluster != own {
@@ -201,8 +202,8 @@ impl<'a> Caller<'a> {
                 member.disk_id, self.from_disk
             )),
             None if self.was_removed(running, from) => Ok(Standing::Removed),
-            // The caller may be a new member that this node has not heard of; its cluster id is
-            // right.
+            // An unknown caller with the right cluster id is accepted: it may be a new member that
+            // this node has not heard of yet.
             Some(_) | None => Ok(Standing::Member),
         }
     }
@@ -314,8 +315,8 @@ async fn receive(
     Ok((head, incoming))
 }
 
-/// Reads the next chunk. The time limit keeps a sender that died without closing its connection
-/// from blocking all others.
+/// Reads the next chunk of a snapshot. Only one snapshot is received at a time, so without the time
+/// limit, a sender that died without closing its connection would block all later transfers.
 async fn next_piece(stream: &mut BodyDataStream) -> Result<Option<Bytes>, Refused> {
     match timeout(SNAPSHOT_PIECE_TIMEOUT, stream.next()).await {
         Ok(None) => Ok(None),
@@ -339,8 +340,8 @@ async fn form(State(peer): State<Peer>, body: Bytes) -> Answer {
 }
 
 async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
-    // The reason why Raft does not run is left out, since it may quote an answer of the caller
-    // itself.
+    // The reason why Raft does not run is left out. It may quote an error that this node got from
+    // the caller, so two waiting nodes would keep nesting each other's messages.
     let running = peer.running().map_err(|_| not_serving("it is not running Raft yet".into()))?;
     let added = running.add_member(parse(&body)?).await;
     render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why))?)

@@ -2,7 +2,8 @@
 //!
 //! Every call names the cluster, the caller with its disk, and the expected disk of the called
 //! node. A node refuses calls that do not match, so an emptied or foreign node cannot take part
-//! (invariant S14).
+//! (invariant S14). Only the calls that create or join a cluster (`PROBE`, `FORM`, `ADD`) skip this
+//! check.
 
 use std::collections::BTreeMap;
 
@@ -49,20 +50,21 @@ pub mod header {
     pub const FROM_DISK: HeaderName = HeaderName::from_static("roster-from-disk");
     /// Disk id of the called node according to the caller's membership.
     pub const TO_DISK: HeaderName = HeaderName::from_static("roster-to-disk");
-    /// Log index of a membership that includes the caller. With it, the called node can tell a
-    /// caller that was removed from one that was just added.
+    /// Log index of a membership that includes the caller. If the called node does not know the
+    /// caller, this index tells it why: the caller was removed if the called node's membership is
+    /// newer, and was just added otherwise.
     pub const JOINED_AT: HeaderName = HeaderName::from_static("roster-joined-at");
 }
 
-/// Probe of another node's identity, sent before a cluster exists and by members whose Raft does
-/// not run yet.
+/// Asks a node for its identity, cluster and leader. Any node may send it, and it is answered even
+/// before a cluster exists or Raft runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Probe {
     pub node: NodeId,
     pub disk_id: String,
     pub list: ClusterList,
-    /// True if the caller belongs to a cluster, or joins an existing one. Its list may then be
-    /// outdated, and is not compared with those of other nodes.
+    /// True if the caller belongs to a cluster, or joins an existing one. Its `--cluster` list may
+    /// then be outdated, and is not compared with the called node's list.
     pub member: bool,
 }
 
@@ -145,7 +147,8 @@ pub enum ForwardedHeartbeats {
     Body(HeartbeatBatchBody),
 }
 
-/// Results of each [`ForwardedHeartbeats`], valid as of the revision that clients get with them.
+/// The leader's answer to forwarded heartbeats: the revision to report to the clients, and the
+/// results for each [`ForwardedHeartbeats`], which are valid as of that revision.
 pub type ForwardedAnswer = (Revision, Vec<ForwardedResults>);
 
 /// Results of one [`ForwardedHeartbeats`], of the same variant.
@@ -155,7 +158,7 @@ pub enum ForwardedResults {
     Body(BodyAnswer),
 }
 
-/// Asks the leader to change a node's part in the cluster.
+/// Asks the leader to transfer the leadership to a node, or to remove a node from the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ChangeNode {
     pub node: NodeId,

@@ -25,16 +25,17 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
     let election = config.election_timeout;
     let raft = RaftConfig {
         cluster_name: "roster".into(),
-        // openraft uses this as the time limit for answers to heartbeats. It would also send
-        // heartbeats no more often than this, so `send_heartbeats` sends them instead.
+        // openraft uses this value both as the interval of its heartbeats and as the time limit for
+        // their answers. Roster needs a long limit but a short interval, so openraft's heartbeat
+        // timer is disabled and `send_heartbeats` triggers the heartbeats.
         heartbeat_interval: ms(election * 3 / 4),
         enable_heartbeat: false,
         election_timeout_min: ms(election * 4 / 5),
         election_timeout_max: ms(election),
-        // A leader without a majority pauses its heartbeats: with them it would keep the nodes that
-        // it still reaches from voting for another one. The pause is long enough for these nodes to
-        // lose patience and for two attempts to elect. Clusters of up to three nodes need no pause:
-        // a leader that reaches another node has a majority.
+        // A leader without a majority pauses its heartbeats, which would otherwise keep the nodes
+        // that it still reaches from voting for a new leader. The pause covers the
+        // `SILENT_TIMEOUTS` that these nodes wait, plus two election attempts. Clusters of up to
+        // three nodes need no pause: a leader that reaches another node has a majority.
         quorum_loss_probe_interval: (members > 3).then(|| ms(election * (SILENT_TIMEOUTS + 4))),
         install_snapshot_timeout: ms(SNAPSHOT_TRANSFER),
         // Snapshots are triggered by the maintenance loop, staggered by node.
@@ -43,8 +44,8 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         // A purge waits for a full batch, so a log shorter than the batch would never be purged.
         purge_batch_size: config.snapshot_every.min(1_024),
         enable_pre_vote: Some(true),
-        // `Candidacy` enables the ticks, which begin elections, once this node may stand for
-        // election.
+        // openraft's ticks drive its election timer. `Candidacy` enables them once this node may
+        // stand for election.
         enable_tick: false,
         // A restarted leader must win an election first: its state machine may lack committed
         // entries.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use roster_registry::names::NodeId;
 
-/// A standby can become a voter if it lacks fewer log entries than this. A busy leader writes as
-/// many in less than a second.
+/// Number of missing log entries at which a member no longer counts as caught up, so that it cannot
+/// become a voter. A busy leader writes this many in less than a second.
 const LAG_MAX: u64 = 2_000;
 
 /// A member as the leader sees it.
@@ -46,7 +46,8 @@ impl Members {
         member.is_some_and(|member| member.silent_for < limits.lease && member.lag < LAG_MAX)
     }
 
-    /// Returns the standbys that can vote at once, the most complete first.
+    /// Returns the standbys that are running and caught up, so that they can become voters now. The
+    /// one with the smallest lag comes first.
     fn ready_standbys(&self, limits: VoterLimits) -> Vec<NodeId> {
         let standbys = self.all.iter().filter(|(id, m)| !m.votes && self.is_up(**id, limits));
         let mut standbys: Vec<_> = standbys.map(|(id, member)| (member.lag, *id)).collect();
@@ -69,8 +70,9 @@ impl Members {
         voters
     }
 
-    /// Returns the voters that the cluster should have next, or `None` if it has the right ones.
-    /// `wanted` is their number. Only an operator lowers it: the loss of nodes never does.
+    /// Returns the voters that the cluster should have next, or `None` if no change is needed or
+    /// safe. `wanted` is the target number of voters. Only an operator lowers that number; the loss
+    /// of nodes never does.
     ///
     /// A majority of both the present and the next voters must be up, so no change can cost the
     /// cluster its majority.

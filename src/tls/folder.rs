@@ -32,7 +32,7 @@ pub struct Files {
 /// A certificate, followed by intermediate ones, and its private key, in PEM.
 #[derive(Clone, PartialEq, Eq)]
 struct Identity {
-    /// Name of the two files without their endings.
+    /// Name of the two files without their extensions, `.crt` and `.key`.
     name: &'static str,
     certificates: Vec<u8>,
     key: Vec<u8>,
@@ -46,7 +46,7 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Files {
-    /// Errors name the file.
+    /// Reads the files without parsing them. An error message includes the path of the file.
     pub fn read(folder: &Path) -> Result<Self, String> {
         let has_api = ["api.crt", "api.key"].iter().any(|name| folder.join(name).exists());
         Ok(Self {
@@ -88,7 +88,8 @@ impl Identity {
         })
     }
 
-    /// Returns the certificates with their key, and the time at which the first one expires.
+    /// Checks the certificate chain and its key. Returns both, and the earliest expiry time in the
+    /// chain, in seconds since 1970.
     fn check(&self, provider: &CryptoProvider) -> Result<(Arc<CertifiedKey>, u64), String> {
         let name = self.name;
         let chain = certificates(&self.certificates).map_err(|e| format!("{name}.crt {e}"))?;
@@ -117,8 +118,8 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 /// Returns the time at which a certificate expires, in seconds since 1970. The certificate itself
 /// is not checked.
 fn expiry(certificate: &CertificateDer<'_>) -> u64 {
-    // webpki tells the date only in its error for an expired certificate, so this asks for a time
-    // at which every certificate has expired.
+    // webpki exposes the expiry date only in its error for an expired certificate. So this verifies
+    // the certificate for a time at which every certificate has expired.
     let end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let refused = EndEntityCert::try_from(certificate).and_then(|certificate| {
         certificate
@@ -141,7 +142,8 @@ pub struct CertificateSet {
     pub peers: Arc<ServerConfig>,
     /// For connections to other nodes.
     pub calls: Arc<ClientConfig>,
-    /// Time at which the first certificate expires, in seconds since 1970.
+    /// Earliest expiry time of the node's certificates and of the CA that signed `tls.crt`, in
+    /// seconds since 1970.
     pub expires_at: u64,
 }
 
@@ -172,8 +174,8 @@ impl CertificateSet {
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(of_api)));
         api.alpn_protocols = vec![HTTP2.into(), HTTP1.into()];
         api.ignore_client_order = true;
-        // One ticket is enough: clients keep their connections, and each new connection brings
-        // another ticket.
+        // One session ticket per connection is enough: clients rarely reconnect, and each new
+        // connection gives them another ticket.
         api.send_tls13_tickets = 1;
         let (roots, node) = (Arc::new(roots), Arc::new(SingleCertAndKey::from(node)));
         let verifier =
@@ -184,7 +186,8 @@ impl CertificateSet {
             .with_client_cert_verifier(verifier.map_err(|e| format!("ca.crt: {e}"))?)
             .with_cert_resolver(node.clone());
         peers.alpn_protocols = vec![HTTP2.into(), HTTP1.into()];
-        // The caller of a resumed session would not show its certificate again.
+        // Session resumption is disabled between nodes, because a caller that resumes a session
+        // does not present its certificate again.
         peers.session_storage = Arc::new(NoServerSessionStorage {});
         peers.send_tls13_tickets = 0;
         let mut calls = ClientConfig::builder_with_provider(provider)

@@ -1,7 +1,7 @@
 //! TLS on both ports of a node, with the certificates of `--certs`.
 //!
-//! Clients know a node by its address. Nodes know each other by the name [`NODE_NAME`], which a
-//! certificate of the same CA has only if it belongs to a node.
+//! Clients verify a node's certificate against the node's address. Nodes verify each other's
+//! certificates against the name [`NODE_NAME`], which the CA must issue to nodes only.
 
 mod folder;
 
@@ -27,25 +27,26 @@ use crate::config::ConfigError;
 use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
 
-/// Name that the certificates of nodes have, and no others of the same CA.
+/// DNS name that marks a certificate as a node's. No other certificate of the same CA may have it.
 pub const NODE_NAME: &str = "node.roster";
 
-/// Protocols as ALPN names them.
+/// ALPN protocol ids.
 pub const HTTP1: &[u8] = b"http/1.1";
 pub const HTTP2: &[u8] = b"h2";
 
-/// First byte of a TLS connection. No HTTP request begins with it.
+/// First byte of a TLS connection. No HTTP request begins with it, so it tells TLS from plain HTTP
+/// on the same port.
 pub const FIRST_BYTE: u8 = 0x16;
 
 /// Interval at which the certificate files are read again, to find new ones.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// Maximum number of TLS key exchanges that run at the same time on one port. Each occupies a
-/// thread for about 0.3 ms. Other work of that thread never waits for more than these, even if
-/// thousands of clients connect at once.
+/// thread for about 0.3 ms. With this limit, other tasks wait for only a few key exchanges, even if
+/// thousands of clients connect at the same time.
 const KEY_EXCHANGES: usize = 4;
 
-/// Time between the start of the alarm and the expiry of the certificate.
+/// Time before a certificate expires at which the node raises the `certificate-expires` alarm.
 const ALARM_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Encryption of the connections to the ports of a node and between nodes.
@@ -73,8 +74,9 @@ impl Encryption {
 pub struct Certificates {
     folder: PathBuf,
     current: ArcSwap<CertificateSet>,
-    /// Set while the files in the folder are not used: since when, in milliseconds since 1970, and
-    /// the reason.
+    /// Set while the folder has new files that were rejected, so that the node keeps its earlier
+    /// certificates. Holds the time of the first rejection (milliseconds since 1970) and the latest
+    /// reason, for an alarm.
     unused: Mutex<Option<(u64, String)>>,
     /// Key exchanges with clients and with other nodes have separate limits, so that nodes never
     /// wait for clients.
@@ -150,7 +152,7 @@ impl Certificates {
         Some(Alarm::new("certificate-unused", since_ms, detail))
     }
 
-    /// Returns the time at which the first certificate expires, in seconds since 1970.
+    /// Returns the earliest expiry time of the certificates in use, in seconds since 1970.
     pub fn expires_at(&self) -> u64 {
         self.current.load().expires_at
     }
@@ -168,8 +170,8 @@ impl Certificates {
         })
     }
 
-    /// Accepts a connection of a client, or of another node if `of_node` is set. The error says why
-    /// the caller was refused, as a text for users.
+    /// Performs the TLS handshake with a client, or with another node if `of_node` is set. The
+    /// error is a message for users that says why the caller was refused.
     pub async fn accept(
         &self,
         stream: TcpStream,

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::watch::Watches;
 
-/// Changes read from the watch cache at once.
+/// Maximum number of changes read from the watch cache while holding its lock once.
 const STEP: usize = 1_024;
 
 /// Interval between checks whether the watch cache has caught up with the state.
@@ -25,7 +25,7 @@ const CACHE_POLLS_MAX: u32 = 500;
 const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Watches {
-    /// Reads one step of past changes in the requested order. The step may be empty if the next
+    /// Reads one page of past changes in the requested order. The page may be empty if the next
     /// changes are about to be written to the history.
     pub async fn past(&self, past: Past) -> HistoryPage {
         self.wait_for(past.upto).await;
@@ -40,7 +40,8 @@ impl Watches {
         }
     }
 
-    /// Waits for the watch cache, which gets the changes a moment after the new state is published.
+    /// Waits, for about a second at most, until the watch cache has reached `revision`. The cache
+    /// receives changes a moment after the new state is published.
     async fn wait_for(&self, revision: Revision) {
         for _ in 0..CACHE_POLLS_MAX {
             if self.log().lock().newest() >= revision {
@@ -158,8 +159,9 @@ impl Watches {
         since.after()
     }
 
-    /// Returns the last revision before a wall-clock time, or 0 if no kept change is that old. Wall
-    /// clocks may go back, so the order of revisions decides, not their times.
+    /// Returns the highest revision whose change is stamped earlier than `wall_ms`, or 0 if no kept
+    /// change is that old. Timestamps need not rise with revisions, because wall clocks may go
+    /// back.
     pub async fn revision_at(&self, wall_ms: u64) -> Revision {
         let mut before = Revision(u64::MAX);
         loop {
@@ -185,8 +187,8 @@ fn next(revision: Revision) -> Revision {
     Revision(revision.0.saturating_add(1))
 }
 
-/// Returns a page with those of the changes that match the request. `changes` has all changes that
-/// this node keeps between the start of the request and `reached`.
+/// Returns a page with the `changes` that match the request `past`. `changes` must hold everything
+/// that this node keeps between the request's starting revision and `reached`.
 fn matching(mut changes: Vec<Arc<Change>>, past: &Past, reached: Revision) -> HistoryPage {
     changes.retain(|change| {
         let revision = change.at.revision;

@@ -1,10 +1,10 @@
-//! Writes the history of changes to disk. A thread of its own copies the changes from the watch
-//! cache, so that apply need not wait for the disk.
+//! Writes the history of changes to disk. A dedicated thread copies the changes from the watch
+//! cache, so that applying entries need not wait for the disk.
 //!
-//! Only the writer of a snapshot waits for the history. A restart replays the log from the newest
-//! snapshot, so the history never gets earlier changes that it lacks at that time. Changes that
-//! leave the watch cache before they are written become a gap with a recorded reason. An error
-//! turns the history off, and the node goes on without it.
+//! Only a snapshot waits for the history to catch up. A restart replays the log only from the
+//! newest snapshot, so changes before the snapshot that are not in the history by then would be
+//! missing for good. Changes that leave the watch cache before they are written become a gap with a
+//! recorded reason. An error turns the history off, and the node continues without it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use roster_storage::history::{GapReason, History, HistoryError, HistoryLimits};
 
 use crate::wall_ms;
 
-/// Maximum time until a change is written to disk. After a crash, the history may lack the changes
-/// of this time until the log is replayed.
+/// Maximum time until a change is written to disk. Changes that a crash loses within this time
+/// return to the history when the Raft log is replayed.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Maximum size of one write, and thus of a batch in memory.
@@ -30,8 +30,9 @@ const SYNC_BYTES: usize = 1 << 20;
 /// Maximum changes taken from the watch cache at once; the cache is locked meanwhile.
 const TAKE_MAX: usize = 1_024;
 
-/// Number of wake-ups after which the writer checks the watch cache even if nothing is due yet,
-/// since the cache may drop changes.
+/// While the writer waits for its next write to become due, only one in this many calls of
+/// [`HistoryHandle::wake`] wakes it. It must still wake that often to copy new changes before the
+/// watch cache drops them.
 const WAKES_MAX: u64 = 16;
 
 /// Interval at which the writer looks for changes that are too old to be kept.
@@ -61,7 +62,7 @@ pub type SharedLog = Arc<Mutex<WatchCache>>;
 pub fn start(folder: PathBuf, log: SharedLog, limits: HistoryLimits) -> HistoryHandle {
     let shared = Arc::new(Shared::default());
     let handle = HistoryHandle { shared: shared.clone() };
-    // Wakes everybody who waits for the writer, even if its thread panics.
+    // Wakes all threads that wait for the writer when its thread ends, even by a panic.
     let ending = WakeOnExit(shared.clone());
     let clock = AgeClock::new(wall_ms());
     let writer = Writer { shared: shared.clone(), log, began: false, unwritten_since: None, clock };
@@ -110,15 +111,16 @@ impl HistoryHandle {
         }
     }
 
-    /// Notifies the writer that an installed snapshot replaced the state at this revision. Earlier
-    /// changes that the history lacks become a gap for this reason.
+    /// Notifies the writer that a snapshot from the leader replaced the state at revision `upto`.
+    /// Earlier changes that the history lacks are recorded as a gap with the reason
+    /// [`GapReason::SnapshotInstalled`].
     pub fn jumped(&self, upto: Revision) {
         self.shared.jumped.fetch_max(upto.0, Ordering::Relaxed);
         self.wake();
     }
 
-    /// Waits until every change up to this revision is durable in the history or recorded as a gap.
-    /// Gives up after 30 seconds, and returns at once if there is no history.
+    /// Waits until every change up to `upto` is durable in the history or recorded as a gap. Gives
+    /// up after 30 seconds, and returns immediately if the history is off.
     pub fn before_snapshot(&self, upto: Revision) {
         let deadline = Instant::now() + SNAPSHOT_WAIT_MAX;
         let mut state = self.shared.state.lock();
@@ -163,7 +165,7 @@ struct Shared {
     /// True while everything is written and the writer sleeps until it is woken. Set before it
     /// checks the watch cache, so that a change added later wakes it.
     idle: AtomicBool,
-    /// Number of wake-ups since the start.
+    /// Number of calls of [`HistoryHandle::wake`] since startup.
     wakes: AtomicU64,
     /// Revision of the newest installed snapshot.
     jumped: AtomicU64,
@@ -174,7 +176,7 @@ struct State {
     stage: Stage,
     /// Revision up to which all changes are durable or recorded as gaps.
     durable_upto: Revision,
-    /// Highest revision that somebody is waiting for.
+    /// Highest revision that a snapshot is waiting for.
     wanted: Revision,
     stopping: bool,
 }
@@ -206,7 +208,7 @@ impl Shared {
     }
 }
 
-/// Releases everybody who waits for the writer when its thread ends.
+/// Guard that marks the history as off when the writer's thread ends, and wakes waiting threads.
 struct WakeOnExit(Arc<Shared>);
 
 impl Drop for WakeOnExit {
@@ -218,7 +220,8 @@ impl Drop for WakeOnExit {
 struct Writer {
     shared: Arc<Shared>,
     log: SharedLog,
-    /// True once the watch cache was read since the start.
+    /// True once the writer has read the watch cache. A gap found by the first read dates from
+    /// before this start; a later gap means that the writer fell behind.
     began: bool,
     /// Time of the oldest unwritten change.
     unwritten_since: Option<Instant>,
@@ -229,7 +232,8 @@ impl Writer {
     fn run(mut self, folder: PathBuf, limits: HistoryLimits) {
         let Some(history) = self.open(&folder, limits) else { return };
         let history = Arc::new(history);
-        // The clock may have jumped while the node was off.
+        // Starts from the time of the newest stored change, so that a clock jump that happened
+        // while the node was down is detected, too.
         self.clock = AgeClock::new(history.newest_ms().unwrap_or_else(wall_ms));
         self.shared.update_state(|state| state.stage = Stage::Open(history.clone()));
         // `log_notes` logs the error.
@@ -281,13 +285,14 @@ impl Writer {
                 return Ok(());
             }
             if due {
-                // Changes may have arrived meanwhile, and a busy writer is not woken for them.
+                // Checks the cache again instead of sleeping: changes may have arrived during the
+                // sync, and `wake` usually skips a writer that is not idle.
                 continue;
             }
             self.shared.idle.store(self.unwritten_since.is_none(), Ordering::Relaxed);
             unchecked = unchecked.and_then(|from| history.check(from, CHECK_BLOCKS));
-            // `before_snapshot` may wait for an entry that is not in the watch cache yet. Then the
-            // next check follows soon.
+            // Sleeps only briefly while blocks remain to be verified, or while `before_snapshot`
+            // waits for an entry that has not reached the watch cache yet.
             self.pause(if asked || unchecked.is_some() { SHORT_PAUSE } else { CHECK_EVERY });
         }
     }
@@ -363,8 +368,8 @@ impl Writer {
     }
 }
 
-/// A wall clock for the age of changes. If the machine's clock jumps ahead, this one follows an hour
-/// later: a wrong clock that is corrected soon deletes no history.
+/// Wall clock by which old changes expire. If the machine's clock jumps ahead, this clock follows
+/// only an hour later, so that a wrong clock that is soon corrected deletes no history.
 #[derive(Debug)]
 struct AgeClock {
     /// The last time, in milliseconds since 1970, and the moment when it was read.

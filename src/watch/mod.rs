@@ -38,11 +38,12 @@ use crate::watch::history_writer::HistoryHandle;
 /// Maximum changes read from the watch cache at once.
 const STEP: usize = 256;
 
-/// Watchers that are checked against a change before other tasks may run.
+/// Number of filter checks after which the dispatcher yields to other tasks.
 const CHECKED_AT_ONCE: usize = 1_000;
 
-/// Watchers that are woken before other tasks may run. Each then has about 10 us of work to write
-/// its changes, so a heartbeat that arrives meanwhile waits for this many watchers at most.
+/// Number of watchers that the dispatcher wakes before it yields to other tasks. Each woken watcher
+/// takes about 10 us to write its changes, and a heartbeat that arrives meanwhile waits behind at
+/// most this many watchers.
 const WOKEN_AT_ONCE: usize = 64;
 
 /// A watcher whose queue overflowed and that read nothing for this long is closed as stalled.
@@ -127,7 +128,8 @@ struct Watchers {
     by_topic: HashMap<Topic, BTreeMap<u64, Arc<Watcher>>>,
 }
 
-/// Topic that events touch.
+/// Key under which watchers are indexed, so that the dispatcher checks only the watchers that an
+/// event may concern. An event can belong to several topics.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Topic {
     /// Every event belongs to this topic.
@@ -175,7 +177,8 @@ impl Counts {
 }
 
 impl Watches {
-    /// `background` are the threads on which the history is read.
+    /// Creates an empty watch cache without watchers. `background` is the runtime on which the
+    /// history is read.
     pub fn new(limits: WatchLimits, background: Handle, stopping: CancellationToken) -> Self {
         let log = WatchCache::starting_after(Revision(0), limits.log);
         Self {
@@ -253,8 +256,8 @@ impl Watches {
         self.background.spawn_blocking(move || read(&history)).await.ok()
     }
 
-    /// Stores whether this node lacks log entries, because its disk has no space for them. Then its
-    /// watchers would miss all further changes, so they are asked to resume on another node.
+    /// Records whether full disks keep this node from applying committed entries. While that is so,
+    /// its watchers would get no further changes, so they are asked to resume on another node.
     pub fn set_behind(&self, behind: bool) {
         if self.behind.swap(behind, Ordering::Relaxed) != behind && behind {
             self.wake_all();
@@ -279,8 +282,9 @@ impl Watches {
     /// Dispatches some of the new changes. Returns whether there may be more.
     async fn dispatch_some(&self) -> bool {
         let newest = self.log.lock().newest();
-        // `newest` is read before this check, so a watcher that is added later finds all changes up
-        // to it in the watch cache.
+        // Without watchers, skips all changes up to `newest`. A watcher added after this check
+        // misses none of them: `newest` was read first, and a new watcher starts by reading the
+        // watch cache.
         if self.watchers.read().by_topic.is_empty() {
             self.dispatched.store(newest.0, Ordering::Release);
             return false;
@@ -338,9 +342,10 @@ impl Watches {
         count
     }
 
-    /// Queues a change for one watcher if the watcher's filter matches. If `narrow`, the filter
-    /// must be compared with each event, otherwise only with the kinds of events. Returns the
-    /// number of checks, at least one.
+    /// Queues a change for one watcher if the watcher's filter matches. `narrow` means that the
+    /// filter has conditions beyond the topic, such as an instance id, and must be checked against
+    /// each event. Otherwise comparing `kinds` is enough. Returns the number of checks, at least
+    /// one.
     fn offer(
         &self,
         watcher: &Arc<Watcher>,
@@ -545,8 +550,8 @@ impl WatcherSlot {
             missing_since: None,
             timer: Box::pin(sleep(Duration::ZERO)),
         };
-        // Changes that are no longer kept are noticed before the response begins, so that the
-        // client gets an ordinary error.
+        // Checks for compacted changes before the response begins, so that the client gets an
+        // ordinary HTTP error instead of an error in the stream.
         subscription.is_kept().await?;
         Ok(Box::new(subscription))
     }
@@ -569,7 +574,8 @@ struct Subscription {
     behind: bool,
     /// Time of the last message, if there was one.
     sent_at: Option<Instant>,
-    /// Time between the last message and the next read.
+    /// Time that the consumer took to ask for more after the last message. A long time combined
+    /// with a queue overflow means that the client has stalled.
     idle: Duration,
     /// Time since which the next changes have been missing from both the watch cache and the
     /// history.
@@ -624,16 +630,16 @@ impl Subscription {
         }
     }
 
-    /// Returns whether the watcher wants changes of sessions. These are neither sent to clients nor
-    /// kept in the history.
+    /// Returns whether the history cannot serve this watcher, because the watcher wants session
+    /// events. Those are internal to the node: they are neither sent to clients nor kept on disk.
     fn has_no_history(&self) -> bool {
         self.watcher.interest.kinds.has(Kind::Session)
     }
 
     /// Reads the next changes from the watch cache.
     fn read_log(&mut self) -> Step {
-        // The queue accepts changes again before the cache is read, so that no change is missed
-        // between the two.
+        // Reopens the queue before reading the cache, so that a change that arrives after the read
+        // is queued instead of lost.
         self.watcher.queue.lock().overflowed = false;
         let (newest, read) = {
             let log = self.watches().log.lock();
@@ -740,7 +746,8 @@ impl Subscription {
         }
     }
 
-    /// Waits for new changes, or until about `deadline`.
+    /// Waits for new changes, at most until `deadline`. May return earlier, because a timer left
+    /// from a previous wait is reused.
     async fn wait(&mut self, deadline: Instant) {
         if self.timer.is_elapsed() || self.timer.deadline() > deadline {
             self.timer.as_mut().reset(deadline);

@@ -3,15 +3,15 @@
 //!
 //! # Durability
 //!
-//! - **Entries and votes** ([`LogStore`]) are written to the newest chunk of the log and fsynced
-//!   before they are acknowledged. openraft can read entries before the fsync. The directory entry
-//!   of a new chunk is fsynced before the chunk is written.
+//! - **Entries and votes** ([`LogStore`]) are written to the newest chunk (file) of the log and
+//!   fsynced before they are acknowledged. openraft can read entries before the fsync. The
+//!   directory entry of a new chunk is fsynced before the chunk is written.
 //! - **The committed index** is synced with the next entry. Losing it does no harm: the leader
 //!   sends it again.
-//! - **Snapshots** ([`SnapshotFile`]) are written under a `.tmp` name, fsynced and renamed, then the
-//!   folder is fsynced. Only then is the older snapshot renamed, and only later does openraft purge
-//!   the log up to the new one. The older file stays as the spare, which the next snapshot
-//!   overwrites.
+//! - **Snapshots** ([`SnapshotFile`]) are written under a `.tmp` name, fsynced and renamed, then
+//!   the folder is fsynced. Only then is the older snapshot retired, and only later does openraft
+//!   purge the log up to the new one. The retired file is renamed and kept as the *spare*, whose
+//!   disk space the next snapshot reuses.
 //! - **The state** is in memory. It is rebuilt from a snapshot and the entries after it. A snapshot
 //!   from the leader is acknowledged once its file is durable, and is loaded afterwards.
 //!
@@ -31,9 +31,9 @@
 //!
 //! Damage that is not in the table above keeps the node from starting: a flipped byte, a missing
 //! chunk or snapshot, a log that begins after its snapshot. Starting anyway could lose acknowledged
-//! writes or votes, or serve an empty registry (invariant S8), while the other nodes have the data.
-//! A failed write or fsync stops the node and is never retried, since the content of the disk is
-//! unknown after it.
+//! writes or votes, or serve an empty registry (invariant S8). Refusing is safe, since the other
+//! nodes still have the data. A failed write or fsync stops the node and is never retried, since
+//! the content of the disk is unknown after such a failure.
 
 mod backup;
 mod codec;
@@ -75,7 +75,8 @@ const ADVICE: &str = "Nothing was changed. Do not restore an old copy of the fol
     could then vote twice in one term. Move the data folder away and start the node \
     once with --replace-disk; the other nodes have the data";
 
-/// An error of the storage. All except [`DiskError::Transfer`] stop the node.
+/// A storage error. An error while a snapshot is sent or received only fails that transfer; any
+/// other stops the node.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     #[error("cannot {doing} {}: {source}", path.display())]
@@ -129,8 +130,8 @@ impl From<DiskError> for io::Error {
 pub struct Disk {
     pub log: LogStore,
     pub state_machine: StateMachine,
-    /// Incomplete records at the end of the log, which this start moved to separate files. The node
-    /// logs them.
+    /// The incomplete records that were found at the end of the log and moved to separate files.
+    /// The caller logs them.
     pub repairs: Vec<Repair>,
 }
 
@@ -138,10 +139,10 @@ pub struct Disk {
 pub struct FirstState(SnapshotFile, Version);
 
 impl Disk {
-    /// Writes the state with which a new cluster begins, as a snapshot, and returns both for
-    /// [`Disk::open`]. openraft begins the log after it. An earlier start may have crashed after it
-    /// wrote its snapshot. That snapshot is replaced. `source` is set if the state is the result of
-    /// [`Backup::restore`].
+    /// Writes the initial state of a new cluster as a snapshot, and returns the state and the
+    /// snapshot for [`Disk::open`]. openraft begins the log after this snapshot. Replaces any
+    /// snapshot left by an earlier attempt that crashed. `source` is set if the state is the result
+    /// of [`Backup::restore`].
     pub fn create(
         folder: &Path,
         version: Version,
@@ -162,8 +163,9 @@ impl Disk {
         Ok(FirstState(snapshot, version))
     }
 
-    /// Opens both subfolders, creating them if they do not exist. `first` is the result of
-    /// [`Disk::create`] if the cluster is new, which saves loading the snapshot.
+    /// Opens the log and the snapshots, creating their folders if necessary. For a new cluster,
+    /// pass the result of [`Disk::create`] as `first`, so that the snapshot need not be loaded
+    /// again.
     pub fn open(
         folder: &Path,
         options: LogOptions,

@@ -8,12 +8,12 @@
 //!
 //! # How this is ensured
 //!
-//! - A block itself contains the range of revisions that it covers, and a checksum. It begins where
-//!   the previous one ended, or there is a gap. A block that turns out to be unreadable is removed
-//!   from the covered ranges at once, whatever its row in sled says.
-//! - Readers skip blocks only because of the apps and locks listed in the block's row. The same row
-//!   says which revisions are covered; a separate index could lose an entry without anybody
-//!   noticing.
+//! - Each block states the range of revisions that it covers, and has a checksum. It begins where
+//!   the previous one ended, or there is a gap. A block that turns out to be unreadable is
+//!   immediately removed from the covered ranges, whatever its row in sled says.
+//! - A reader skips a block only if the block's row lists none of the apps and locks that the
+//!   reader wants. The same row says which revisions are covered, so losing the row causes a
+//!   visible gap. A separate index of apps could lose an entry without anybody noticing.
 //! - Only synced changes are covered: [`History::append`] buffers changes in memory,
 //!   [`History::sync`] writes them. After that they survive a power failure (`store.rs`,
 //!   `files.rs`).
@@ -58,14 +58,17 @@ use store::{Store, StoreError};
 
 pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
 
-/// Finds the last revision before a wall time, so that all changes since then follow it. A change
-/// has the time of its leader's clock. The clocks of two leaders may differ by minutes, so a change
-/// may have an earlier time than one before it, but still counts as later. [`Self::take`] must be
-/// called with all changes, oldest first.
+/// A search for the revision that precedes all changes made after a given wall time. [`Self::take`]
+/// must be called with all changes, oldest first.
+///
+/// Each change has the time of the leader that proposed it, and the clocks of two leaders may
+/// differ by minutes. So a change may have an earlier time than its predecessor. Since it really
+/// happened later, the search never skips such a change because of its own time.
 #[derive(Clone, Copy, Debug)]
 pub struct Since {
     wall_ms: u64,
-    /// The latest time so far, and the last change that had it.
+    /// The highest wall time seen so far, up to `wall_ms`. `after` is the last change with this
+    /// time.
     latest_ms: u64,
     after: Revision,
     found: bool,
@@ -96,31 +99,33 @@ impl Since {
     }
 }
 
-/// The retention limits. Beyond either, the oldest blocks are removed; the newest one always stays.
+/// The retention limits. If either is exceeded, the oldest blocks are removed; the newest block
+/// always stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// The maximum size of all blocks, compressed. The folder takes more: sled rewrites pages of
-    /// small blocks and reuses its file in segments, and a file of large blocks is deleted only
-    /// when none of them is needed.
+    /// The maximum size of all blocks, compressed. The folder takes more disk space than this: sled
+    /// rewrites pages of small blocks and reuses its file in segments, and a file of large blocks
+    /// is deleted only when none of them is needed.
     pub bytes_max: u64,
     /// The maximum age of changes by their wall time, in milliseconds.
     pub age_max_ms: u64,
 }
 
-/// The sizes that determine how changes are packed. Only tests use others than the default.
+/// The sizes that determine how changes are packed. Only tests change the defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// The maximum size of a block, uncompressed.
     pub block_bytes: usize,
-    /// A block smaller than this after a sync is written again together with the next changes, so
-    /// that a slow trickle of changes does not create a block for each. It stays in sled; larger
-    /// blocks go to files.
+    /// The uncompressed size below which a block stays open after a sync. The next sync writes it
+    /// again with further changes, so that a slow trickle of changes does not create one block per
+    /// change. Such small blocks are stored in sled; larger ones go to files.
     pub growing_bytes: usize,
     /// The maximum size of a value in sled.
     pub value_bytes: usize,
-    /// The segment size of sled. A page holds up to 17 values and must stay below a quarter of it.
+    /// The segment size of sled. A sled page holds up to 17 values and must stay below a quarter of
+    /// a segment, see `store.rs`.
     pub segment_bytes: usize,
-    /// A file of this size or more takes no more blocks.
+    /// The size at which a file of large blocks is full, so that the next block begins a new file.
     pub file_bytes: u64,
 }
 
@@ -129,8 +134,8 @@ impl Default for Sizes {
         Self {
             block_bytes: 256 * 1024,
             growing_bytes: 32 * 1024,
-            // Values of 32 KiB in segments of 4 MiB took the same CPU time and 50 % more disk
-            // space.
+            // Larger sizes do not help: values of 32 KiB in segments of 4 MiB took the same CPU
+            // time and 50 % more disk space.
             value_bytes: 7 * 1024,
             segment_bytes: 512 * 1024,
             file_bytes: 4 * 1024 * 1024,
@@ -138,17 +143,19 @@ impl Default for Sizes {
     }
 }
 
-/// The maximum number of blocks that one read decodes, so that it returns from time to time even if
-/// no change matches.
+/// The maximum number of blocks that one read decodes. Bounds the duration of a read whose filter
+/// matches few changes or none.
 const BLOCKS_PER_READ_MAX: usize = 32;
 
-/// The maximum number of blocks that one sync removes. The next one continues.
+/// The maximum number of blocks that one sync removes for retention. The next sync removes the
+/// rest.
 const TRIM_BLOCKS_MAX: usize = 256;
 
-/// The maximum number of keys removed at once.
+/// The maximum number of sled keys that one call of [`History::remove`] deletes.
 const TRIM_KEYS_MAX: usize = 4_096;
 
-/// The number of newest blocks checked on opening, since new blocks continue from them.
+/// The number of newest blocks that are checked for damage on opening. New blocks continue where
+/// the last intact one ends.
 const CHECKED_AT_OPEN: usize = 16;
 
 /// The number of decoded blocks that are cached, for other readers of the same blocks.
@@ -157,7 +164,7 @@ const DECODED_MAX: usize = 4;
 /// The maximum number of messages waiting to be logged. Further ones are dropped.
 const NOTES_MAX: usize = 64;
 
-/// The reason for missing revisions. Their numbers are stored: never change them.
+/// The reason for missing revisions. The discriminants are stored on disk: never change them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapReason {
     /// The history writer fell behind, and the changes were dropped from the watch cache.
@@ -223,7 +230,8 @@ pub enum HistoryError {
     Failed { folder: PathBuf, why: String },
 }
 
-/// Changes, and the revision up to which, or down to which, they are complete.
+/// The result of a read: the matching changes, and the revision that the read has reached. No
+/// matching change between the start of the read and that revision is left out.
 pub type ChangesRead = Result<(Vec<Arc<Change>>, Revision), Gap>;
 
 /// The event history of one node. One thread appends and syncs; any number of threads read.
@@ -235,8 +243,8 @@ pub struct History {
     store: Option<Store>,
     /// The files of large blocks. The writer locks them while it holds `pending`.
     files: Mutex<Files>,
-    /// The changes for the next sync, which holds this lock while it writes. Readers lock it only
-    /// after a failed read. Lock order: `pending`, then `state`.
+    /// The changes that the next sync writes. A sync holds this lock while it writes. Readers take
+    /// it only after a failed read. Lock order: `pending`, then `state`.
     pending: Mutex<Pending>,
     state: RwLock<State>,
     decoded: Mutex<VecDeque<Decoded>>,
@@ -260,9 +268,11 @@ struct Pending {
     filling_grew: bool,
     /// New gaps with a known reason, by their first revision.
     names: Vec<(Revision, GapRecord)>,
-    /// The first revisions of blocks that became unreadable.
+    /// The blocks that became unreadable, each identified by its first revision. The next sync
+    /// deletes them.
     lost: Vec<Revision>,
-    /// True once files that were unused on opening have been deleted.
+    /// True once the first sync has deleted the unused block files that an earlier process may have
+    /// left.
     swept: bool,
     /// A buffer to encode one change.
     scratch: Vec<u8>,
@@ -282,14 +292,16 @@ impl History {
         Self::open_with(folder, limits, Sizes::default())
     }
 
-    /// Opens a history with other sizes. They must be those that the folder was created with.
+    /// Like [`Self::open`], with custom sizes. An existing folder must be opened with the sizes
+    /// that it was created with.
     pub fn open_with(
         folder: &Path,
         limits: HistoryLimits,
         sizes: Sizes,
     ) -> Result<Self, HistoryError> {
         match Self::opened(folder, limits, sizes) {
-            // Reading found the damage; opening again sets the folder aside.
+            // The first attempt found damage and marked the folder; the second one sets the folder
+            // aside and starts an empty history.
             Err(HistoryError::Failed { .. }) if folder::is_marked_broken(folder) => {
                 Self::opened(folder, limits, sizes)
             }
@@ -349,13 +361,14 @@ impl History {
         self.pending.lock().filling.as_ref().map(Builder::upto)
     }
 
-    /// Returns the time of the newest stored change, in milliseconds since 1970.
+    /// Returns the highest wall time in the newest block, in milliseconds since 1970, or 0 if that
+    /// block has no changes.
     pub fn newest_ms(&self) -> Option<u64> {
         self.state.read().coverage.rows().next_back().map(|row| row.newest_ms)
     }
 
     /// Buffers changes in memory. `changes` must be complete from `from` (exclusive) to `upto`.
-    /// Changes that the history has already are skipped. If it does not reach up to `from`, the
+    /// Changes that the history already has are skipped. If the history ends before `from`, the
     /// revisions in between become a gap.
     pub fn append(&self, from: Revision, upto: Revision, changes: &[Arc<Change>]) {
         self.note_gap(from, GapReason::Overflow);
@@ -394,8 +407,8 @@ impl History {
         }
     }
 
-    /// Records the reason why the revisions up to `upto` that were not appended are missing. Before
-    /// the first change of a new history nothing is missing.
+    /// Records a gap, with its reason, from the last appended revision up to `upto`. Does nothing
+    /// in a new history to which nothing has been appended yet.
     pub fn note_gap(&self, upto: Revision, reason: GapReason) {
         let mut pending = self.pending.lock();
         let Pending { closed, filling: Some(filling), filling_grew, names, .. } = &mut *pending
@@ -442,8 +455,8 @@ impl History {
         let forgotten = written.map_err(|e| self.fail(e))?;
         self.publish(&pending.names, blocks, &removed, &forgotten);
         // A crash or a lost row can leave files that no row refers to.
-        let anywhere = !pending.swept || !pending.lost.is_empty();
-        self.trim_files(anywhere).map_err(|e| self.fail(e))?;
+        let check_all = !pending.swept || !pending.lost.is_empty();
+        self.trim_files(check_all).map_err(|e| self.fail(e))?;
         pending.swept = true;
         pending.names.clear();
         pending.lost.clear();
@@ -461,18 +474,19 @@ impl History {
         !self.beyond_limits(&[], now_ms).is_empty()
     }
 
-    /// The oldest rows to remove when these blocks are added.
+    /// Returns the rows of the oldest blocks that exceed the retention limits once the `coming`
+    /// blocks are added.
     fn beyond_limits(&self, coming: &[Block], now_ms: u64) -> Vec<Arc<Row>> {
         let coverage = &self.state.read().coverage;
-        let born_after = now_ms.saturating_sub(self.limits.age_max_ms);
+        let cutoff_ms = now_ms.saturating_sub(self.limits.age_max_ms);
         let coming_from = coming.first().map(|block| block.row.from);
-        // The rows from this one on stay. The first new block may be a later version of the newest
-        // existing one, which it then replaces.
+        // Removal stops at the first new block or, without new blocks, at the newest stored one.
+        // The first new block may be a grown copy of the newest stored one, which it then replaces.
         let stays = coming_from.or(coverage.rows().next_back().map(|row| row.from));
         let mut bytes = coverage.bytes() + coming.iter().map(|block| block.row.bytes).sum::<u64>();
         let oldest = coverage.rows().take_while(|row| Some(row.from) != stays);
         let goes = oldest.take_while(|row| {
-            let goes = bytes > self.limits.bytes_max || row.newest_ms < born_after;
+            let goes = bytes > self.limits.bytes_max || row.newest_ms < cutoff_ms;
             bytes -= if goes { row.bytes } else { 0 };
             goes
         });
@@ -480,7 +494,8 @@ impl History {
     }
 
     /// Writes large blocks to files, then the rows and everything else in one sled batch; see
-    /// `store.rs`. Returns the first revisions of the gaps that were removed.
+    /// `store.rs`. Also deletes the gap records that are older than all remaining blocks, and
+    /// returns their first revisions.
     fn write(
         &self,
         pending: &Pending,
@@ -525,11 +540,11 @@ impl History {
         files.sync().map_err(failed)
     }
 
-    /// Deletes files that contain no covered block. Checks all files if `anywhere` is true,
+    /// Deletes the block files that no row refers to. Checks all files if `check_all` is true,
     /// otherwise only the oldest ones.
-    fn trim_files(&self, anywhere: bool) -> Result<(), StoreError> {
+    fn trim_files(&self, check_all: bool) -> Result<(), StoreError> {
         let file = |row: &Arc<Row>| row.location.map(|location| location.file);
-        let trimmed = if anywhere {
+        let trimmed = if check_all {
             let needed = self.state.read().coverage.rows().filter_map(file).collect();
             self.files.lock().keep(&needed)
         } else {
@@ -618,8 +633,8 @@ impl History {
         range.1 >= upto || (end == Some(range.1) && self.may_continue(range.1))
     }
 
-    /// Returns whether the history ends at this revision, so that later ones are not missing: they may
-    /// still be appended.
+    /// Returns whether no block and no gap follows this revision, so that the next revisions may
+    /// still be written.
     fn may_continue(&self, revision: Revision) -> bool {
         matches!(self.following(revision), Lookup::End)
     }
@@ -629,7 +644,7 @@ impl History {
         self.state.read().coverage.gaps()
     }
 
-    /// Returns the changes after a revision that match the interest, oldest first, and the revision
+    /// Returns the changes after `revision` that match `interest`, oldest first, and the revision
     /// up to which they are complete. Returns at most about `count` changes. More may follow even
     /// if the result is empty. Fails if the revisions directly after `revision` are missing.
     pub fn after(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
@@ -664,10 +679,10 @@ impl History {
         Ok((visible, upto))
     }
 
-    /// Returns the changes before a revision (exclusive) that match the interest, newest first, and
-    /// the revision (exclusive) down to which they are complete; 0 is the end. Returns at most
-    /// about `count` changes. More may follow even if the result is empty. Fails if the revisions
-    /// directly before `revision` are missing.
+    /// Returns the changes before `revision` (exclusive) that match `interest`, newest first, and
+    /// the revision (exclusive) down to which they are complete; 0 means that nothing older exists.
+    /// Returns at most about `count` changes. More may follow even if the result is empty. Fails if
+    /// the revisions directly before `revision` are missing.
     pub fn before(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let start = before(revision).unwrap_or_default();
@@ -721,13 +736,15 @@ impl History {
             let changes = self.changes(row);
             changes.iter().flat_map(|changes| &**changes).for_each(|change| since.take(change));
         }
-        // There is a later change even if its block is unreadable.
+        // The row shows that a change after `wall_ms` exists, so the search is over even if that
+        // block is unreadable.
         since.found |= later < rows.len();
         since
     }
 
-    /// The last revision before a wall time, in milliseconds since 1970. `None` if no stored change
-    /// is older. Wall clocks may have gone back, so changes are ordered by revision, not by time.
+    /// Returns the highest revision whose change was made before a wall time, given in milliseconds
+    /// since 1970. `None` if no stored change is that old. Wall clocks may have gone back, so this
+    /// is not always the change that is closest in time.
     pub fn revision_at(&self, wall_ms: u64) -> Option<Revision> {
         let rows: Vec<_> = {
             let state = self.state.read();
@@ -803,8 +820,9 @@ impl History {
         found.map(|decoded| decoded.changes.clone())
     }
 
-    /// Reads a block again after a failure, now with the writer locked out: it may have been
-    /// removed or rewritten meanwhile. If it is still unreadable, it becomes a gap.
+    /// Reads a block again after a failed read, this time with the writer locked out: the read may
+    /// only have failed because a concurrent sync removed or rewrote the block. If the block is
+    /// still unreadable, it becomes a gap.
     fn read_again(&self, row: &Row) -> Result<Vec<Arc<Change>>, Gap> {
         let mut pending = self.pending.lock();
         let current = {

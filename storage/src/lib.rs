@@ -1,5 +1,6 @@
-//! A node's data on disk: the Raft log, the vote and the snapshots in [`disk`], the event history in
-//! [`history`], and the [`version`]s of the state that apply publishes.
+//! A node's data on disk: the Raft log, the vote and the snapshots in [`disk`], and the event
+//! history in [`history`]. Also defines the [`version`]s of the state that the state machine
+//! publishes for readers.
 //!
 //! The state itself and everything that changes it live in `roster-registry`.
 

@@ -9,8 +9,8 @@ use roster_registry::command::{Outcome, Proposal};
 use roster_registry::names::NodeId;
 
 openraft::declare_raft_types!(
-    /// `leader_id_std` allows only one leader per term. That is needed because the commands of
-    /// former leaders are recognized by their term.
+    /// `leader_id_std` allows only one leader per term, unlike openraft's default. Roster needs
+    /// this because it recognizes the commands of a former leader by their term.
     pub TypeConfig:
         D = Proposal,
         R = Outcome,
@@ -26,7 +26,8 @@ pub struct PeerNode {
     pub peer: String,
     /// `host:port` of the API.
     pub api: String,
-    /// The id of the disk that votes for this node. A node with another disk id does not vote.
+    /// The random id of the node's data folder. A node that returns with another disk id may have
+    /// forgotten its vote, so it does not count as this member (invariant S14).
     pub disk_id: String,
 }
 

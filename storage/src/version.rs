@@ -1,4 +1,5 @@
-//! Versions of the state, which apply publishes for readers.
+//! Immutable versions of the state. The state machine publishes one for readers after each batch of
+//! entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns the first version of a new cluster, in which all these members vote. The cluster's
-    /// log continues after the revision at which the catalogue begins.
+    /// Returns the first version of a new cluster, in which all `members` vote. Its applied index
+    /// is the catalogue's `began_after` revision, so the cluster's log begins after that index.
     pub fn of_new_cluster(mut catalog: Catalog, members: BTreeMap<NodeId, PeerNode>) -> Self {
         catalog.set_voters(members.len() as u32);
         let applied = Some(LogId::new_term_index(0, catalog.clock().began_after.0));
@@ -49,7 +50,8 @@ impl Published {
         self.0.load_full()
     }
 
-    /// Reads from the latest version. Cheaper than [`Self::load`], since it counts no reference.
+    /// Reads from the latest version. Cheaper than [`Self::load`], since it does not update the
+    /// reference count.
     pub fn peek<T>(&self, read: impl FnOnce(&Version) -> T) -> T {
         read(&self.0.load())
     }
@@ -58,8 +60,8 @@ impl Published {
         self.0.store(version);
     }
 
-    /// Replaces the version and returns the previous one. Dropping that may take a while, since it
-    /// may be the last reference to a million records.
+    /// Replaces the version and returns the previous one. Dropping the result may take a while,
+    /// since it may be the last reference to a million records.
     pub(crate) fn swap(&self, version: Arc<Version>) -> Arc<Version> {
         self.0.swap(version)
     }
@@ -74,8 +76,9 @@ pub struct LoadProgress {
     pub of: u64,
 }
 
-/// Receives changes inside apply, after the new version was published and before the clients get
-/// their answers. Apply waits for these calls, so they must be quick.
+/// A listener that the state machine notifies of changes, after it has published the new version
+/// and before the clients get their answers. The calls block the state machine, so they must be
+/// quick.
 pub trait Observer: Send + Sync + 'static {
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]);
 

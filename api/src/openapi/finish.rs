@@ -34,8 +34,8 @@ fn plain_paths(document: &mut Value) {
     *paths = named;
 }
 
-/// Replaces `oneOf` with `anyOf` for untagged types, since a value may match several of them. A
-/// type that may be null stays `oneOf`.
+/// Replaces `oneOf` with `anyOf`, since a value of an untagged enum may match several variants. A
+/// nullable type keeps its `oneOf`.
 fn alternatives(value: &mut Value) {
     match value {
         Value::Object(members) => {
@@ -47,8 +47,8 @@ fn alternatives(value: &mut Value) {
             {
                 members.insert("anyOf".to_owned(), shapes);
             }
-            // utoipa also writes `int64` for unsigned numbers, which may be too large for an
-            // `int64`.
+            // utoipa labels `u64` as `int64`, which is too small for its range. Unsigned types are
+            // recognizable by their `minimum`.
             if members.get("format") == Some(&json!("int64")) && members.contains_key("minimum") {
                 members.insert("format".to_owned(), "uint64".into());
             }
@@ -75,7 +75,8 @@ fn capital(word: &str) -> String {
     first.to_uppercase() + rest
 }
 
-/// Adds the error answers that operations refer to by their codes.
+/// Defines the error responses that operations refer to. The name in each reference lists the error
+/// codes, from which the definition is built.
 fn refusals(document: &mut Value) {
     let mut named = BTreeMap::new();
     each_response(document, |_, response| {
@@ -90,7 +91,7 @@ fn refusals(document: &mut Value) {
     document["components"]["schemas"]["Code"] = all_codes();
 }
 
-/// Describes an answer with one of several codes.
+/// Builds the definition of an error response from its name, which lists its error codes.
 fn refusal(name: &str) -> Value {
     let codes: Vec<_> = codes_of(name).collect();
     let meanings: Vec<_> =
@@ -121,10 +122,10 @@ fn code_schema(codes: &[Code]) -> Value {
 }
 
 fn all_codes() -> Value {
-    let told = |code: &Code| {
+    let describe = |code: &Code| {
         format!("- `{}` ({}): {}", code.word(), code.status().as_u16(), code.meaning())
     };
-    let lines: Vec<_> = Code::ALL.iter().map(told).collect();
+    let lines: Vec<_> = Code::ALL.iter().map(describe).collect();
     let mut schema = code_schema(Code::ALL);
     schema["description"] =
         format!("The machine-readable code of an error.\n\n{}", lines.join("\n")).into();
@@ -191,8 +192,8 @@ fn limits_of_http(document: &mut Value) {
         ),
         ("431", "headers-too-large", "There are too many headers, or they are too long."),
     ];
-    for (status, name, told) in limits {
-        document["components"]["responses"][name] = json!({"description": told});
+    for (status, name, description) in limits {
+        document["components"]["responses"][name] = json!({"description": description});
         let answer = json!({"$ref": format!("#/components/responses/{name}")});
         each_operation(document, |_, operation| operation["responses"][status] = answer.clone());
     }
@@ -217,7 +218,8 @@ fn share_parameters(document: &mut Value) {
     document["components"]["parameters"] = shared.into();
 }
 
-/// Returns the name of the `n`th variant of a parameter with the same location and name.
+/// Returns the component name for a shared parameter, such as `query.app`. Different parameters
+/// with the same location and name get the suffix `n`, as in `query.app.2`.
 fn name_of(parameter: &Value, n: usize) -> String {
     let part =
         |member: &str| parameter[member].as_str().expect("a parameter has a place and a name");

@@ -1,5 +1,6 @@
-//! Parameters of operations: names in the path, query parameters and headers. Extractors are
-//! described directly; parameters that handlers read from the query by hand have a type here.
+//! Parameters of operations: names in the path, query parameters and headers. Extractor types
+//! implement `IntoParams` directly. Parameters that a handler reads by hand have no extractor, so
+//! they get a marker type here.
 
 use roster_registry::catalog::State;
 use roster_registry::events::{Kind, Reason};
@@ -70,19 +71,19 @@ parameters! {
         query("limit", limit_of_long(), "Maximum number of items on a page [default: 10,000]."),
         query("cursor", text(), "Continues after the page that returned this `next_cursor`. The cursor pins that page's revision for one minute, on the node that returned it (else 410 `compacted`)."),
     ]
-    /// Permission to go on with too few voters to survive a failure.
+    /// Allows removing a node even if too few voters remain to survive a failure.
     Shrink [
         query("shrink", flag(), "Allows fewer than three voters, so that the loss of one more node can stop the cluster."),
     ]
-    /// Permission to lose the majority.
+    /// Allows draining a node even if no majority of the voters remains available.
     Force [
         query("force", flag(), "Drains the node even if no majority of the voters remains available."),
     ]
-    /// The start of a list.
+    /// The item after which a list starts.
     After [
         query("after", reference::<Name>(), "Starts after this item, at the newest revision. Excludes `cursor`."),
     ]
-    /// The start of a list of shards.
+    /// The shard after which a list of shards starts.
     AfterShard [
         query("after", reference::<ShardText>(), "Starts after this shard, at the newest revision. Excludes `cursor`."),
     ]
@@ -108,7 +109,7 @@ parameters! {
         query("tag", several(text()), "Only instances with this tag: a metadata entry as `key=value`, or `key` if the value is empty. If repeated, with all of them."),
         query("passing", text(), "Only instances that may be called, unless `false`."),
     ]
-    /// The status that replaces the one that an instance reports for itself.
+    /// The status that overrides a Eureka instance's self-reported status.
     EurekaStatus [
         required(query("value", words(&["OUT_OF_SERVICE", "UP"]), "`UP` ends an earlier `OUT_OF_SERVICE`.")),
     ]
@@ -130,7 +131,7 @@ parameters! {
     CreatingApp [
         query("create_app", flag(), "Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`."),
     ]
-    /// The acked epoch in a heartbeat.
+    /// The ring epoch that a heartbeat acknowledges.
     Acked [
         query("acked_epoch", reference::<Number>(), "The acked epoch of the app's ring: the instance no longer uses any key that it does not own at this epoch."),
     ]
@@ -207,7 +208,7 @@ parameters! {
         query("reason", several(separated_by_commas(&Reason::WORDS).into()), "Only events with these reasons, repeated or separated by commas."),
         query("order", words(&["asc", "desc"]), "`desc` (default) returns the newest events first, `asc` the oldest."),
     ]
-    /// The start of a list of changes.
+    /// The revision after which a list of changes starts, and the wait for the first change.
     SinceIndex [
         required(query("index", reference::<Number>(), "The revision after which changes are listed.")),
         query("wait", reference::<Millis>(), "Maximum wait for the first change, at most 10m [default: 0s]."),
@@ -248,26 +249,26 @@ parameters! {
     ]
 }
 
-fn parameter(name: &str, place: ParameterIn, schema: RefOr<Schema>, told: &str) -> Parameter {
+fn parameter(name: &str, place: ParameterIn, schema: RefOr<Schema>, about: &str) -> Parameter {
     ParameterBuilder::new()
         .name(name)
         .parameter_in(place)
         .required(Required::False)
         .schema(Some(schema))
-        .description(Some(told))
+        .description(Some(about))
         .build()
 }
 
-fn query(name: &str, schema: RefOr<Schema>, told: &str) -> Parameter {
-    parameter(name, ParameterIn::Query, schema, told)
+fn query(name: &str, schema: RefOr<Schema>, about: &str) -> Parameter {
+    parameter(name, ParameterIn::Query, schema, about)
 }
 
-fn header(name: &str, schema: RefOr<Schema>, told: &str) -> Parameter {
-    parameter(name, ParameterIn::Header, schema, told)
+fn header(name: &str, schema: RefOr<Schema>, about: &str) -> Parameter {
+    parameter(name, ParameterIn::Header, schema, about)
 }
 
-fn path<T: ToSchema>(name: &str, told: &str) -> Parameter {
-    required(parameter(name, ParameterIn::Path, reference::<T>(), told))
+fn path<T: ToSchema>(name: &str, about: &str) -> Parameter {
+    required(parameter(name, ParameterIn::Path, reference::<T>(), about))
 }
 
 fn required(mut parameter: Parameter) -> Parameter {

@@ -1,5 +1,5 @@
-//! The errors of an operation: a handler's description declares them as a set of codes, next to its
-//! other answers.
+//! The errors of an operation. A handler's OpenAPI annotation declares them as a bit set of error
+//! codes, next to its successful responses.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use utoipa::openapi::{Ref, RefOr, Response};
 use crate::error::Code;
 pub(crate) use crate::error::sets::*;
 
-/// The error answers of an operation, for the list `responses` of its description. There is one
-/// answer for each HTTP status that the codes have.
+/// The error responses of an operation, for use in `responses(...)` of `#[utoipa::path]`. `CODES`
+/// is a bit set of error codes; codes with the same HTTP status share one response.
 pub(crate) enum Refused<const CODES: u64> {}
 
 /// Errors of every operation that needs a token: missing or wrong tokens, invalid parameters, and
@@ -50,8 +50,8 @@ fn responses(codes: u64) -> BTreeMap<String, RefOr<Response>> {
     of_status.into_iter().map(named).collect()
 }
 
-/// Returns the word for a code within the name of a response. The name lists all codes of the
-/// response.
+/// Returns the word that stands for a code in the name of an error response. The name consists of
+/// the words of all the response's codes, joined by dots.
 fn name(code: Code) -> &'static str {
     match code {
         Code::Invalid => "invalid",
@@ -59,7 +59,7 @@ fn name(code: Code) -> &'static str {
     }
 }
 
-/// Returns the codes of a response named by [`Refused`].
+/// Parses the name that [`Refused`] gave to an error response back into its codes.
 pub(super) fn codes_of(response: &str) -> impl Iterator<Item = Code> {
     response
         .split('.')

@@ -22,7 +22,7 @@ pub(crate) struct EventList<'a> {
     /// Null on the last page.
     #[schema(required)]
     next_cursor: Option<String>,
-    /// The first and last revision of each range in which this node has every change.
+    /// The revision ranges (first and last) for which this node's history is complete.
     covered: Vec<(u64, u64)>,
     /// The cluster's first revision. The history is complete if one range begins there.
     first_revision: u64,

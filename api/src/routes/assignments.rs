@@ -30,9 +30,9 @@ use crate::wire::assignment::{
 };
 use crate::wire::list::{SetShardList, WorkerList};
 
-/// Bytes of a log entry that are reserved for the command's other fields, such as the names of the
-/// shard set and of the worker.
-const AROUND_BYTES: usize = 4 * 1024;
+/// Bytes to reserve in each log entry for the fields other than the shards, such as the names of
+/// the shard set and of the worker.
+const OVERHEAD_BYTES: usize = 4 * 1024;
 
 /// Lists the shards of a set with their holders, in the order of their ids.
 #[utoipa::path(
@@ -89,7 +89,8 @@ async fn render_shards(page: &Page, name: &ShardSetName, with_standbys: bool) ->
     Ok(page.answer(SetShardList::new, views, next_cursor))
 }
 
-/// Returns the ids of the shards in a list, in order, beginning after `after`.
+/// Returns the sorted ids of the set's shards that match the filters in `listed`, starting after
+/// the id `after`.
 fn ids<'a>(
     catalog: &'a Catalog,
     set: &'a ShardSet,
@@ -259,9 +260,9 @@ fn worker_line<'a>(
 
 /// Reads the shards assigned to a worker, including those that it has to release.
 ///
-/// Its `epoch` can be used as the `index` of a long poll. A worker should send its `incarnation`.
-/// If another process has taken over the worker's id, the answer is then an error, and not the
-/// shards of that process.
+/// The `epoch` in the answer can be used as the `index` of a long poll. A worker should send its
+/// `incarnation`, so that it gets an error instead of another process's shards if that process has
+/// taken over its id.
 #[utoipa::path(
     get,
     path = "/v1/shard-sets/{set}/workers/{id}",
@@ -304,8 +305,8 @@ fn is_worker(set: &ShardSet, id: &InstanceId) -> Result<(), Refusal> {
     set.group.worker(id).map(|_| ()).ok_or_else(unknown)
 }
 
-/// Checks that no other process has taken over the worker's id since `incarnation`. Without
-/// `incarnation`, there is no check.
+/// Checks that `incarnation` is still the worker's current one, which means that no other process
+/// has taken over its id. Always succeeds if `incarnation` is `None`.
 fn is_current(
     catalog: &Catalog,
     set: &ShardSet,
@@ -315,9 +316,9 @@ fn is_current(
     let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
     match (catalog.instance(&key), incarnation) {
         (Some(live), Some(asked)) if live.incarnation != asked => {
-            // After a restore from a backup, the instance has a new incarnation, although no other
-            // process has replaced the worker. This error lets the worker register again, while
-            // `stale-incarnation` would tell it to stop.
+            // Restoring a backup gives every instance a new incarnation, so here the mismatch does
+            // not mean that another process took over. `stale-incarnation` would make the worker
+            // stop. Return `unknown-instance` instead, which makes it register again.
             if catalog.is_restored(live) {
                 return Err(Refusal::UnknownInstance { app: key.app, id: key.id }.into());
             }
@@ -410,7 +411,7 @@ async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody
 /// Divides shards into log entries of limited size. Returns at least one entry, which may be empty.
 fn entries(shards: impl Iterator<Item = (ShardId, Revision)>) -> Vec<Vec<(ShardId, Revision)>> {
     let mut entries = vec![Vec::new()];
-    let mut bytes = AROUND_BYTES;
+    let mut bytes = OVERHEAD_BYTES;
     for item in shards {
         let item_bytes = rmp_serde::to_vec_named(&item).map_or(COMMAND_BYTES_MAX, |b| b.len());
         match entries.last_mut() {
@@ -419,7 +420,7 @@ fn entries(shards: impl Iterator<Item = (ShardId, Revision)>) -> Vec<Vec<(ShardI
             }
             _ => {
                 entries.push(vec![item]);
-                bytes = AROUND_BYTES;
+                bytes = OVERHEAD_BYTES;
             }
         }
         bytes += item_bytes;

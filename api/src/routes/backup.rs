@@ -19,20 +19,22 @@ use crate::extract::{Params, Reading};
 use crate::openapi::refusals::{RATE_LIMITED, READ, Refused};
 use crate::state::Api;
 
-/// The size of most pieces in which a backup is sent.
+/// The size of the buffer in which a backup is collected and then sent as one piece of the body.
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// The maximum number of pieces buffered for a slow reader.
 const PIECES_AHEAD: usize = 16;
 
-/// A backup pauses, so that it takes this many times its CPU time. It thus uses 17 % of one core.
+/// The ratio of a backup's duration to its CPU time. The backup thread sleeps between pieces to
+/// keep this ratio, which limits it to 17 % of one core.
 const SLOWDOWN: u32 = 6;
 
 /// The niceness of the thread that writes a backup. Requests get the CPU first, and the backup gets
 /// about a tenth of a contended core.
 const NICE: i32 = 10;
 
-/// A backup that was held up, such as by a slow reader, shortens its pauses by at most this time.
+/// The maximum delay that a backup makes up for by sleeping less. Without this limit, a backup that
+/// had waited long for a slow reader would then run unthrottled.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
 /// Returns a backup: the whole state as one file, from which `roster serve --restore` creates a new
@@ -64,9 +66,10 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
     let slot = slot.map_err(|_| ApiError::backup_is_running())?;
     let (revision, traffic) = (version.revision(), api.options.traffic.clone());
     let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-    // Ends early if the client closes the connection.
+    // The backup thread ends early if the client closes the connection, since its writes fail.
     let write = move || {
-        // On Linux this affects only this thread. If it fails, the priority stays normal.
+        // On Linux, `nice` affects only the calling thread. If the call fails, the backup runs at
+        // normal priority.
         let _ = rustix::process::nice(NICE);
         let out = BufWriter::with_capacity(PIECE_BYTES, Pieces::new(sender));
         if write_backup(out, &version).is_ok() {
@@ -83,12 +86,13 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
     Ok(Answer::file(Body::from_stream(pieces)).at(revision))
 }
 
-/// A writer whose output is received in pieces. It pauses before each, see [`SLOWDOWN`].
+/// A writer that sends each write through a channel as one piece of the response body. It sleeps
+/// before each piece to limit its CPU use, see [`SLOWDOWN`].
 struct Pieces {
     sender: mpsc::Sender<Bytes>,
-    /// The CPU time of the writing thread until the last piece.
+    /// The CPU time that the writing thread had used when it wrote the previous piece.
     used: Duration,
-    /// The time at which the pause before the last piece was to end.
+    /// The time at which the previous piece was scheduled to be sent.
     due: Instant,
 }
 

@@ -1,5 +1,5 @@
-//! `POST /v1/instances:batch`: split into log entries of limited size, proposed one after the
-//! other.
+//! `POST /v1/instances:batch`. The handler splits a batch into log entries of limited size and
+//! proposes them one after the other.
 
 use std::collections::HashSet;
 use std::iter::repeat_n;
@@ -16,9 +16,9 @@ use crate::openapi::refusals::{BODY, ONCE, Refused, WRITE};
 use crate::state::Api;
 use crate::wire::batch::{BatchBody, BatchView, ItemFailed, ItemView, items};
 
-/// Bytes of a log entry that are reserved for the command's other fields, including the longest
-/// idempotency key.
-const AROUND_BYTES: usize = 4 * 1024;
+/// Bytes to reserve in each log entry for the fields other than the items, including the longest
+/// possible idempotency key.
+const OVERHEAD_BYTES: usize = 4 * 1024;
 
 /// Registers and deregisters up to 5,000 instances, each with its own result.
 #[utoipa::path(
@@ -59,8 +59,10 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
             key
         }));
     }
-    // The stored reply has no results for the items that were left out. If others are left out when
-    // the request is repeated, it is a different request.
+    // The reply that is stored under an idempotency key has results only for the items that were
+    // proposed, not for invalid or forbidden ones. If a retry skips different items (because the
+    // token's grants changed), the stored results would not line up with its items. Mixing the
+    // skipped positions into the digest makes such a retry count as a different request.
     if let Some(request) = &mut request {
         let left_out = keys.iter().enumerate().filter(|(_, key)| key.is_err());
         request.digest.0 = left_out
@@ -111,7 +113,7 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Comma
             None => {
                 entries.push(vec![item]);
                 keys.clear();
-                bytes = AROUND_BYTES;
+                bytes = OVERHEAD_BYTES;
             }
         }
         keys.insert(key);
@@ -127,11 +129,12 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Comma
 /// The result of an item, with the revision at which it was decided.
 type ItemResult<T> = Result<(Revision, T), ItemFailed>;
 
-/// Proposes the commands of one request one after the other. Each command comes with its number of
-/// items, and the function `results` takes their results from the reply. Returns the last revision
-/// and the result of each item. If the first command fails, the whole request fails. If a later one
-/// fails, the earlier ones have taken effect, so its error becomes the result of all remaining
-/// items.
+/// Proposes the commands of one request one after the other. Each command is paired with its number
+/// of items, and `results` extracts the items' results from a command's reply. Returns the last
+/// revision and the result of each item.
+///
+/// If the first command fails, the whole request fails. If a later one fails, the earlier ones have
+/// already taken effect, so the request succeeds and all remaining items get that error.
 pub(super) async fn propose_in_turn<T>(
     api: &Api,
     commands: Vec<(usize, Command)>,

@@ -1,4 +1,5 @@
-//! `GET /v1/changes`: the objects that changed after a revision, for polling many apps at once.
+//! `GET /v1/changes`: the objects that changed after a revision, for polling many apps with one
+//! request.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use crate::wire::event::{Changed, ChangesView};
 const CHANGED_MAX: usize = 10_000;
 
 /// Interval at which to check whether the node's watch cache has caught up with its state.
-const A_MOMENT: Duration = Duration::from_millis(5);
+const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum time that the watch cache may take to catch up. Normally it takes milliseconds.
 const LAG_MAX: Duration = Duration::from_secs(5);
@@ -45,8 +46,8 @@ pub(super) async fn changes(api: Api, mut params: Params) -> HandlerResult {
     })?;
     let wait = params.wait()?.unwrap_or_default();
     params.end()?;
-    // The answer has all changes up to the revision of this read. So with a linearizable read, it
-    // includes everything acknowledged before the request.
+    // `collect` returns at least all changes up to the revision of this read. If the read is
+    // linearizable, the answer therefore includes every write acknowledged before the request.
     reading.min_revision = reading.min_revision.max(Some(index));
     let upto = api.read(&interest, reading).await?.revision();
     let (changed, revision) = collect(&api, interest.clone(), index, upto, wait).await?;
@@ -64,7 +65,7 @@ async fn collect(
     wait: Duration,
 ) -> Result<(BTreeSet<Changed>, Revision), ApiError> {
     let deadline = Instant::now() + wait;
-    let given_up = deadline + LAG_MAX;
+    let give_up_at = deadline + LAG_MAX;
     let followed = api.registry.follow(interest.clone(), after, wait).await?;
     let mut feed = followed.map_err(|why| ApiError::not_followed(why, after))?;
     let mut changed = BTreeSet::new();
@@ -72,16 +73,17 @@ async fn collect(
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let max_wait = match (revision < upto, changed.is_empty()) {
-            // So many changes that the client is better off with a new list.
-            (true, _) if Instant::now() >= given_up && revision > after => {
+            // The feed made progress, but time ran out before it reached `upto`. With that many
+            // changes, the client is better off listing the objects again.
+            (true, _) if Instant::now() >= give_up_at && revision > after => {
                 return Err(ApiError::changes_compacted(after, revision));
             }
-            (true, _) if Instant::now() >= given_up => {
+            (true, _) if Instant::now() >= give_up_at => {
                 let detail =
                     "this node's watch cache lags behind its state; retry, or use another node";
                 return Err(ApiError::not_ready(detail));
             }
-            (true, _) => A_MOMENT,
+            (true, _) => LAG_CHECK_INTERVAL,
             (false, true) if !left.is_zero() => left,
             (false, _) => return Ok((changed, revision)),
         };
@@ -95,7 +97,7 @@ async fn collect(
                     return Err(ApiError::too_much_changed(after, CHANGED_MAX, revision));
                 }
             }
-            FeedItem::UpTo(told) => revision = revision.max(told),
+            FeedItem::UpTo(reached) => revision = revision.max(reached),
             FeedItem::Stopping(_) => {
                 let why = "this node is shutting down or its disk is full; use another one";
                 return Err(ApiError::not_ready(why));

@@ -53,8 +53,8 @@ pub(super) async fn cluster(api: Api, params: Params) -> HandlerResult {
     Ok(Answer::json(&view).read(Consistency::Stale))
 }
 
-/// Reads the cluster's load in the last day, for charts. Each node takes its own samples and forgets
-/// them when it restarts.
+/// Reads the cluster's load over the last 24 hours, for charts. Each node takes its own samples and
+/// loses them when it restarts.
 #[utoipa::path(
     get,
     path = "/v1/cluster/samples",
@@ -76,8 +76,8 @@ pub(super) async fn samples(api: Api, params: Params) -> HandlerResult {
     Ok(Answer::json(&SamplesView { samples }).read(Consistency::Stale))
 }
 
-/// Raises the cluster's level to that of its binaries, after all nodes were upgraded. Older versions
-/// cannot be members afterwards.
+/// Raises the cluster's level (the version of its commands and records) to the highest one that
+/// this binary supports. Upgrade all nodes first: older binaries cannot be members afterwards.
 #[utoipa::path(
     post,
     path = "/v1/cluster/upgrade",
@@ -107,8 +107,8 @@ pub(super) async fn upgrade(api: Api, params: Params) -> HandlerResult {
     Ok(Answer::json(&UpgradedView { level, revision: revision.0 }).at(revision))
 }
 
-/// Returns why a node prevents the cluster from rising to the level of this binary; `None` if it
-/// does not.
+/// Returns the reason why `node` blocks raising the cluster to this binary's level, or `None` if
+/// the node supports that level.
 fn outdated(node: &ClusterNode) -> Option<String> {
     let ClusterNode { id, answer, .. } = node;
     match answer {
@@ -143,7 +143,8 @@ pub(super) async fn node(api: Api, params: Params) -> HandlerResult {
     Ok(Answer::json(&NodeView::from(status)).at(applied).read(Consistency::Stale))
 }
 
-/// Returns this node's settings and the last lines of its log, for diagnoses. Works without a leader.
+/// Returns this node's settings and the last lines of its log, for troubleshooting. Works without a
+/// leader.
 #[utoipa::path(
     get,
     path = "/v1/node/diagnostics",

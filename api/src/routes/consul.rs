@@ -1,9 +1,9 @@
 //! Reads of Consul's catalogue and health checks, at the paths that its clients expect.
 //!
-//! Parameters without a meaning here (`dc`, `ns`, `near`, `cached`) are ignored. Only `filter` is
-//! refused, because a list that ignores it would have instances that the client wants to exclude.
-//! Every list has an index above 0, even if the client did not ask to wait, because several clients
-//! ignore a list without an index.
+//! Parameters that mean nothing to Roster (`dc`, `ns`, `near`, `cached`) are ignored. Only `filter`
+//! is refused, because ignoring it would return instances that the client wants to exclude. Every
+//! list has an `X-Consul-Index` above 0, even if the request is not a blocking query, because
+//! several clients discard a list without an index.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,11 +46,11 @@ const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact")
 const WAIT: Millis = Millis(5 * 60 * 1000);
 const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
-/// Minimum time between two answers to a client that waits for changes of any app. Such an answer
-/// may have tens of megabytes.
+/// Minimum duration of a blocking query over all apps. Its answer can be tens of megabytes, so a
+/// client must not get a new one after every change.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The encoded lists of each app.
+/// Caches of each app's encoded JSON, one for each kind of Consul list.
 struct ConsulLists {
     services: ListCache,
     checks: ListCache,
@@ -117,7 +117,7 @@ impl Query {
     fn of(uri: &Uri) -> Result<Self, Invalid> {
         let (mut query, mut index, mut wait) = (Self::default(), 0, WAIT);
         for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
-            // A flag without a value is set.
+            // A flag without a value, such as `?passing`, counts as true.
             let is_set = !["false", "0"].contains(&value.as_str());
             match name.as_str() {
                 "index" => {
@@ -184,7 +184,8 @@ async fn of_app(
         api.await_change(poll, interest, |event| changes_list(event, &all), known).await?;
     }
     let version = query.read(&api, Subject::from(&name)).await?;
-    // The state does not tell when a missing app was deleted, so its index is the newest revision.
+    // The state does not record when an app was deleted, so for a missing app the index is the
+    // newest revision.
     let changed = version.catalog.app(&name).map(|app| app.record.members_changed);
     let (index, here) = (changed.unwrap_or(version.revision()), api.clone());
     let list = api.run_in_background(async move {
@@ -239,7 +240,8 @@ pub(super) async fn catalog_service(api: Api, App(name): App, uri: Uri) -> Handl
     .await
 }
 
-/// Answers with one of the cached lists, for all apps together.
+/// Answers a query over all apps. `changes` selects the events that end a blocking query, `lists`
+/// selects the cache of per-app lists, and `joined` combines these lists into the body.
 async fn of_all(
     api: Api,
     uri: &Uri,
@@ -279,8 +281,8 @@ pub(super) async fn services(api: Api, uri: Uri) -> HandlerResult {
     of_all(api, &uri, changes_tags, |lists| &lists.tags, object).await
 }
 
-/// Returns whether an event may change the list of apps with their tags: an app's first or last
-/// instance, or the metadata of an instance.
+/// Returns whether an event may change the list of apps with their tags. This is the case if an
+/// instance appears or disappears, or if its metadata changes.
 fn changes_tags(event: &Event) -> bool {
     match event {
         Event::InstancePut { now, before: Some(before), .. } => {
@@ -357,9 +359,9 @@ pub(super) async fn leader(api: Api) -> Answer {
     Answer::json(&leader.map_or("", |node| &node.peer))
 }
 
-/// Returns the answer for a path of Consul that is not served here. The status is 500, because
-/// clients log the text only of answers with this status. After a 404, some clients repeat the
-/// request without a pause.
+/// Returns the error response for a Consul path that Roster does not serve, or `None` for any other
+/// path. The status is 500 because Consul clients log the response body only for that status, and
+/// some of them retry a 404 in a tight loop.
 pub(super) fn refusal(path: &str) -> Option<Response> {
     is_consul_path(path).then(|| {
         let text = format!(

@@ -1,8 +1,8 @@
 //! Eureka's REST interface, for clients that register, send heartbeats and list other instances.
 //!
-//! Clients of Eureka write app names in upper case, and get only apps with such names. So they do
-//! not find an app `pay` that Sentinel's clients have registered. The ports of its instances accept
-//! commands of Sentinel, and no requests to the service.
+//! Eureka clients write app names in upper case, and Roster shows them only apps with such names.
+//! This keeps them from finding, say, an app `pay` that Sentinel clients registered. Those
+//! instances advertise the port for Sentinel's commands, which does not serve application requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,31 +40,31 @@ use crate::state::{Api, ApiState};
 use crate::wire::eureka::{Registration, instance, status, write_xml};
 use crate::wire::sentinel::is_machine;
 
-/// The age of the oldest changes in a delta. Clients ask every 30 s.
+/// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
+/// clients fetch every 30 s to update their copy of the registry.
 const DELTA_MS: u64 = 3 * 60 * 1000;
 
-/// Reason of the overrides that Eureka's clients set.
+/// The `reason` stored in overrides set by Eureka clients, which tells them apart from others.
 const BY_EUREKA: &str = "set in Eureka";
 
-/// Time for which all clients get the same delta, although there may be newer changes. A client
-/// applies each delta to its list, so a delta that is older than the client's previous answer would
-/// undo changes. This cannot happen, because clients ask every 30 s, which is much longer than this
-/// time.
+/// Maximum age of a cached delta if there are newer changes. A client applies each delta to its own
+/// list, so a delta older than the client's previous answer would undo changes. Clients poll only
+/// every 30 s, so with this short age that cannot happen.
 const DELTA_AGE: Duration = Duration::from_secs(2);
 
-/// Time for which all clients get the same delta while nothing changes. Afterwards the delta is
-/// read again, without the changes that are older than [`DELTA_MS`] by then.
+/// Maximum age of a cached delta if nothing has changed since. The delta is then rebuilt anyway, to
+/// drop the changes that have become older than [`DELTA_MS`].
 const QUIET_DELTA_AGE: Duration = Duration::from_secs(30);
 
-/// Maximum time for reading the changes of a delta from the history, which may still be writing the
-/// newest ones.
+/// Maximum time to spend reading a delta's changes from the event history, including the wait for
+/// the newest changes to be written there.
 const HISTORY_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A hash that never equals the one that a client computes from its own list. The client then
-/// fetches the whole list.
+/// An `apps__hashcode` that never matches the one a client computes from its own list. The mismatch
+/// makes the client fetch the full list. Sent if this node cannot build a complete delta.
 const NO_HASH: &str = "INCOMPLETE";
 
-/// The API for Eureka's clients. Extracting it is an error on a node that does not serve them.
+/// An extractor like [`Api`] that rejects the request if this node's Eureka interface is off.
 pub(super) struct Eureka(Api);
 
 impl FromRequestParts<Arc<ApiState>> for Eureka {
@@ -115,7 +115,7 @@ impl Format {
         }
     }
 
-    /// Answers with encoded apps.
+    /// Wraps already encoded apps in Eureka's `applications` element.
     fn applications(self, revision: Revision, hash: &str, apps: Vec<Bytes>) -> Answer {
         match self {
             Self::Json => {
@@ -134,7 +134,8 @@ impl Format {
         }
     }
 
-    /// Encodes an app for [`joined`]. Without instances, it is left out.
+    /// Encodes an app for [`joined`]. Returns no bytes for an app without instances, which leaves
+    /// it out of the list.
     fn application(self, name: &AppName, instances: Vec<Value>) -> Bytes {
         if instances.is_empty() {
             return Bytes::new();
@@ -151,7 +152,7 @@ impl Format {
     }
 }
 
-/// The lists in both formats.
+/// The caches for Eureka's answers, in JSON and in XML.
 struct EurekaLists {
     json: EncodedLists,
     xml: EncodedLists,
@@ -185,12 +186,12 @@ impl Default for EurekaLists {
     }
 }
 
-/// The changes of the last minutes.
+/// A cached answer to `/eureka/apps/delta`: the instances that changed in the last [`DELTA_MS`].
 #[derive(Clone)]
 struct Delta {
     read_at: Instant,
     revision: Revision,
-    /// When this node first answered with this revision.
+    /// The time at which this node first built a delta at this revision.
     quiet_since: Instant,
     hash: String,
     /// The encoded apps with their changed instances.
@@ -203,8 +204,8 @@ impl Delta {
         self.read_at.elapsed() < age
     }
 
-    /// Returns the time since this node first answered with `revision`, in which nothing has
-    /// changed. Returns 0 if this delta has another revision.
+    /// Returns how long the state is known to have stayed at `revision`: the time since this node
+    /// first built a delta at that revision, or zero if this delta is of another revision.
     fn quiet(&self, revision: Revision) -> Duration {
         if self.revision == revision { self.quiet_since.elapsed() } else { Duration::ZERO }
     }
@@ -279,7 +280,7 @@ pub(super) async fn list(Eureka(api): Eureka, format: Format) -> Result<Answer, 
     applications(api, format, None).await
 }
 
-/// Lists the instances of one app, in the format of Eureka, for clients that call no others.
+/// Lists the instances of one app, in the format of Eureka, for clients that need only this app.
 ///
 /// An app that does not exist has no instances.
 #[utoipa::path(
@@ -363,14 +364,16 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
     Ok(Delta { read_at, revision, quiet_since, hash, apps })
 }
 
-/// The instances that changed, each with its last state if it was deleted, else with `None`.
+/// The instances that changed. The value is the last state of a deleted instance, and `None` for a
+/// live one.
 type Changed = BTreeMap<InstanceKey, Option<InstanceState>>;
 
-/// Returns the changes of the last [`DELTA_MS`] up to this version, or `None` if this node does not
-/// have all of them. An incomplete delta must not be sent: if one instance has replaced another,
-/// the hash stays the same, and the client would not notice the missing change. `quiet` is the time
-/// since the last change. It is added to the clock of the state, which stands still while nothing
-/// changes.
+/// Returns the changes of the last [`DELTA_MS`] up to `version`, or `None` if this node does not
+/// have all of them. An incomplete delta must not be sent: clients check their lists only by
+/// instance counts, so they would not notice that one instance has replaced another.
+///
+/// `quiet` is the time since the last change. The state's clock advances only with log entries, so
+/// `quiet` is added to it to estimate the current time.
 async fn changed(
     api: &Api,
     version: &Version,
@@ -513,7 +516,7 @@ pub(super) async fn register(
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(Command::Register(register)).await?;
-    // Clients repeat a registration that is answered with any other status.
+    // Eureka clients treat any status but 204 as a failure and register again.
     Ok(Answer::no_content().at(revision))
 }
 
@@ -558,13 +561,13 @@ pub(super) async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Ans
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(Command::Deregister(command)).await?;
-    // If this fails, the next registration with this id repeats it.
+    // An error can be ignored: the next registration with this id calls `forget_status` again.
     drop(forget_status(&api, key).await);
     Ok(Answer::empty().at(revision))
 }
 
-/// Ends the override that a client of Eureka has set for an earlier instance of this id, as Eureka
-/// does. Overrides that were set otherwise stay.
+/// Removes the override of this instance id if a Eureka client set it, because in Eureka an
+/// override ends with its instance. Overrides set through Roster's own API remain.
 async fn forget_status(api: &Api, key: InstanceKey) -> Result<(), ApiError> {
     let version = api.registry.newest();
     match version.catalog.override_of(&key) {
@@ -632,8 +635,8 @@ async fn clear(api: &Api, key: InstanceKey) -> Result<Answer, ApiError> {
 mod tests {
     use super::*;
 
-    /// Otherwise, after all services have started at the same time, each delta would stay as long
-    /// as the whole list.
+    /// If old changes stayed, then after all services had started together, every delta would
+    /// remain as large as the full list.
     #[test]
     fn old_changes_leave_a_delta_also_while_nothing_changes() {
         let (revision, minutes) = (Revision(7), Duration::from_secs(4 * 60));

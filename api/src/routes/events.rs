@@ -22,10 +22,10 @@ use crate::state::Api;
 use crate::wire::event::{HistoryView, pick, reason_word};
 use crate::wire::scalar::{Moment, parse_time};
 
-/// Number of changes read in one step.
+/// Number of changes to read from the history at a time.
 const STEP: usize = 256;
 
-/// Maximum time for one page. A search for rare events returns short pages.
+/// Time after which a page is returned even if it is not full, as in a search for rare events.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 
 /// Lists events from the history. A page may be short without being the last.
@@ -159,7 +159,8 @@ impl Page {
         Ok(())
     }
 
-    /// Reads until the page is full, the history ends, or the time is over.
+    /// Reads until the page is full, the history ends, or [`PAGE_TIME`] has passed. Returns the
+    /// position at which the next page starts, or `None` if this is the last page.
     async fn fill(&mut self, api: &Api) -> Result<Option<Next>, ApiError> {
         let started = Instant::now();
         while self.past.after < self.past.upto {

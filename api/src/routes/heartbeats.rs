@@ -1,4 +1,4 @@
-//! Heartbeats of an instance, of a session, or of many at once.
+//! Heartbeats for one instance, for one session, or for many in one request.
 
 use roster_registry::access::Level;
 use roster_registry::command::Condition;
@@ -90,9 +90,9 @@ pub(super) async fn one(
     }
 }
 
-/// Renews the session of an instance at the request of another process that could reach it. Refused
-/// if an instance of another app has the same address, because the process may have reached that
-/// instance instead.
+/// Renews the session of an instance on the word of an observer: another process that has just
+/// reached the instance at its address. Refused if an instance of another app has the same address,
+/// because the observer may have reached that one instead.
 async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) -> HandlerResult {
     api.registry.judge(|grants| grants.require(Level::Join, key.app.as_str()))?;
     let version = api.registry.newest();
@@ -144,8 +144,9 @@ pub(super) async fn session(
     renew(&api, heartbeat, acks_epochs).await
 }
 
-/// Sends a heartbeat that never registers an instance. If `acks_epochs` is true, the answer
-/// includes stable epochs.
+/// Sends a heartbeat to the leader and renders the answer. Unlike [`one`], never registers a
+/// missing instance. If `acks_epochs` is true, the answer includes each ring's stable epoch (the
+/// newest one that all its workers have acknowledged).
 pub(crate) async fn renew(api: &Api, heartbeat: Heartbeat, acks_epochs: bool) -> HandlerResult {
     let key = match &heartbeat.target {
         HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {
@@ -208,7 +209,8 @@ pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerR
     }
     let body = HeartbeatBatchBody { encoding, bytes: content.bytes.clone(), caller: None };
     if !body.begins_as_a_batch() {
-        // Parsing the body here finds the exact error, and the leader never gets the body.
+        // Normally only the leader parses the body. This one looks malformed, so parse it here to
+        // report the exact error without forwarding it.
         content.json_or_msgpack::<HeartbeatsBody>()?;
     }
     let (revision, answer) = api.registry.heartbeats(body).await?;

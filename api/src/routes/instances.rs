@@ -33,8 +33,8 @@ use crate::wire::scalar::reason;
 ///
 /// Without `session`, a live instance is updated in place and keeps its session, and a new one gets
 /// a private session that ends with it. With another `session` or with `takeover=true`, a live
-/// instance is replaced by a new incarnation. Each process should begin a new incarnation.
-/// Otherwise two processes with the same id could update one incarnation in turn, without noticing.
+/// instance is replaced by a new incarnation. A starting process should do the latter. Otherwise
+/// two processes with the same id could keep overwriting each other's record without noticing.
 #[utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}",
@@ -124,7 +124,8 @@ pub(super) async fn read(api: Api, Key(key): Key, mut params: Params) -> Handler
     }
     let version = api.read(&key, reading).await?;
     let instance = live(&version.catalog, &key)?;
-    // Stale reads must work without a leader, which alone knows the last heartbeats.
+    // Only the leader knows the time of the last heartbeat. Stale reads must work without a leader,
+    // so they do not ask for it.
     let heard = match reading.consistency {
         Consistency::Stale => None,
         Consistency::Linearizable => {
@@ -142,7 +143,7 @@ fn live<'a>(catalog: &'a Catalog, key: &InstanceKey) -> Result<&'a Arc<Instance>
     known.instances.get(id).ok_or_else(unknown)
 }
 
-/// Asks the leader for the last heartbeats, in the order of the sessions.
+/// Asks the leader for the last heartbeat of each instance. The results are in the same order.
 async fn fetch_last_heartbeats(
     api: &Api,
     instances: impl Iterator<Item = &Arc<Instance>>,
@@ -325,8 +326,9 @@ pub(super) async fn search(api: Api, params: Params) -> HandlerResult {
     render_in_background(&api, page, wanted, heartbeats).await
 }
 
-/// Renders a page in the background. The leader is asked for last heartbeats before that, since
-/// background threads must not wait for it.
+/// Renders a page on a background thread. Background threads must not wait for the leader, so if
+/// `heartbeats` is true, the work is split: find the instances in the background, fetch their last
+/// heartbeats from the leader in this task, then render in the background.
 async fn render_in_background(
     api: &Api,
     page: Page,

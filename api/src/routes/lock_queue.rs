@@ -27,22 +27,21 @@ use crate::wire::lock::{
 };
 use crate::wire::scalar::reason;
 
-/// The error for a lock request with an idempotency key. Such requests need none, since they can be
-/// repeated.
+/// The error text for a lock request that has an idempotency key. Lock requests need no key,
+/// because repeating them is harmless.
 pub(super) const REPEATABLE: &str = "is not needed: repeating the request keeps the owner's place in the queue, or its fencing_token";
 
-/// Time between the end of a waiter's connection and its removal from the queue. Proxies close
-/// connections that are silent for long. Within this time, a client can repeat its request and keep
-/// its place.
+/// Grace period between a waiter's connection closing and its removal from the queue. Proxies close
+/// idle connections, and this gives the client time to repeat its request and keep its place.
 const RESUMES_WITHIN: Duration = Duration::from_secs(2);
 
 /// Pause between attempts to remove a waiter from the queue after its client closed the connection.
 const WITHDRAWAL_PAUSE: Duration = Duration::from_millis(100);
 const WITHDRAWAL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time for which a lock request with an unknown outcome may still be on its way to the
-/// log. Until then, its withdrawal is repeated, since the request could arrive after the
-/// withdrawal.
+/// Maximum time that a lock request with an unknown outcome may still take to reach the log. A
+/// withdrawal that finds nothing in the queue may have overtaken the request, so it is retried for
+/// this long.
 const LATE_REQUEST_MAX: Duration = Duration::from_secs(2);
 
 /// The state of a lock request when its HTTP request ends.
@@ -53,7 +52,7 @@ pub(super) enum AcquireOutcome {
     Waits { at: Revision },
 }
 
-/// The fate of a waiter when its wait is over or its client closes the connection.
+/// The action to take when a waiter's `wait` time runs out or its client closes the connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterWait {
     /// The waiter leaves the queue.
@@ -63,8 +62,8 @@ pub(super) enum AfterWait {
 }
 
 impl Api {
-    /// Requests a lock, and waits until the caller gets it or leaves the queue, or until the time is
-    /// over. The error is `lock-held` if the caller leaves the queue without the lock.
+    /// Requests a lock, and waits until the caller gets it, is removed from the queue, or runs out
+    /// of `wait` time. On a timeout with [`AfterWait::Leaves`], returns the error `lock-held`.
     pub(super) async fn lock_request(
         &self,
         acquire_request: AcquireRequest,
@@ -150,7 +149,8 @@ impl Api {
             owner.map(Into::into),
         );
         params.end()?;
-        // A session that does not exist holds no lock, which is an answer and no error.
+        // A session that does not exist holds no lock, so answer `holds: false` instead of an
+        // error.
         let is_unknown = by.as_ref().is_err_and(|why| why.status() == StatusCode::NOT_FOUND);
         let by = if is_unknown { None } else { by? };
         let version = self.read(lock, reading).await?;
@@ -161,8 +161,8 @@ impl Api {
         Ok(Answer::json(&CheckView { holds, revision: version.revision().0 }))
     }
 
-    /// Reads a lock, after the wait if the request is a long poll. The error is `unknown-lock` if
-    /// it has neither holders nor waiters.
+    /// Reads a lock. A long poll first waits for the lock to change. Returns the error
+    /// `unknown-lock` if the lock has neither holders nor waiters.
     pub(super) async fn read_lock(
         &self,
         lock: &LockKey,
@@ -180,9 +180,10 @@ impl Api {
     }
 }
 
-/// The lock request of one HTTP request. This value is dropped without an answer if the client
-/// closes the connection. The owner is then removed from the queue after [`RESUMES_WITHIN`], unless
-/// it has repeated the request by then. With [`AfterWait::Stays`], it is never removed.
+/// A guard for the place that one HTTP request has in a lock's queue. If the client closes the
+/// connection, the handler is cancelled and drops this guard, which removes the owner from the
+/// queue after [`RESUMES_WITHIN`] unless the owner has repeated its request by then. With
+/// [`AfterWait::Stays`], the owner is never removed.
 struct QueueEntry {
     api: Api,
     lock: LockKey,
@@ -203,7 +204,7 @@ enum Stage {
 
 /// The immediate result of a lock request.
 enum Taken {
-    /// The owner has a place in the queue, requested at this revision.
+    /// The owner is in the queue. `asked` is the revision at which this request was applied.
     Waits {
         asked: Revision,
     },
@@ -211,8 +212,8 @@ enum Taken {
         fencing_token: Revision,
         at: Revision,
     },
-    /// The owner had been waiting because of an earlier request. This request does not wait, so it
-    /// removed the owner from the queue.
+    /// An earlier request had put the owner in the queue. This request has no `wait`, so it removed
+    /// the owner from the queue.
     GivenUp {
         at: Revision,
     },
@@ -241,8 +242,8 @@ impl QueueEntry {
         }
     }
 
-    /// Waits for the result of the proposal. Meanwhile the task is in `self.stage`, where `drop`
-    /// finds it if the client closes the connection.
+    /// Waits for the result of the proposal. The task's handle is kept in `self.stage` meanwhile,
+    /// so that `drop` can still await the result if the client closes the connection.
     async fn proposed(
         &mut self,
         proposing: JoinHandle<Result<Outcome, ApiError>>,
@@ -270,7 +271,8 @@ impl QueueEntry {
                 Left::Gone { at } => Err(self.still_held(at).await),
             },
             Err(Interrupted::Ended(why)) => Err(self.known(why)),
-            // The candidacy goes on although this node cannot follow it.
+            // This node can no longer watch the election, but the candidate stays in the queue and
+            // may still win, so the error's outcome is `unknown`.
             Err(Interrupted::Unfollowed(why)) if stays => Err(self.known(why.unknown())),
             Err(Interrupted::Unfollowed(why)) => match self.leave().await? {
                 Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
@@ -279,14 +281,14 @@ impl QueueEntry {
         }
     }
 
-    /// Records that the client gets this answer, so `drop` need not remove the owner from the
-    /// queue.
+    /// Passes `answer` through, and records that the client will learn the result, so that `drop`
+    /// does not remove the owner from the queue.
     fn known<T>(&mut self, answer: T) -> T {
         self.stage = Stage::Known;
         answer
     }
 
-    /// Waits until the owner gets the lock; `None` when the time is over.
+    /// Waits until the owner gets the lock. Returns `None` if `deadline` passes first.
     async fn wait_for_outcome(
         &self,
         asked: Revision,
@@ -325,7 +327,8 @@ impl QueueEntry {
                         after = upto;
                         break;
                     }
-                    // The owner may have got the lock in one of the missing changes.
+                    // Some changes were compacted away, and one of them may have granted the lock,
+                    // so read the state instead.
                     FeedItem::Compacted { .. } => match self.read_outcome().await? {
                         AcquireOutcome::Waits { at } => {
                             after = at;
@@ -373,8 +376,8 @@ impl QueueEntry {
             Event::LockRequestEnded { lock, lock_request, reason } => {
                 self.is_mine(lock, lock_request).then(|| Err(self.why_it_ended(reason).at(at)))
             }
-            // The end of the session needs no case of its own: the session's lock requests end
-            // before, each with its own event.
+            // `SessionEnded` needs no arm: when a session ends, each of its lock requests first
+            // gets its own `LockRequestEnded`.
             _ => None,
         };
         change.events.iter().find_map(ended)
@@ -395,8 +398,9 @@ impl QueueEntry {
         Refusal::UnknownSession(self.by.session).into()
     }
 
-    /// Leaves the queue at the end of the wait, unless the owner has got the lock meanwhile. If the
-    /// command fails, the owner may still be in the queue, and `drop` removes it after the answer.
+    /// Leaves the queue at the end of the wait, unless the owner has acquired the lock meanwhile.
+    /// If the command fails, the owner may still be in the queue, so the stage remains `Queued` and
+    /// `drop` retries the removal in the background.
     async fn leave(&mut self) -> Result<Left, ApiError> {
         let left = self.api.registry.clean_up(self.withdrawal(false)).await;
         let left = left.map_err(ApiError::unknown)?;
@@ -412,14 +416,16 @@ impl QueueEntry {
         }
     }
 
-    /// Returns the command that withdraws this lock request. It has no effect if the owner has
-    /// repeated the request since.
+    /// Returns the command that withdraws this lock request. The command has no effect if the owner
+    /// has repeated the request since. If the owner holds the lock by then, the command releases it
+    /// only if `if_acquired` is true.
     fn withdrawal(&self, if_acquired: bool) -> LeaveQueue {
         let (lock, by, last_request) = (self.lock.clone(), self.by.clone(), Some(self.request_id));
         LeaveQueue { lock, by, last_request, if_acquired, request: None }
     }
 
-    /// Creates the error `lock-held`, with the newest fencing token that this node knows.
+    /// Creates the error `lock-held`, which reports the newest fencing token that this node knows.
+    /// `ended` is the revision at which the owner left the queue.
     async fn still_held(&self, ended: Revision) -> ApiError {
         let reading = Reading { consistency: Consistency::Stale, min_revision: Some(ended) };
         let version = self.api.registry.read(&self.lock, reading).await;
@@ -439,7 +445,7 @@ enum Left {
 enum Interrupted {
     /// The lock request has ended, or the client has to repeat it on another node.
     Ended(ApiError),
-    /// This node cannot see any longer whether the owner gets the lock.
+    /// This node can no longer watch the lock, so it would not learn whether the owner gets it.
     Unfollowed(ApiError),
 }
 
@@ -480,8 +486,8 @@ impl Drop for QueueEntry {
             let mut late = false;
             if let Stage::Proposed(proposing) = stage {
                 match proposing.await {
-                    // The fencing token is older than this request: the owner already held the lock
-                    // because of another request, and may be using it.
+                    // The fencing token is older than this request, so the owner got the lock
+                    // through an earlier request and may be using it. Do not release it.
                     Ok(Ok(Outcome {
                         revision,
                         result: Ok(Reply::LockRequested { fencing_token: Some(earlier) }),

@@ -21,8 +21,9 @@ use crate::wire::lock::{
     LockChanged, LockView, ReleaseBody, ResignBody,
 };
 
-/// Defines the routes that locks and elections have in common: for each its description, the name
-/// of its handler, its operation id, and the types in which the two differ.
+/// Defines the handlers that locks and elections share: list, read, release, check and break. Each
+/// takes its doc comment, its function name, its operation id, and the types that differ between
+/// locks and elections.
 macro_rules! common_routes {
     (
         $kind:ident, $tag:literal, $unknown:ident;
@@ -178,8 +179,8 @@ common_routes! {
     resign, "resign", ResignBody;
     /// Checks whether a leader's fencing token is still the current one.
     check_election, "checkElection";
-    /// Makes the leader of an election step down, at the request of an operator. The former leader
-    /// is no candidate afterwards.
+    /// Makes the leader of an election step down, at the request of an operator. This also ends its
+    /// candidacy.
     step_down, "stepDownLeader";
 }
 
@@ -215,8 +216,8 @@ pub(super) async fn acquire(
                 AcquiredView { name: &name, fencing_token: fencing_token.0, mode, revision: at.0 };
             Ok(Answer::json(&view).at(at))
         }
-        // The leader never answers `Waits` here: a request without a wait gets no place in the
-        // queue.
+        // Should not happen: a request without a wait is never queued, and one with a wait leaves
+        // the queue when it times out.
         AcquireOutcome::Waits { at } => {
             Err(ApiError::not_ready("the lock request is undecided; try again").unknown().at(at))
         }
@@ -225,7 +226,7 @@ pub(super) async fn acquire(
 
 /// Becomes a candidate in an election, and optionally waits for the leadership.
 ///
-/// The candidacy goes on when the wait is over. It lasts until the candidate resigns or its session
+/// The candidacy continues after `wait` has run out, until the candidate resigns or its session
 /// ends.
 #[utoipa::path(
     post,

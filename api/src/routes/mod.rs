@@ -40,8 +40,8 @@ use crate::error::ApiError;
 use crate::foreign_paths::UnservedConsulPath;
 use crate::state::{Api, ApiState};
 
-/// Routes requests with any method to a handler. The OpenAPI document only describes the methods
-/// that clients use.
+/// Makes a route accept every HTTP method, by sending the undeclared ones to `handler`. The OpenAPI
+/// document still lists only the declared methods.
 fn any_method<H, T>(
     (schemas, paths, methods): UtoipaMethodRouter<Arc<ApiState>>,
     handler: H,
@@ -66,12 +66,13 @@ pub(crate) async fn unknown(State(state): State<Arc<ApiState>>, mut request: Req
     }
 }
 
-/// Answers requests with a method that their path does not have, once the token is checked.
+/// Answers 405 to a method that the path does not support. The `Api` extractor checks the token
+/// first.
 pub(crate) async fn unknown_method(_: Api) -> ApiError {
     ApiError::method_not_allowed()
 }
 
-/// Returns the router of all paths. Each route is registered together with its description.
+/// Returns the router of all paths. Each route is registered together with its OpenAPI description.
 pub(crate) fn all() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new()
         .routes(routes!(apps::list))

@@ -16,8 +16,8 @@ use crate::state::Api;
 use crate::wire::cluster::{NodeChanged, VotersBody, VotersChanged};
 use crate::wire::scalar::Integer;
 
-/// Sets how many nodes vote. The others are standbys: they have all data and serve requests. The leader
-/// chooses which nodes vote, and changes them as soon as enough have caught up.
+/// Sets how many nodes vote. The others are standbys: they have all data and serve requests. The
+/// leader picks the voters, and makes the change as soon as enough nodes have caught up.
 #[utoipa::path(
     put,
     path = "/v1/cluster/voters",
@@ -69,7 +69,7 @@ pub(super) async fn lead(api: Api, NodeNumber(node): NodeNumber, params: Params)
 
 /// Prepares a node for maintenance: it hands its leadership over, does not stand for election, and
 /// reports that it is not ready, so that load balancers send it no requests. It still votes and
-/// stores all data. A restart of the node ends this.
+/// stores all data. Restarting the node ends the maintenance.
 #[utoipa::path(
     post,
     path = "/v1/cluster/nodes/{node}/drain",
@@ -121,8 +121,8 @@ pub(super) async fn resume(
     changed(&api, node, "maintenance ended")
 }
 
-/// Removes a node from the cluster for good. A standby takes its place if it votes. The node stops, and
-/// can only return with an empty data folder.
+/// Removes a node from the cluster permanently. If it was a voter, a standby takes its place. The
+/// node stops, and can only rejoin with an empty data folder.
 #[utoipa::path(
     delete,
     path = "/v1/cluster/nodes/{node}",
@@ -145,7 +145,8 @@ pub(super) async fn remove(
     changed(&api, node, "removed")
 }
 
-/// Logs who changed the node, since the event history does not contain changes of nodes.
+/// Writes an audit log line and renders the answer. The line is needed because the event history
+/// does not record operations on nodes.
 fn changed(api: &Api, node: NodeId, what: &str) -> HandlerResult {
     api.registry.log_audit(&format!("node {node}: {what}"));
     let leader = api.registry.leader().map(|leader| leader.to_string());

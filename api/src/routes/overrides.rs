@@ -30,8 +30,8 @@ pub(super) async fn read(api: Api, Key(key): Key, mut params: Params) -> Handler
     if version.catalog.app(&key.app).is_none() {
         return Err(Refusal::UnknownApp(key.app).into());
     }
-    let word = version.catalog.override_of(&key).ok_or_else(ApiError::unknown_override)?;
-    Ok(Answer::json(&OverrideView::new(&key, word)).etag(word.revision))
+    let current = version.catalog.override_of(&key).ok_or_else(ApiError::unknown_override)?;
+    Ok(Answer::json(&OverrideView::new(&key, current)).etag(current.revision))
 }
 
 /// Overrides the state of an instance, for example to drain it.

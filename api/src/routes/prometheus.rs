@@ -20,8 +20,8 @@ use crate::wire::prometheus::TargetGroup;
 
 /// Lists the instances of an app, or of all apps, as targets for Prometheus (`http_sd_configs`).
 ///
-/// The list is complete, without pages. An app that does not exist has no targets. Without a leader,
-/// the answer comes from this node's memory.
+/// The list is complete, without pages. An app that does not exist has no targets. Without a
+/// leader, the answer comes from this node's memory.
 #[utoipa::path(
     get,
     path = "/v1/prometheus/targets",

@@ -28,14 +28,14 @@ use crate::wire::ring::{
 };
 use crate::wire::scalar::Integer;
 
-/// Number of keys that a dry run examines if none are given.
+/// Number of keys to generate for a simulation if the request has none.
 const PROBES: usize = 10_000;
 
 /// Requests with at most this many keys are answered by the thread that serves the request, larger
 /// ones in the background.
 const INLINE_KEYS_MAX: usize = 1_000;
 
-/// Number of look-ups between checks of the clock.
+/// Number of look-ups between checks of whether the task should yield or has run out of time.
 const LOOKUPS_PER_CHECK: usize = 16;
 
 /// Creates the ring of an app, or changes its settings.
@@ -146,7 +146,7 @@ fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer
 
 /// Reads the ring of an app, from which clients compute the owners of keys.
 ///
-/// Its `epoch` can be used as the `index` of a long poll.
+/// The `epoch` in the answer can be used as the `index` of a long poll.
 #[utoipa::path(
     get,
     path = "/v1/apps/{app}/ring",

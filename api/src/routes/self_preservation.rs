@@ -1,5 +1,5 @@
-//! `/v1/cluster/evictions`: slows evictions when many instances expire at once, and can be
-//! overridden by operators.
+//! `/v1/cluster/evictions`: the state of self-preservation, which slows evictions when many
+//! instances expire together, and operators' overrides of it.
 
 use roster_registry::command::{ClearEvictionOverride, Command, Reply};
 

@@ -1,11 +1,12 @@
-//! The paths of Sentinel's dashboard that its transports and its pages use. A transport is the
-//! client inside a service that sends heartbeats to the dashboard.
+//! The part of the Sentinel dashboard's HTTP API that its web pages and Sentinel's transports use.
+//! A transport is the client inside a service that sends heartbeats to the dashboard. Sentinel
+//! calls an instance a machine.
 //!
 //! A transport sends its heartbeats to a single server and does not follow redirects, so every node
-//! accepts them. Like the dashboard, Roster refuses with status 200 and a code in the body. A
-//! heartbeat only causes a Raft log entry if the machine is new or has changed. If several machines
-//! send the same address, as behind a NAT, the record stays that of one of them. Otherwise each
-//! heartbeat would change it.
+//! accepts them. Like the dashboard, Roster reports a refusal with status 200 and an error code in
+//! the body. A heartbeat only causes a Raft log entry if the machine is new or has changed. If
+//! several machines report the same address, as behind a NAT, the record keeps describing one of
+//! them. Otherwise they would overwrite it with every heartbeat.
 //!
 //! A new process can get the address of an earlier one. A restarted process gets a new incarnation
 //! if its heartbeats have the process id or start time. If the new process belongs to another app,
@@ -57,11 +58,13 @@ const HOSTNAME_UNITS_MAX: usize = 256;
 /// Maximum time for a search of the history.
 const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// An unsuccessful result, in the format of the dashboard, of its web framework, or of Roster.
+/// The failure of a request. The variants are rendered in the format of Sentinel's dashboard, of
+/// the dashboard's web framework, and of Roster, respectively.
 enum Declined {
     /// HTTP 200 with a `code` of -1 and this `msg`.
     SentinelAnswer(MachineRefusal, String),
-    /// HTTP 400, for a value that should be a number.
+    /// HTTP 400, for a value that should be a number but is not, or for a missing required
+    /// parameter.
     NotANumber,
     Error(ApiError),
 }
@@ -190,8 +193,8 @@ fn units(text: &str) -> usize {
 
 /// Registers a machine or renews its session, on behalf of a Sentinel transport.
 ///
-/// Accepts any method, and any context path before this one. Parameters in the query take precedence
-/// over those in the form.
+/// Accepts any method and any path prefix (the dashboard's context path). Parameters in the query
+/// take precedence over those in the form.
 #[utoipa::path(
     method(get, post),
     path = "/registry/machine",
@@ -240,16 +243,17 @@ fn sender_of(fields: &Fields, Origin(origin): &Origin) -> SmolStr {
 
 async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<Answer, Declined> {
     let mut machine = checked(fields, origin)?;
-    // This node's state may be stale, which is enough to detect changes.
+    // A stale read is good enough to detect whether the heartbeat differs from the record.
     let known = api.registry.read(&machine.key, AT_ONCE).await;
     let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
     let has_restarted = live.is_some_and(|live| !machine.continues(live));
-    let (beaten, answer) = send(api, &machine).await?;
+    let (answered_at, answer) = send(api, &machine).await?;
     let revision = match answer {
-        // Several machines use this address. An update would replace the record of another one.
-        Ok(renewed) if renewed.is_shared => beaten,
-        // If this node is still loading its state, it has no record to compare with the heartbeat.
-        // That is no error, since the leader has renewed the session.
+        // Several machines send heartbeats with this address. Leave the record alone, or they would
+        // keep overwriting each other's data.
+        Ok(renewed) if renewed.is_shared => answered_at,
+        // While this node is still loading its state, `known` is a `not-ready` error and there is
+        // no record to compare. The heartbeat still succeeds, since the leader renewed the session.
         Ok(_) => match (&known, live) {
             (Ok(version), Some(live)) if has_restarted => {
                 begin(api, &machine, machine.restart(version, live)).await?
@@ -257,13 +261,13 @@ async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<A
             (Ok(_), Some(live)) if !machine.is_described_by(live) => {
                 propose(api, Command::Register(machine.update(live))).await?
             }
-            (Err(why), _) if !why.is_not_ready() => return Err(why.clone().at(beaten).into()),
-            (Ok(_) | Err(_), _) => beaten,
+            (Err(why), _) if !why.is_not_ready() => return Err(why.clone().at(answered_at).into()),
+            (Ok(_) | Err(_), _) => answered_at,
         },
         Err(HeartbeatError::UnknownApp(_) | HeartbeatError::UnknownInstance) => {
             begin(api, &machine, machine.registration(api)).await?
         }
-        Err(refused) => return Err(ApiError::from(refused).at(beaten).into()),
+        Err(refused) => return Err(ApiError::from(refused).at(answered_at).into()),
     };
     Ok(success().at(revision))
 }
@@ -294,13 +298,15 @@ async fn begin(
         Command::Batch(Batch { items, request: None })
     };
     let revision = propose(api, command).await?;
-    // The registration already renewed the session; this only stores the client's `version`.
+    // The registration already renewed the session. This heartbeat only makes the leader store
+    // `machine.mark`, which the dashboard shows as `heartbeatVersion`.
     let _ = send(api, machine).await;
     Ok(revision)
 }
 
-/// Proposes a registration, alone or as the last item of a batch. It has no effect if the record
-/// was changed at the same time; the next heartbeat repeats the update if necessary.
+/// Proposes a registration, alone or as the last item of a batch. If the record was changed
+/// concurrently, the registration has no effect but counts as a success, because the next heartbeat
+/// repeats the update if it is still needed.
 async fn propose(api: &Api, command: Command) -> Result<Revision, ApiError> {
     let mut outcome = api.registry.propose(command).await?;
     if let Ok(Reply::Batch(results)) = &mut outcome.result
@@ -314,9 +320,9 @@ async fn propose(api: &Api, command: Command) -> Result<Revision, ApiError> {
     }
 }
 
-/// Returns the machines of other apps that are registered at the address of a new machine, in order
-/// to remove them. Returns none if the new machine was itself removed like this a moment ago: then
-/// both are alive, as behind a NAT, and they must not remove each other again and again.
+/// Returns batch items that remove the machines of other apps at the address of a new machine.
+/// Returns no items if the new machine was itself recently removed in this way. Both machines are
+/// then alive, as can happen behind a NAT, and would otherwise keep removing each other.
 async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
     let version = api.registry.newest();
     let others = version.catalog.apps_after(None).filter(|(name, _)| **name != machine.key.app);
@@ -335,8 +341,8 @@ async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
     others
 }
 
-/// Returns whether a machine of another app at the same address caused the removal of this one
-/// within the last TTL. Returns false if this node's history does not tell.
+/// Returns whether the machine `key` was removed within the last TTL because a machine of another
+/// app took its address. Returns false if this node's event history cannot answer that.
 async fn was_displaced(api: &Api, version: &Version, key: &InstanceKey) -> bool {
     let now_ms = version.catalog.clock().wall_ms;
     let since_ms = now_ms.saturating_sub(api.options.sentinel.ttl_ms());
@@ -368,9 +374,9 @@ impl MachineHeartbeat {
         machine_process(&live.profile) == self.process()
     }
 
-    /// Returns false if the heartbeat comes from another process than the one in the record.
-    /// Otherwise copies the process id and start time from the record if the heartbeat lacks them,
-    /// since some transports do not send them.
+    /// Returns whether the heartbeat comes from the same process as the record `live`, judging by
+    /// process id and start time. If so, copies from the record whichever of the two the heartbeat
+    /// lacks, since some transports do not send them.
     fn continues(&mut self, live: &Instance) -> bool {
         let recorded = PROCESS_KEYS.map(|key| live.profile.metadata().get(key));
         let mut pairs = self.of_process.iter().zip(recorded);
@@ -391,7 +397,7 @@ impl MachineHeartbeat {
             key: self.key.clone(),
             profile: self.profile(None).into(),
             session: None,
-            // Without a TTL that its policy allows, the app's default applies.
+            // If the app's policy forbids this TTL, pass `None` to get the app's default.
             ttl_ms: longer_ms
                 .or(Some(ttl_ms))
                 .filter(|ttl_ms| self.may_have_ttl(&api.registry.newest(), *ttl_ms)),
@@ -401,8 +407,9 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Returns a longer TTL for a machine that was evicted because its heartbeats come too rarely, if
-    /// its app allows that.
+    /// Returns a longer TTL for a machine that keeps being evicted because its heartbeat interval
+    /// is at least `ttl_ms`. Returns `None` for other machines, or if the app's policy forbids that
+    /// TTL.
     fn longer_ttl_ms(&self, api: &Api, ttl_ms: u64) -> Option<u64> {
         let rare = api.rare_heartbeats.registered(&self.key, Instant::now());
         let rare = rare.filter(|rare| rare.interval >= Duration::from_millis(ttl_ms))?;
@@ -429,8 +436,8 @@ impl MachineHeartbeat {
         })
     }
 
-    /// Returns the update of a live machine. The machine keeps its TTL, which may differ from the
-    /// one of Sentinel's machines if it was registered through Roster's own API.
+    /// Returns the command that updates a live machine. The machine keeps its TTL, which may differ
+    /// from `--sentinel-ttl`, for example if it was registered through Roster's own API.
     fn update(&self, live: &Instance) -> Register {
         Register {
             key: self.key.clone(),
@@ -443,9 +450,9 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Returns the registration of a restarted machine. The machine keeps a shared session. A
-    /// machine with a private session gets a new one with the same TTL, if its app still allows
-    /// this TTL.
+    /// Returns the command that gives a restarted machine a new incarnation. A machine on a shared
+    /// session stays on it. A machine on a private session gets a new session with the same TTL, if
+    /// its app still allows that TTL.
     fn restart(&self, version: &Version, live: &Instance) -> Register {
         let session = version.catalog.session(live.session);
         let private = session.filter(|session| session.is_private());
@@ -537,7 +544,8 @@ fn sessions_of_all(version: &Version) -> Vec<SessionId> {
     machines.map(|(_, machine)| machine.session).collect()
 }
 
-/// `heard` has the last heartbeat of each session from [`sessions_of_all`], in the same order.
+/// Renders `briefinfos.json`. `heard` has the last heartbeat of each session from
+/// [`sessions_of_all`], in the same order.
 fn render_briefs(api: &Api, version: &Version, heard: Vec<Option<LastHeartbeat>>) -> Answer {
     let settings = &api.options.sentinel;
     let mut heard = heard.into_iter();
@@ -664,7 +672,7 @@ async fn take_removal(api: &Api, name: AppName, fields: &Fields) -> Result<Answe
     Ok(answer.at(revision))
 }
 
-/// Finds a machine by its address, the only thing that the dashboard's page knows.
+/// Finds a machine by its address. The dashboard's page sends the address, not the instance id.
 fn machine_at<'a>(
     app: &'a AppEntry,
     ip: &str,

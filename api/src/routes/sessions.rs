@@ -68,8 +68,8 @@ pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
     let (reading, paging) = (params.reading()?, params.paging()?);
     params.end()?;
     let page = api.page(ListId::new("sessions", None), reading, paging).await?;
-    // The list skips private sessions one by one. Most sessions are private, so there may be a
-    // million of them.
+    // Filling even a short page can mean skipping a million private sessions one by one, so the
+    // total number of sessions decides whether to run in the background.
     if page.catalog().session_count() <= INLINE_ITEMS_MAX {
         return list_page(&page).await;
     }
@@ -83,7 +83,7 @@ async fn list_page(page: &Page) -> HandlerResult {
     let (mut last, mut next_cursor) = (None, None);
     for (id, session) in page.catalog().sessions_after(after) {
         if session.is_private() {
-            // Never an error, since the time has no limit.
+            // `maybe_yield` cannot fail here, since this timer has no time limit.
             drop(timer.maybe_yield().await);
             continue;
         }
@@ -120,7 +120,8 @@ pub(super) async fn read(api: Api, Session(session): Session, mut params: Params
     let id = api.registry.session_ids_from(Level::Read).read(&session)?;
     let interest = of_session(id);
     if let Some(poll) = poll {
-        // If the session does not exist, it has ended, so the long poll answers at once.
+        // A missing session has ended. Report that as a change newer than any `index`, so that the
+        // long poll returns immediately.
         let is_gone = |version: &Version| version.catalog.session(id).is_none();
         let known = |version: &Version, _| is_gone(version).then_some(Revision(u64::MAX));
         api.await_change(poll, interest.clone(), |_| true, known).await?;

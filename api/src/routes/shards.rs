@@ -1,4 +1,4 @@
-//! `GET /v1/shards`: the shards of all live instances, even those that no shard set has.
+//! `GET /v1/shards`: the shards of all live instances, even those that belong to no shard set.
 
 use roster_registry::command::Refusal;
 use roster_registry::names::AppName;
@@ -13,7 +13,7 @@ use crate::state::Api;
 use crate::wire::list::ShardList;
 use crate::wire::shard::ShardView;
 
-/// Lists the shards of all live instances, even those that no shard set has.
+/// Lists the shards of all live instances, even those that belong to no shard set.
 #[utoipa::path(
     get,
     path = "/v1/shards",

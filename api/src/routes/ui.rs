@@ -1,5 +1,5 @@
-//! `/ui/`: the files of the dashboard in the folder `ui`. It uses the public API like any other
-//! client.
+//! `/ui/`: serves the dashboard's files from the folder `ui`. The dashboard uses the public API
+//! like any other client.
 
 use axum::extract::Path;
 use axum::response::{IntoResponse, Response};
@@ -44,8 +44,8 @@ macro_rules! files {
     };
 }
 
-/// All files of the dashboard, which are part of the program. A request can only get these,
-/// whatever its path.
+/// All files of the dashboard, embedded in the binary. Requests are served only from this list, so
+/// no path can reach the file system.
 const FILES: &[File] = files![
     HTML "index.html",
     CSS "style.css",

@@ -24,8 +24,9 @@ use crate::state::Api;
 use crate::watch_stream::{WatchOptions, WatchStream};
 use crate::wire::event::Format;
 
-/// Default time for a node to reach the revision after which the watch begins.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Default time to wait for this node to catch up if a watch starts at a revision that the node has
+/// not applied yet.
+const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 
 /// The header in which an `EventSource` sends the last `id` when it reconnects.
 const LAST_EVENT_ID: &str = "last-event-id";
@@ -95,12 +96,12 @@ fn options(params: &mut Params, headers: &HeaderMap) -> Result<WatchOptions, Api
         from,
         restart: restart(params)?,
         reading: params.reading()?,
-        max_wait: params.wait()?.unwrap_or(PATIENCE),
+        max_wait: params.wait()?.unwrap_or(DEFAULT_WAIT),
     })
 }
 
-/// Checks the kinds of events for a parameter that only applies to one kind. `why` is the error if
-/// the request names others.
+/// Narrows `kinds` to `kind`, for a `parameter` that applies only to that kind of event. Fails with
+/// the message `why` if the request explicitly asks for other kinds.
 fn this_kind_alone(
     kinds: Kinds,
     kind: Kind,

@@ -28,7 +28,8 @@ pub(crate) struct PolicyBody {
     ttl_max: Option<Millis>,
     /// Time without instances after which the app is deleted; never if left out.
     remove_when_empty_after: Option<Millis>,
-    /// Adds the app's instances to the metrics of all nodes, as `roster_app_instances`. At most 200 apps.
+    /// Makes every node export the app's instance counts as the metric `roster_app_instances`. At
+    /// most 200 apps can enable this.
     metrics: Option<bool>,
 }
 

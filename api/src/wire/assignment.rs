@@ -41,8 +41,8 @@ pub(crate) struct SetShardView<'a> {
 }
 
 impl<'a> SetShardView<'a> {
-    /// `key` names the instance that the shard stands for, and `instance` is its record, if the
-    /// instance is live.
+    /// Creates the view. `key` names the instance that the shard stands for, and `instance` is that
+    /// instance's record if it is live.
     pub fn new(
         shard: &'a ShardId,
         key: Option<&'a InstanceKey>,
@@ -188,7 +188,7 @@ pub(crate) struct ReleasedView<'a> {
     code: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<String>,
-    /// `none`, or `unknown` if the shard may still be released.
+    /// The effect of a failed release: `none`, or `unknown` if it may still take effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<OutcomeWord>)]
     outcome: Option<&'static str>,

@@ -173,8 +173,8 @@ pub(crate) struct ItemFailed {
 }
 
 impl ItemFailed {
-    /// Converts the error of a failed log entry to that of the items in later entries. These
-    /// entries were never sent, so their items had no effect.
+    /// Adapts the error of a failed log entry for the items in the entries after it. Those entries
+    /// were never proposed, so their outcome is `none` even if that of the failed entry is unknown.
     pub fn never_sent(mut self) -> Self {
         self.outcome = "none";
         self

@@ -31,9 +31,9 @@ pub(crate) struct NodeView {
     /// State hashes at the last log indexes divisible by 1,024, oldest first.
     state_hashes: Vec<(u64, Hex)>,
     version: &'static str,
-    /// CPU time used by the process, seconds.
+    /// CPU time in seconds that the process has used.
     cpu_seconds: f64,
-    /// Resident memory of the process, bytes.
+    /// Resident memory of the process in bytes.
     memory_bytes: u64,
     /// Progress of loading the state after a start; absent once it is loaded.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,7 +89,7 @@ pub(crate) struct ClusterView<'a> {
     voters: usize,
     nodes: Vec<MemberView>,
     alarms: Vec<AlarmView>,
-    /// Where self-preservation is active or overridden; null if nowhere.
+    /// Active self-preservation and its overrides; null if there are neither.
     #[schema(required)]
     self_preservation: Option<SelfPreservationView<'a>>,
     counts: CountsView,
@@ -100,7 +100,8 @@ pub(crate) struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
-    /// `catalog` is `None` while this node has no state; all counts are zero then.
+    /// Creates the view. `catalog` is `None` until this node has loaded its state, and all counts
+    /// are then zero.
     pub fn new(
         cluster: ClusterStatus,
         catalog: Option<&'a Catalog>,
@@ -189,28 +190,30 @@ pub(crate) struct VotersBody {
     pub count: Integer<u32>,
 }
 
-/// The answer to a new number of voters.
+/// The answer to setting the number of voters.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct VotersChanged {
     pub count: u32,
     pub revision: u64,
 }
 
-/// The answer to a change of a node's part in the cluster.
+/// The answer to draining, resuming or removing a node, or to making it the leader.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct NodeChanged {
     pub node: String,
-    /// The present leader.
+    /// The current leader.
     #[schema(required)]
     pub leader: Option<String>,
 }
 
-/// TTL scaling: the percentage to which TTLs and heartbeat intervals are lengthened.
+/// The factors, in percent, by which TTLs and heartbeat intervals are scaled while there are too
+/// many heartbeats. 100 means no scaling.
 #[derive(Serialize, ToSchema)]
 struct TtlScaleView {
-    /// The percentage in answers to clients.
+    /// The factor applied to the TTLs and heartbeat intervals in answers to clients.
     advertised: u32,
-    /// The percentage by which the leader lengthens the deadlines of sessions.
+    /// The factor that the leader applies to session deadlines. Stays higher than `advertised`
+    /// while clients may still rely on an earlier, longer TTL.
     enforced: u32,
 }
 
@@ -226,7 +229,7 @@ struct MemberView {
     votes: bool,
     /// True while an operator keeps the node from leading.
     drained: bool,
-    /// True if the cluster goes on when this node stops now.
+    /// True if a majority of the voters would remain available if this node stopped now.
     may_stop: bool,
     #[schema(required)]
     commit: Option<u64>,
@@ -278,7 +281,7 @@ impl MemberView {
 struct AlarmView {
     code: String,
     since: Moment,
-    /// The cause, the place and the remedy, for people.
+    /// A human-readable description of the cause, the affected part of the cluster, and the remedy.
     detail: String,
 }
 

@@ -30,11 +30,11 @@ impl Serialize for Tags<'_> {
     }
 }
 
-/// The status of an instance in Consul's words.
+/// Returns the status of an instance's Consul health check.
 ///
-/// The check of a suspect instance passes. Instances stay suspect when many miss their heartbeats
-/// at once, which often is a fault of the network. Most Consul clients ignore instances whose check
-/// has the status `warning`, so they would send all requests to the few others.
+/// A suspect instance counts as `passing`, not as `warning`. Instances stay suspect when many miss
+/// their heartbeats together, which often means that the network failed and they are still alive.
+/// Most Consul clients skip instances with `warning`, and would overload the few that remain.
 fn status(member: &Member<'_>) -> &'static str {
     match member.state {
         State::Up | State::Suspect if member.own_status().is_none() => "passing",
@@ -42,7 +42,7 @@ fn status(member: &Member<'_>) -> &'static str {
     }
 }
 
-/// Returns whether an instance may be called.
+/// Returns whether an instance's check passes, which means that clients may send it requests.
 pub(crate) fn is_passing(member: &Member<'_>) -> bool {
     status(member) == "passing"
 }
@@ -91,7 +91,7 @@ struct Weights {
     warning: u16,
 }
 
-/// The check of an instance: whether it may be called.
+/// The health check of an instance, which tells clients whether to send it requests.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CheckEntry<'a> {
@@ -192,7 +192,7 @@ impl<'a> From<Member<'a>> for CatalogEntry<'a> {
     }
 }
 
-/// The description of a Consul agent, which clients ask for their datacentre.
+/// The description of a Consul agent. Clients read the name of their datacentre from it.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AgentSelf {

@@ -11,8 +11,9 @@ use utoipa::ToSchema;
 use super::scalar::Moment;
 use crate::error::{ApiError, Invalid};
 
-/// The body of a `PUT`: a JSON value that common parsers accept. Answers with lists and streams
-/// contain whole documents, so one that some parsers reject would make such an answer unreadable.
+/// The body of a `PUT`: a JSON value that common parsers accept. Lists and watch streams embed
+/// whole documents, so a single document that a client's parser rejects would make the entire
+/// response unreadable for that client.
 pub(crate) struct DocumentBody(String);
 
 impl DocumentBody {
@@ -184,8 +185,7 @@ mod tests {
     }
 
     proptest! {
-        /// The stored text is the shortest encoding, the same as that of serde_json, whatever the
-        /// layout.
+        /// However the input is formatted, the stored text equals serde_json's compact encoding.
         #[test]
         fn a_document_keeps_its_value_and_fits_on_one_line(value in any_json()) {
             let pretty = serde_json::to_string_pretty(&value).expect("encodes");

@@ -1,7 +1,7 @@
 //! Instances in the format of Eureka, as JSON and as XML.
 //!
-//! Eureka's clients reject a whole list because of one unknown field, status or type. So answers
-//! only have what Eureka's own server writes.
+//! Eureka's clients reject a whole list if it has a single unknown field, status or type, so
+//! answers contain only what Eureka's own server writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use super::scalar::{address, metadata_within, short_text};
 use crate::discovery::{Member, OWN_STATUS, own_status};
 use crate::error::Invalid;
 
-/// Fields of a registration that Roster has no fields for. They are stored in the payload of the
-/// instance, together with the port for TLS.
+/// Fields of a Eureka registration that Roster's instance record lacks. They are stored as JSON in
+/// the instance's payload, together with `securePort`, so that lists can return them.
 const KEPT: [&str; 7] = [
     "hostName",
     "vipAddress",
@@ -205,7 +205,7 @@ fn element_name(key: &str) -> String {
     if begins_well { name } else { format!("_{name}") }
 }
 
-/// Appends text without the characters that XML cannot have.
+/// Appends text with XML escapes, and drops the characters that XML does not allow.
 fn escape(xml: &mut String, text: &str) {
     for c in text.chars() {
         match c {

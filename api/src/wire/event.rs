@@ -69,8 +69,8 @@ pub(crate) struct EventView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     detail: Option<SmolStr>,
-    /// The token under which the change was requested. In a cluster without tokens, only the author of
-    /// a document's deletion.
+    /// The name of the token that requested the change. In a cluster without tokens, present only
+    /// for the deletion of a document, where it names the author.
     #[serde(skip_serializing_if = "Option::is_none")]
     by: Option<&'a str>,
 }
@@ -98,7 +98,7 @@ struct GrantedView<'a> {
     grants: &'a Grants,
 }
 
-/// A shard set with a deleted shard, and the worker that held it.
+/// A shard set that contained a deleted shard, and the worker that held the shard in that set.
 #[derive(Serialize, ToSchema)]
 struct HeldView<'a> {
     set: &'a str,
@@ -130,9 +130,10 @@ struct AssignmentView<'a> {
 }
 
 impl<'a> EventView<'a> {
-    /// Returns `None` only for events that clients never see. `wall_ms` is the time of the change,
-    /// `None` in the initial state. One event stands for the change of an instance and of its
-    /// shard; `kind` says which of them to describe.
+    /// Renders an event, or returns `None` if it is an internal event that clients never see.
+    /// `wall_ms` is the time of the change, or `None` in a watch's initial state. A single
+    /// `InstancePut` stands for the change of both an instance and its shard, and `kind` selects
+    /// which of the two to render.
     fn new(revision: Revision, wall_ms: Option<u64>, kind: Kind, event: &'a Event) -> Option<Self> {
         let ended = reason(event);
         let mut view = Self {
@@ -229,8 +230,8 @@ impl<'a> EventView<'a> {
         Some(view)
     }
 
-    /// Explains a change of state. `was` is the previous state, if it has changed, and `said` the
-    /// operator's reason.
+    /// Sets `detail` to an explanation of an instance's state. `was` is the previous state if the
+    /// state has changed, and `said` is the reason that the operator gave, or empty.
     fn explain_state(&mut self, state: State, was: Option<State>, said: &str) {
         if was.is_none() && said.is_empty() {
             return;
@@ -240,7 +241,8 @@ impl<'a> EventView<'a> {
         self.detail = Some(format_smolstr!("{}{was_word}{said}", state.word()));
     }
 
-    /// Encodes the object without its closing brace.
+    /// Encodes the event as JSON without the closing brace, so that [`Frames::event`] can still
+    /// append the field `more`.
     fn open(&self) -> Bytes {
         let mut bytes = serde_json::to_vec(self).unwrap_or_default();
         bytes.pop();
@@ -295,7 +297,7 @@ fn id(event: &Event, kind: Kind) -> Option<Cow<'_, str>> {
     }
 }
 
-/// An event of a change that is sent to a watcher.
+/// An event that passed a watcher's filter: its position within the change, and how it matched.
 #[derive(Clone, Copy)]
 pub(crate) struct Pick {
     pub place: NotificationPosition,
@@ -316,8 +318,8 @@ pub(crate) fn pick(notification: Notification<'_>, wanted: &Wanted) -> Option<Pi
     Some(Pick { place: notification.place, matching })
 }
 
-/// Matches an event against a filter. Returns `None` if the instance matched neither before nor
-/// after the change. Events about other objects than instances always match.
+/// Matches an event against a filter on instances. Returns `None` if the instance matched neither
+/// before nor after the change. Events about anything other than instances always match.
 pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
     let matches = |key: &InstanceKey, seen: &InstanceState| {
         wanted.matches(&key.app, &key.id, &seen.instance, seen.state.word())
@@ -337,7 +339,8 @@ pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
     }
 }
 
-/// Encodes an event without its closing brace, and returns its SSE name.
+/// Returns an event's JSON and its name in Server-Sent Events (`put` or `delete`). The JSON lacks
+/// the closing brace, so that the caller can append fields.
 pub(crate) fn open_event(change: &Change, pick: &Pick) -> Option<(Bytes, &'static str)> {
     let notification = change.notification_at(pick.place)?;
     let event = notification.event;
@@ -398,8 +401,8 @@ impl Frames {
         }
     }
 
-    /// Writes an event of a change. Only the last event of a revision has an id after which clients
-    /// can resume, so that they never miss a part of a revision. All others are marked with `more`.
+    /// Writes an event of a change. Only the `last` event of a revision gets an SSE id, so a client
+    /// that resumes from an id never misses part of a revision. The other events get `"more":true`.
     pub fn event(&mut self, open: &[u8], name: &str, revision: Revision, last: bool) {
         if last {
             self.frame(name, Id::Set(revision), open, b"}");
@@ -415,8 +418,8 @@ impl Frames {
 
     fn frame(&mut self, name: &str, id: Id, open: &[u8], end: &[u8]) {
         /// Upper bound for the text around the object, including the longest revision.
-        const AROUND: usize = 64;
-        self.bytes.reserve(open.len() + end.len() + name.len() + AROUND);
+        const OVERHEAD: usize = 64;
+        self.bytes.reserve(open.len() + end.len() + name.len() + OVERHEAD);
         if self.format == Format::Sse {
             self.bytes.put_slice(b"event: ");
             self.bytes.put_slice(name.as_bytes());
@@ -480,9 +483,9 @@ impl Mark {
         }
     }
 
-    /// Returns the revision from which a client can resume after this line. There is none until the
-    /// initial state is complete: resuming from an earlier revision would skip the rest of the
-    /// state.
+    /// Returns the effect of this marker on the revision from which a client resumes. While the
+    /// initial state is incomplete, the id is cleared: a client that resumed from a revision would
+    /// never get the rest of that state.
     fn id(&self) -> Id {
         match self {
             Self::InitialStateEnd(at) | Self::Bookmark(at) | Self::Lagging(at) | Self::Bye(at) => {

@@ -24,20 +24,20 @@ pub(crate) struct RenewedView {
     ttl: Millis,
     heartbeat_interval: Millis,
     revision: u64,
-    /// The last change of the instance's record, as far as the answering node knows. Only for
-    /// heartbeats of an instance.
+    /// The revision at which the instance's record last changed, as far as the answering node
+    /// knows. Only present for heartbeats of an instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     record_revision: Option<u64>,
-    /// Stable epochs by app. A stable epoch is one that all instances of the app have acked. Only
-    /// present if the heartbeat carried acked epochs.
+    /// The stable epoch of each app's ring: the newest epoch that all its workers have
+    /// acknowledged. Only present if the heartbeat acknowledged an epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<BTreeMap<String, u64>>)]
     stable_epochs: Option<BTreeMap<AppName, u64>>,
 }
 
 impl RenewedView {
-    /// `acks_epochs` is true if the heartbeat carried acked epochs. The answer then includes the
-    /// stable ones.
+    /// Creates the answer. It includes the rings' stable epochs only if `acks_epochs` is true,
+    /// which means that the heartbeat acknowledged an epoch.
     pub fn new(renewed: Renewed, revision: Revision, acks_epochs: bool) -> Self {
         let stable_epochs =
             renewed.stable_epochs.into_iter().map(|(app, epoch)| (app, epoch.0)).collect();
@@ -82,7 +82,7 @@ struct InstanceHeartbeat {
     /// Renews the instance only if this is its current incarnation.
     #[schema(value_type = Option<u64>)]
     incarnation: Option<Integer<u64>>,
-    /// The acked epoch of the ring of the instance's app.
+    /// The epoch of the app's ring that the instance acknowledges.
     #[schema(value_type = Option<u64>)]
     acked_epoch: Option<Integer<u64>>,
 }
@@ -112,7 +112,8 @@ pub(crate) struct HeartbeatsView {
     /// The shortest heartbeat interval of all that were renewed.
     #[schema(required)]
     pub heartbeat_interval: Option<Millis>,
-    /// Stable epochs by app, for the rings whose epochs were acked.
+    /// The newest ring epoch that all workers have acknowledged, for each app for which the request
+    /// acknowledged an epoch.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, u64>)]
     pub stable_epochs: BTreeMap<AppName, u64>,
@@ -131,7 +132,7 @@ pub(crate) struct FailedHeartbeat {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     id: Option<SmolStr>,
-    /// The current incarnation, with `stale-incarnation`.
+    /// The instance's current incarnation. Only present if `code` is `stale-incarnation`.
     #[serde(skip_serializing_if = "Option::is_none")]
     incarnation: Option<u64>,
     code: String,

@@ -52,8 +52,8 @@ pub(crate) struct InstanceBody<'a> {
     pub metadata: Option<Entries<'a>>,
     #[schema(value_type = Option<Payload>)]
     pub payload: Option<String>,
-    /// TTL of the instance. If left out, the instance gets the default TTL of its app. Excludes
-    /// `session`, which has its own TTL.
+    /// TTL of the instance. If left out, the instance gets the default TTL of its app. Cannot be
+    /// combined with `session`, because a session has its own TTL.
     pub ttl: Option<Millis>,
     /// The session that owns the instance; a private one is created if left out.
     #[schema(value_type = Option<SessionText>)]
@@ -204,8 +204,8 @@ impl<'a> RegisteredView<'a> {
             app: key.app.as_str(),
             id: key.id.as_str(),
             incarnation: registered.incarnation.0,
-            // The full id of a shared session is known to its owner and stays secret for others,
-            // who may update an instance that belongs to it.
+            // The full session id includes a secret code that proves ownership. A caller may update
+            // an instance on someone else's shared session, and then gets the id without the code.
             session: match is_own {
                 true => session_ids.full(registered.session),
                 false => format_smolstr!("{}", registered.session),
@@ -266,12 +266,13 @@ pub(crate) struct InstanceView<'a> {
     session: Text<SessionId>,
     registered_at: Moment,
     revision: u64,
-    /// The last heartbeat that the instance sent itself. Only present on request. Null if the
-    /// leader does not know the session.
+    /// The time of the last heartbeat that the instance sent itself. In lists, only present with
+    /// `heartbeats=true`. Null if the leader does not know the session, or in a stale read of a
+    /// single instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_heartbeat: Option<Option<Moment>>,
     /// True if only heartbeats with `observed=true`, which other processes send, keep the instance
-    /// registered. Present together with `last_heartbeat`.
+    /// registered. Present if `last_heartbeat` has a value.
     #[serde(skip_serializing_if = "Option::is_none")]
     observed: Option<bool>,
 }
@@ -370,7 +371,7 @@ pub(crate) fn expires_in(text: &str) -> Result<u64, Invalid> {
     if ms == 0 { Err(wrong()) } else { Ok(ms) }
 }
 
-/// The reason, the beginning and the end of an override.
+/// The reason for an override, and the times at which it was set and expires.
 #[derive(Serialize, ToSchema)]
 struct SetOverrideView<'a> {
     reason: &'a str,

@@ -70,7 +70,8 @@ impl AcquireBody {
     }
 }
 
-/// Chooses the id by which a lock request can be withdrawn.
+/// Returns a random id for a lock request. A withdrawal names this id, so that it cannot cancel a
+/// later request of the same owner.
 fn request_id() -> u64 {
     fastrand::u64(1..)
 }
@@ -106,7 +107,7 @@ impl CampaignBody {
             by: lock_owner(session_ids, &self.session, SmolStr::default())?,
             mode: Mode::Exclusive,
             value: value.into(),
-            // A candidate stays in the queue, however long this request waits.
+            // A candidate always joins the queue, even if this HTTP request does not wait.
             waits: true,
             request_id: request_id(),
         };
@@ -344,7 +345,7 @@ impl<'a> ElectionView<'a> {
         Self { candidates: candidates.collect(), ..Self::without_candidates(name, lock) }
     }
 
-    /// An election in a list.
+    /// Creates the view of an election for a list, which leaves out the candidates.
     pub fn without_candidates(name: &'a LockName, lock: &'a LockQueue) -> Self {
         let leader = lock.holders().next();
         Self {

@@ -1,5 +1,5 @@
 //! The types of JSON bodies, one file per resource. They are separate from the domain types, so
-//! that the state machine can change without the API.
+//! that the state machine can change without changing the API.
 
 pub(crate) mod app;
 pub(crate) mod assignment;

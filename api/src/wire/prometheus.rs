@@ -10,7 +10,8 @@ use utoipa::ToSchema;
 use super::scalar::Text;
 use crate::discovery::{Endpoint, Member};
 
-/// An instance as a target for Prometheus, which refuses a list with any other field.
+/// An instance as a target for Prometheus. Prometheus refuses the whole list if an item has any
+/// field besides these two.
 #[derive(Serialize, ToSchema)]
 #[schema(examples(json!({
     "targets": ["10.0.0.1:8080"], "labels": {"__meta_roster_app": "pay", "__meta_roster_id": "a"},
@@ -48,7 +49,8 @@ impl Serialize for Labels<'_> {
         ] {
             labels.serialize_entry(name, value)?;
         }
-        // A sorted map, since several metadata keys may become the same label.
+        // Several metadata keys can map to the same label name. Collecting them into a map removes
+        // the duplicates.
         let metadata: BTreeMap<_, _> =
             profile.metadata().map(|(key, value)| (label_part(key), value)).collect();
         for (key, value) in metadata {

@@ -15,10 +15,11 @@ use super::scalar::{Integer, weight};
 use crate::error::{ApiError, Invalid};
 use crate::openapi::schemas::{Name, Replicas, Seed, Weight};
 
-/// Maximum number of workers that join or leave in a dry run; more are `too-large`.
+/// Maximum number of workers that may join or leave in a simulation. Larger requests fail with
+/// `too-large`.
 pub(crate) const SIMULATED_MAX: usize = 10_000;
 
-/// Maximum number of moved keys listed; all are counted.
+/// Maximum number of moved keys that a simulation lists. The rest are only counted.
 const MOVES_MAX: usize = 1_000;
 
 /// The settings of a ring. Fields that are left out get their default values.
@@ -135,7 +136,7 @@ impl<'a> OwnerView<'a> {
 #[serde(deny_unknown_fields)]
 pub(crate) struct OwnersBody {
     pub keys: Keys,
-    /// Number of owners per key; that of the ring if left out.
+    /// Number of owners per key. Defaults to the ring's `replicas`.
     #[schema(value_type = Option<Replicas>)]
     pub replicas: Option<Integer<u64>>,
     /// Requires the ring to be at this epoch (else 409 `stale-epoch`).
@@ -215,7 +216,8 @@ struct Joiner {
 }
 
 impl SimulateBody {
-    /// Returns a copy of the ring after all changes, with departures first.
+    /// Returns a copy of the ring on which the workers in `leave` have left and then those in
+    /// `join` have joined.
     pub fn after(&self, ring: &Ring) -> Result<Ring, ApiError> {
         let leave = self.leave.as_deref().unwrap_or_default();
         let join = self.join.as_deref().unwrap_or_default();
@@ -276,7 +278,8 @@ struct WorkerShare<'a> {
     share_after: f64,
 }
 
-/// A ring and the owners of the examined keys on it.
+/// One side of a simulation (before or after the change): the ring, and the owners of the examined
+/// keys on it.
 pub(crate) struct Side<'a> {
     pub ring: &'a Ring,
     pub owners: Owners<'a>,
@@ -298,7 +301,8 @@ impl<'a> Side<'a> {
 }
 
 impl<'a> SimulatedView<'a> {
-    /// `listed` is true if the client named the keys. Only then are the moves listed.
+    /// Compares the owners before and after the change. Individual moves are listed only if
+    /// `listed` is true, which means that the client supplied the keys.
     pub fn new(keys: &'a Keys, listed: bool, before: &Side<'a>, after: &Side<'a>) -> Self {
         let owners = before.owners.each().zip(after.owners.each());
         let moves = keys.iter().zip(owners).filter_map(|(key, (from, to))| {

@@ -79,7 +79,8 @@ pub(crate) fn parse_millis(text: &str) -> Result<Millis, String> {
     u64::try_from(span.as_millis()).map(Millis).map_err(|_| "is too long".into())
 }
 
-/// Maximum wait of a long poll or for a lock; longer ones are `invalid-wait`.
+/// Maximum time that a long poll or a lock request may wait. A longer `wait` fails with
+/// `invalid-wait`.
 const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
 /// Checks a wait against its limit.
@@ -107,13 +108,13 @@ pub(crate) fn ttl(field: &'static str, named: Option<Millis>) -> Result<Option<u
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Moment(pub u64);
 
-/// Returns the wall-clock time, for display and for names that should differ between starts.
+/// Returns the wall-clock time in milliseconds since 1970.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The last time that RFC 3339 can represent, milliseconds since 1970.
+/// The latest time that RFC 3339 can represent (the end of the year 9999), in Unix milliseconds.
 const LAST_MS: u64 = 253_402_300_799_999;
 
 /// Parses a time (RFC 3339), in UTC (`Z`) or with an offset such as `+08:00`.
@@ -151,7 +152,7 @@ impl<T: fmt::Display> Serialize for Text<T> {
     }
 }
 
-/// The largest integer up to which a floating-point number is exact.
+/// 2^53 - 1. An `f64` represents every integer up to this one exactly.
 const EXACT_MAX: f64 = 9_007_199_254_740_991.0;
 
 /// An integer in a request. `5.0` is accepted as well: JSON has only one type of number, and some
@@ -192,7 +193,8 @@ impl<'de, T: TryFrom<i128>> Deserialize<'de> for Integer<T> {
     }
 }
 
-/// A value that must be a JSON object. serde alone would accept an array, field by field.
+/// A struct that must be given as a JSON object. A derived `Deserialize` would also accept an array
+/// of the field values.
 pub(crate) struct Object<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
@@ -296,7 +298,8 @@ fn is_host_name(text: &str) -> bool {
     let last = text.rsplit('.').next().unwrap_or_default();
     text.len() <= HOST_BYTES_MAX
         && text.split('.').all(is_label)
-        // A name that ends with a number, such as `10.0.0.256`, is an invalid IP address.
+        // A text whose last label is a number, such as `10.0.0.256`, is a mistyped IP address and
+        // not a host name.
         && !last.bytes().all(|byte| byte.is_ascii_digit())
 }
 

@@ -24,11 +24,12 @@ use crate::registry::{Alarm, SelfPreservationSettings};
 pub(crate) struct AlarmView {
     #[schema(value_type = EvictionScope)]
     scope: &'static str,
-    /// The node whose clients expired, with scope `node`.
+    /// The node to which the expired instances sent their heartbeats. Only present with scope
+    /// `node`.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<String>,
     since: Moment,
-    /// Instances that had expired or been evicted at the last update.
+    /// Number of instances that had expired or been evicted when this alarm was last updated.
     missing: u64,
     /// Number of all instances in the scope.
     of: u64,
@@ -46,7 +47,7 @@ impl AlarmView {
     }
 }
 
-/// Active self-preservation of all instances, of an app, or of the clients of a node.
+/// A scope in which self-preservation is active: all instances, one app, or one node's clients.
 #[derive(Serialize, ToSchema)]
 struct PreservedScopeView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,7 +79,7 @@ pub(crate) struct EvictionOverrideView<'a> {
 /// every app may be in self-preservation.
 const SHOWN_MAX: usize = 100;
 
-/// Where self-preservation is active or overridden.
+/// The scopes in which self-preservation is active, and the operators' overrides.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct SelfPreservationView<'a> {
     /// Scopes (apps, nodes, or all) in self-preservation, those with the most expired instances
@@ -188,18 +189,20 @@ impl<'a> SelfPreservationStatus<'a> {
     }
 }
 
-/// The thresholds of the node that answers.
+/// The self-preservation settings of the node that answers.
 #[derive(Serialize, ToSchema)]
 struct SettingsView {
-    /// Percentage of all instances that may expire within the window.
+    /// Percentage of all instances that may expire within `window` before self-preservation starts.
     threshold_percent: u64,
-    /// Percentage of one app's instances that may expire within the window.
+    /// Percentage of one app's instances that may expire within `window` before self-preservation
+    /// starts for that app.
     app_threshold_percent: u64,
     window: Millis,
-    /// Number of instances of one app that may expire within the window, whatever their percentage.
+    /// Number of one app's instances that may expire within `window` without starting
+    /// self-preservation, even if they exceed `app_threshold_percent`.
     min_instances: u64,
-    /// Number of instances of all apps together that may expire within the window, whatever their
-    /// percentage.
+    /// Number of instances of all apps together that may expire within `window` without starting
+    /// self-preservation, even if they exceed `threshold_percent`.
     min_instances_of_all: u64,
     evict_within: Millis,
     /// Maximum number of evictions per second outside self-preservation.

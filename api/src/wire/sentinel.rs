@@ -15,7 +15,8 @@ use crate::registry::LastHeartbeat;
 /// The metadata key that stores a machine's app type.
 pub(crate) const APP_TYPE: &str = "app_type";
 
-/// Returns true for the record of a Sentinel transport, which always has an app type.
+/// Returns whether an instance is a Sentinel machine. Sentinel's heartbeats always store an app
+/// type in the metadata, which serves as the marker.
 pub(crate) fn is_machine(instance: &Instance) -> bool {
     instance.profile.metadata().get(APP_TYPE).is_some()
 }
@@ -24,8 +25,9 @@ pub(crate) fn is_machine(instance: &Instance) -> bool {
 /// has another value for one of them, the process was restarted.
 pub(crate) const PROCESS_KEYS: [&str; 2] = ["pid", "start_time"];
 
-/// Describes the process that a machine's record belongs to, with all that Sentinel's heartbeats
-/// say about their sender. The text is compared with the description in the next heartbeat.
+/// Describes the process that a machine's record belongs to, using every field by which Sentinel's
+/// heartbeats identify their sender. Comparing this text with the one for a new heartbeat shows
+/// whether the sender has changed.
 pub fn machine_process(profile: &PackedProfile) -> SmolStr {
     let metadata = profile.metadata();
     let app_type = metadata.get(APP_TYPE).unwrap_or("0");

@@ -51,7 +51,8 @@ pub(crate) struct SessionOpened {
 }
 
 impl SessionOpened {
-    /// `session` is the full id.
+    /// Creates the answer. `session` is the full id, including the secret code that proves
+    /// ownership.
     pub fn new(session: SmolStr, ttl_ms: u64, revision: u64) -> Self {
         Self {
             session,
@@ -72,7 +73,8 @@ pub(crate) struct SessionView<'a> {
     instances: Vec<Held>,
     locks: Vec<HeldLockView<'a>>,
     elections: Vec<CandidacyView<'a>>,
-    /// Number of instances, locks and candidacies that a list does not show.
+    /// Number of instances, locks and candidacies that are left out. Only present in a list of
+    /// sessions, which shows just the first few for each session.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_off: Option<usize>,
 }
@@ -130,7 +132,7 @@ impl<'a> SessionView<'a> {
 const SHOWN_IN_LIST: usize = 10;
 
 impl<'a> SessionView<'a> {
-    /// A session in a list.
+    /// Creates the shortened view of a session for a list, see [`SHOWN_IN_LIST`].
     pub fn in_list(catalog: &'a Catalog, id: SessionId, session: &'a Session) -> Self {
         let instances = instances(catalog, id).take(SHOWN_IN_LIST);
         let lock_requests = catalog.lock_requests_of(id).take(SHOWN_IN_LIST);
@@ -162,7 +164,7 @@ pub(crate) struct SessionClosed {
     pub revision: u64,
 }
 
-/// The body of a session's heartbeat: the acked epoch of each ring that the client uses.
+/// The body of a session's heartbeat: by app, the ring epoch that the client acknowledges.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SessionHeartbeatBody {

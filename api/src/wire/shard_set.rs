@@ -18,13 +18,13 @@ use crate::error::{ApiError, Invalid};
 use crate::openapi::schemas::{Copies, Count, Name, ShortText, Weight};
 use crate::registry::{Alarm, DesiredWorkers};
 
-/// In `apps`, stands for all apps except that of the workers.
+/// The wildcard in `apps`. It stands for all apps except the workers' own app.
 const ALL: &str = "*";
 
 /// Default cooldown: `desired` only decreases after fewer workers have sufficed for this long.
 const COOLDOWN: Millis = Millis(5 * 60 * 1000);
 
-/// Maximum number of moves listed by a dry run; all are counted.
+/// Maximum number of moves that a dry run lists. The rest are only counted.
 const MOVES_MAX: usize = 10_000;
 
 /// The configuration of a shard set. Fields that are left out get their default values.
@@ -236,8 +236,7 @@ pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
     })
 }
 
-/// The desired number of workers. `desired` is a plain number for autoscalers that read nothing
-/// else.
+/// The desired number of workers, with an explanation. An autoscaler only needs to read `desired`.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct ScalingView {
     desired: u32,
@@ -255,7 +254,7 @@ pub(crate) struct ScalingView {
     history: Vec<DesiredView>,
 }
 
-/// A value of `desired`, and the time since when it held.
+/// A value of `desired`, and the time at which it took effect.
 #[derive(Serialize, ToSchema)]
 struct DesiredView {
     since: Moment,
@@ -263,7 +262,7 @@ struct DesiredView {
 }
 
 impl ScalingView {
-    /// `now_ms` is in cluster time.
+    /// Creates the view. `now_ms` is the current cluster time, not wall-clock time.
     pub fn new(
         group: &Group,
         policy: &ScalingPolicy,

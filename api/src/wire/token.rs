@@ -23,17 +23,17 @@ use crate::openapi::schemas::{Expires, Sha256Text, ShortText};
     "expires": "90days",
 })))]
 pub(crate) struct TokenBody {
-    /// Grants such as `join pay-*`: a level and a name, the beginning of names, or `*` for all. The
-    /// levels are `read`, `join`, `operate` and `admin`; each includes those before it. At most 64.
+    /// Grants such as `join pay-*`: a level, followed by a name, a name prefix with `*`, or just
+    /// `*`. The levels are `read`, `join`, `operate` and `admin`; each includes those before it. At
+    /// most 64 grants.
     #[schema(value_type = Vec<String>, max_items = 64)]
     grants: Vec<SmolStr>,
     /// The SHA-256 of the token's whole text, `rst_<name>_<secret>`. Required for a new token. For
     /// an existing token, it replaces the secret.
     #[schema(value_type = Option<Sha256Text>)]
     sha256: Option<SmolStr>,
-    /// A duration (`"90days"`) or a time after which the new secret is not valid any more. Name a
-    /// time if the request is repeated later: once the secret has expired, a duration would make it
-    /// valid again.
+    /// A duration (`"90days"`) or a time after which the new secret expires. Use a time if the
+    /// request may be repeated later: repeating it with a duration would revive an expired secret.
     #[schema(value_type = Option<Expires>)]
     expires: Option<SmolStr>,
     /// Time for which earlier secrets stay valid beside a new one [default: 0s].
@@ -158,7 +158,8 @@ impl<'a> TokenChanged<'a> {
 #[derive(Serialize, ToSchema)]
 #[schema(examples(json!({"name": "ci", "grants": ["join pay-*"]})))]
 pub(crate) struct WhoamiView {
-    /// The token's name. `local` for a caller over the admin socket, null if the node asks for no token.
+    /// The token's name. `local` for a caller over the admin socket, null if the node asks for no
+    /// token.
     #[schema(value_type = Option<String>, required)]
     name: Option<TokenName>,
     grants: Vec<String>,

@@ -74,8 +74,8 @@ impl Figure {
             Self::Register => ("register, single calls, 64 writers", 12_000.0, PER_SECOND),
             Self::RegisterBatched => ("register, 500 per call", 100_000.0, PER_SECOND),
             // With few instances, most of the memory is logs and buffers of fixed size. The goal is
-            // the memory that r-nacos needs for 100,000 instances; ZooKeeper, etcd and Consul need
-            // more.
+            // the memory per instance that r-nacos, another registry, needs with 100,000 instances;
+            // ZooKeeper, etcd and Consul need more.
             Self::MemorySmall => ("memory per instance", 2_400.0, BYTES),
             Self::Memory => ("memory per instance", 700.0, BYTES),
             Self::EvictionMedian => ("eviction after TTL, idle, p50", 60.0, MS),
@@ -187,7 +187,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// Returns `None` if the fleet is too small for the figure.
+    /// Creates the line for a figure, or returns `None` if the fleet is too small for the figure.
     pub fn new(figure: Figure, fleet: usize, results: &Measured) -> Option<Self> {
         let (what, goal, unit) = figure.facts();
         let measured = results.value(figure);

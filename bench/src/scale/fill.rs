@@ -27,7 +27,7 @@ const REST_WITHIN: Duration = Duration::from_secs(60);
 
 /// Parameters for registering a fleet.
 pub struct FillOptions {
-    /// Number of instances that a connection registers before it takes the next ones.
+    /// Number of instances per batched registration.
     pub at_once: usize,
     pub connections: usize,
 }
@@ -93,7 +93,7 @@ pub async fn memory_when_idle(servers: &Servers) -> Vec<u64> {
 }
 
 /// Waits until the servers have finished earlier work, such as the snapshot after registrations,
-/// which must not count for the next load. Gives up after [`REST_WITHIN`].
+/// whose CPU time must not count towards the next load. Gives up after [`REST_WITHIN`].
 pub async fn wait_until_idle(servers: &Servers) {
     let begun = Instant::now();
     while begun.elapsed() < REST_WITHIN {

@@ -15,7 +15,7 @@ use crate::connection::{Connection, Lines};
 use crate::scale::roster::Roster;
 use crate::scale::servers::{NODES, Servers};
 
-/// Instances that exist at the same time.
+/// Number of short-lived instances in each round of the measurement.
 const AT_ONCE: usize = 25;
 
 /// The shortest TTL that Roster accepts.
@@ -108,13 +108,13 @@ async fn note(
         let now = Instant::now();
         for number in roster.evictions(&line) {
             seen[node].lock().entry(number).or_insert(now);
-            // Sending fails if nobody waits any more, after the end of the round.
+            // Sending fails only after the round has ended, when nobody is waiting.
             let _ = woken.send(());
         }
     }
 }
 
-/// Registers an instance, sends a few heartbeats, and returns when its TTL ends.
+/// Registers an instance, sends a few heartbeats, and returns the time at which its TTL will end.
 async fn run_instance(roster: &Roster, address: &str, number: usize) -> Result<Instant, String> {
     let mut connection = Connection::open(address).await?;
     sleep(HEARTBEAT_EVERY.mul_f64(fastrand::f64())).await;

@@ -66,8 +66,8 @@ impl std::fmt::Display for Machine {
     }
 }
 
-/// Returns the type of the file system that contains a directory, by the longest mount point above
-/// it.
+/// Returns the type of the file system that contains a directory. The directory belongs to the
+/// longest mount point that is a prefix of its path.
 fn file_system(folder: &Path) -> Option<String> {
     let folder = folder.canonicalize().ok()?;
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;

@@ -1,4 +1,4 @@
-//! The metadata of the fleet's instances, written quickly.
+//! Generates the metadata of the fleet's instances, using as little CPU time as possible.
 
 /// Bytes of metadata per instance.
 pub const METADATA_BYTES: usize = 200;

@@ -21,7 +21,7 @@ const TIME_MAX: Duration = Duration::from_secs(600);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A backup, and the writes while it was made.
+/// A backup, and the write rate while it was taken.
 pub struct Backup {
     pub file: PathBuf,
     pub bytes: u64,
@@ -35,7 +35,8 @@ pub struct Backup {
 /// it.
 ///
 /// The nodes restart without periodic snapshots first. A snapshot slows writes more than a backup
-/// does, and would fall into one of the three periods by chance.
+/// does, and would distort whichever period it happened to fall into: before, during or after the
+/// backup.
 pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup, String> {
     for node in 0..NODES {
         servers.kill(node).await?;

@@ -13,14 +13,15 @@ use tokio::time::{sleep, timeout};
 use crate::connection::{Connection, Request, send};
 use crate::scale::servers::{NODES, Servers};
 
-/// Pause between an answer and the next request of each probe. The probes start at different nodes.
+/// Pause between an answer and the next request of a probe, which is a task that sends requests
+/// continuously to detect outages.
 const PROBE_EVERY: Duration = Duration::from_millis(2);
 
 /// Timeout before a probe tries the next node, since some servers never answer requests that were
 /// lost with the leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum duration of an outage; longer ones mean a failure.
+/// Maximum duration of an outage. A longer outage fails the measurement.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// Time after a leadership transfer in which outages still count as its effect.
@@ -137,8 +138,8 @@ struct Call {
     answered: Instant,
 }
 
-/// Sends requests continuously, and moves to the next node after a failure. All probes share the
-/// last successful call.
+/// Sends requests continuously, and moves to the next node after a failure. Publishes successful
+/// calls in `acknowledged`, which all probes share.
 async fn probe_steadily(
     addresses: Vec<String>,
     first: usize,
@@ -169,7 +170,7 @@ async fn probe_steadily(
     }
 }
 
-/// Times in seconds, counted from the start of a node that was killed.
+/// The recovery times of a killed node, in seconds since it was started again.
 pub struct Restart {
     /// Time until a linearizable read at the node counts all instances.
     pub counted: f64,

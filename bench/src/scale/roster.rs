@@ -1,5 +1,6 @@
-//! The requests of the benchmark. Instances have numbers. There are two kinds: the instances of the
-//! fleet stay registered, and short-lived ones stop sending heartbeats and are evicted.
+//! The requests of the benchmark. Each instance is identified by a number. There are two kinds of
+//! instances: the fleet is the large set that stays registered throughout, while short-lived
+//! instances stop sending heartbeats and are evicted.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -44,7 +45,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Sends a heartbeat for a random member of the fleet with each call.
+    /// Returns a job whose every call is a heartbeat for a random member of the fleet.
     pub fn any_heartbeat(&self) -> Job {
         let roster = self.clone();
         Arc::new(move |worker, call| roster.heartbeat(hashed(worker << 40 | call) as usize))
@@ -147,7 +148,7 @@ impl Roster {
         Request::get(format!("/v1/watch?kind=instance{apps}"))
     }
 
-    /// Returns true for the line of a watch after which no change is missed.
+    /// Returns true if this line of a watch ends the initial state, so that live changes follow.
     pub fn is_following(&self, line: &str) -> bool {
         line.contains("initial-state-end")
     }

@@ -1,9 +1,9 @@
 //! Starts, kills and restarts three server processes on this machine, and deletes their data at the
 //! end.
 //!
-//! The servers are killed when [`Servers`] is dropped. If this process dies without that, the
-//! kernel kills them, as it does when the thread that started them ends. So the main thread must
-//! start them.
+//! The servers are killed when [`Servers`] is dropped. If this process dies first, the kernel kills
+//! them. The kernel also does so when the thread that started them ends, so they must be started
+//! from the main thread.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -128,8 +128,8 @@ impl Servers {
         let mut command =
             with_defaults(&[&self.command(node), more].concat()).map_err(error_text)?;
         command.stdin(Stdio::null()).stdout(log.try_clone().map_err(error_text)?).stderr(log);
-        // Ctrl-C sends a signal to this program's whole process group. The servers have groups of
-        // their own, because this program ends them.
+        // Ctrl-C sends a signal to this program's whole process group. Each server gets its own
+        // group, so that it does not receive that signal and this program decides when it ends.
         let process = command.process_group(0).kill_on_drop(true).spawn().map_err(error_text)?;
         self.processes[node] = Some(process);
         Ok(())

@@ -1,4 +1,4 @@
-//! `roster cert show`.
+//! `roster cert show`: prints the certificates in files, or those that a running node presents.
 
 use std::fs;
 use std::net::{IpAddr, TcpStream, ToSocketAddrs};
@@ -19,7 +19,7 @@ use x509_parser::prelude::FromDer;
 use crate::output::{CommandError, print};
 use crate::table::Table;
 
-/// Limit for a connection, and for each read and write of the handshake.
+/// Timeout for connecting, and for each read and write of the TLS handshake.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]

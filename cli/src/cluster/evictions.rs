@@ -19,10 +19,10 @@ pub(super) struct Evictions {
 
 #[derive(Debug, clap::Subcommand)]
 enum EvictionsCommand {
-    /// Show whether evictions are slowed down, and all overrides
+    /// Show whether evictions are slowed down, and the overrides set by `allow` and `suspend`
     #[command(after_help = "Example: roster cluster evictions show")]
     Show(Target),
-    /// Evict expired instances at the normal rate, even after a mass expiry
+    /// Evict expired instances at the normal rate, even if many expire together
     #[command(
         after_help = "Example: roster cluster evictions allow --app pay --reason 'scaled down'"
     )]
@@ -45,8 +45,8 @@ struct SetOverride {
     /// Reason, shown to other operators
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
-    /// Duration (2h) or time (2026-11-21T20:00:00Z) after which the override ends [default: 1h for
-    /// `allow`, never for `suspend`]
+    /// Duration (2h) or time (2026-11-21T20:00:00Z) after which this override of the normal
+    /// behaviour ends [default: 1h for `allow`, never for `suspend`]
     #[arg(long, value_name = "DURATION")]
     expires: Option<String>,
     #[command(flatten)]
@@ -55,7 +55,8 @@ struct SetOverride {
 
 #[derive(Debug, clap::Args)]
 struct Clear {
-    /// App whose override is removed [default: the override for all apps]
+    /// App for which to undo `allow` or `suspend` [default: undo the one that was run without
+    /// --app]
     #[arg(long, value_name = "APP")]
     app: Option<String>,
     #[command(flatten)]
@@ -67,13 +68,14 @@ impl Evictions {
         match self.what {
             None => show(&self.target).await,
             Some(EvictionsCommand::Show(target)) => show(&target).await,
-            Some(EvictionsCommand::Allow(mut word)) => {
-                // A forgotten override would let the next network failure evict everybody at once.
-                word.expires.get_or_insert_with(|| "1h".into());
-                word.set_override("allow", "are evicted at the normal rate").await
+            Some(EvictionsCommand::Allow(mut args)) => {
+                // `allow` expires by default. If an operator forgot to clear it, the next network
+                // failure could evict all instances.
+                args.expires.get_or_insert_with(|| "1h".into());
+                args.set_override("allow", "are evicted at the normal rate").await
             }
-            Some(EvictionsCommand::Suspend(word)) => {
-                word.set_override("suspend", "are not evicted").await
+            Some(EvictionsCommand::Suspend(args)) => {
+                args.set_override("suspend", "are not evicted").await
             }
             Some(EvictionsCommand::Clear(clear)) => clear.run().await,
         }
@@ -89,7 +91,8 @@ const PATH: &str = "/v1/cluster/evictions";
 struct Status {
     settings: Settings,
     scopes: Vec<Value>,
-    /// The number of scopes in self-preservation that the node left out of `scopes`.
+    /// The number of further scopes (such as apps) with active self-preservation, which the node
+    /// omitted from `scopes`.
     #[serde(default)]
     more: u64,
     overrides: Vec<Value>,

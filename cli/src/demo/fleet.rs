@@ -24,10 +24,10 @@ pub(super) const TTL: Duration = Duration::from_secs(5);
 /// Time limit for retries. A busy machine may be without a leader for a while.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The apps of the instances.
+/// Suffixes of the names of the apps in which the demo registers its services.
 const SERVICES: [&str; 3] = ["cart", "pay", "search"];
 
-/// Zones, assigned in turn.
+/// Zones, assigned to instances round-robin.
 const ZONES: [&str; 3] = ["a", "b", "c"];
 
 /// Maximum number of concurrent registrations.
@@ -36,9 +36,9 @@ const AT_ONCE: usize = 16;
 /// Everything that the demo creates. All names start with a random prefix.
 pub(super) struct Fleet {
     name: String,
-    /// One client for each node, which asks that node first.
+    /// One client per node. Each tries its own node first and fails over to the other nodes.
     pub clients: Vec<Client>,
-    /// One client for each node, which asks only that node.
+    /// One client per node, without failover. Used to check what each node knows.
     pub nodes: Vec<Client>,
     pub work_log: Arc<WorkLog>,
     pub services: Vec<Service>,
@@ -47,7 +47,7 @@ pub(super) struct Fleet {
     pub caches: BTreeMap<String, RingMember>,
     pub services_wanted: usize,
     workers_wanted: usize,
-    /// Number of instances created so far, so that every name is unique.
+    /// Numbers of services, workers and caches created so far, used to give each a unique id.
     services_ever: usize,
     workers_ever: usize,
     caches_ever: usize,
@@ -61,7 +61,8 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Returns the name of the instance's shard. Names of the demo need no escaping.
+    /// Returns the name of the instance's shard. The demo's app names contain no `/` or `%`, so
+    /// they need no escaping.
     pub fn shard(&self) -> String {
         format!("{}/{}", self.app, self.id)
     }
@@ -145,7 +146,7 @@ impl Fleet {
         })
     }
 
-    /// Returns one of the clients. Equal numbers give the same client.
+    /// Returns the client with index `number`, modulo the number of clients.
     pub fn client(&self, number: usize) -> &Client {
         &self.clients[number % self.clients.len()]
     }
@@ -155,7 +156,7 @@ impl Fleet {
         &self.name
     }
 
-    /// Returns the apps of the instances.
+    /// Returns the names of the apps whose instances are the shards.
     pub fn services(&self) -> Vec<String> {
         SERVICES.iter().map(|service| format!("{}-{service}", self.name)).collect()
     }
@@ -271,8 +272,8 @@ impl Fleet {
         Ok(id)
     }
 
-    /// Lets the worker and the instances die. Each sends a last heartbeat, so that all of them
-    /// are silent from the same moment.
+    /// Simulates a crash of the worker and the instances by stopping their heartbeats. Sends one
+    /// last heartbeat for each, so that all their TTLs start at the same moment.
     pub async fn kill(&mut self, worker: &str, instances: &[String]) -> Result<(), Error> {
         drop(self.workers.remove(worker));
         let doomed = |instance: &Service| instances.contains(&instance.shard());
@@ -307,7 +308,7 @@ impl Fleet {
         Ok((holders, pending))
     }
 
-    /// Returns the shards of all instances that one node knows.
+    /// Returns the shard names of all service instances in this node's local state (a stale read).
     pub async fn known_at(&self, node: &Client) -> Result<BTreeSet<String>, Error> {
         let mut known = BTreeSet::new();
         for app in self.services() {
@@ -325,10 +326,11 @@ impl Fleet {
         self.client(0).send(call).await?.json()
     }
 
-    /// Stops all instances and deletes everything that was created. The error names what is left.
+    /// Stops all instances and deletes everything that the demo created. The error lists what could
+    /// not be deleted.
     pub async fn clean_up(mut self) -> Result<(), String> {
-        // All workers leave at the same time, since each waits for a timeout if the cluster is
-        // down. Instances that do not deregister are deleted with their apps.
+        // Let the workers leave concurrently: if the cluster is down, each one waits for a timeout.
+        // Services and caches do not deregister; they are deleted with their apps.
         let leaving = std::mem::take(&mut self.workers).into_values().map(ShardWorker::leave);
         drop(futures::future::join_all(leaving).await);
         self.services.clear();

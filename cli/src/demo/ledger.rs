@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The holder of each shard.
 pub(super) type Holders = BTreeMap<String, String>;
 
-/// Two assignments to compare. Shards that are not in both of them are ignored.
+/// Two assignments to compare. Shards that are only in `before` were deleted and do not count as
+/// moved.
 pub(super) struct Ledger<'a> {
     pub before: &'a Holders,
     pub after: &'a Holders,

@@ -2,7 +2,7 @@
 //! in waves, the number of workers follows the scaling signal, a ring changes, and instances are
 //! drained.
 //!
-//! If a call fails, the error is printed and the demo goes on. So users can kill a node and see
+//! If a call fails, the demo prints the error and continues, so that users can kill a node and see
 //! what happens.
 
 use std::time::{Duration, Instant};
@@ -20,10 +20,11 @@ const WAVE: f64 = 0.4;
 /// Time in which the number of instances goes up and down once.
 const WAVE_EVERY: Duration = Duration::from_secs(120);
 
-/// One change registers or deregisters at most the requested number of instances divided by this.
+/// Divisor that limits the size of one change: a change registers or deregisters at most
+/// `--instances / TOGETHER` instances, or one if that is zero.
 const TOGETHER: usize = 25;
 
-/// Maximum number of instances that die at once.
+/// Maximum number of instances that die in one change.
 const DIE_TOGETHER: usize = 3;
 
 /// Maximum number of deaths within [`DEATHS_WITHIN`]. If more than 10 instances of one app expired,
@@ -78,8 +79,8 @@ impl<'a> Life<'a> {
             chance: fastrand::Rng::with_seed(change_rate.seed),
             begun: Instant::now(),
             drained: Vec::new(),
-            // Let no instance die in the first minute, because some have just died in the scripted
-            // part.
+            // Start with the limit used up, so that nothing dies in the first minute. Some
+            // instances have just died in the scripted part.
             deaths: vec![Instant::now(); DEATHS_MAX],
             happened: 0,
         }
@@ -193,8 +194,8 @@ impl<'a> Life<'a> {
         Ok(format!("{} died: no more heartbeats, eviction in {ttl} s", named(&dead)))
     }
 
-    /// Starts or stops a worker as the scaling signal recommends. If the number of workers is
-    /// right, one dies.
+    /// Starts or stops a worker to match the number that the shard set recommends. If the number
+    /// already matches, simulates the crash of a random worker instead.
     async fn scale_workers(&mut self) -> Result<String, Error> {
         let scaling = self.fleet.scaling().await?;
         let wanted = scaling["desired"].as_u64().unwrap_or(0) as usize;
@@ -311,7 +312,7 @@ fn override_of(app: &str, id: &str) -> Result<String, Error> {
     path(&["v1", "apps", app, "instances", id, "override"])
 }
 
-/// Names a single instance, or counts several.
+/// Returns "instance ID" for a single instance, otherwise "N instances".
 fn named(instances: &[Service]) -> String {
     match instances {
         [one] => format!("instance {}", one.id),

@@ -25,9 +25,10 @@ pub(super) struct Story<'a> {
     fleet: &'a mut Fleet,
 }
 
-/// The state after the deaths.
+/// The observations after the simulated crash of a worker and some instances.
 struct After {
-    /// Time from the last heartbeats of the dead until other workers worked on all shards.
+    /// Time from the last heartbeats of the crashed worker and instances until the surviving
+    /// workers were working on all remaining shards.
     covered: Duration,
     holders: Holders,
     /// Deletions of shards reported by a watch.

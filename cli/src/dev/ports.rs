@@ -1,6 +1,6 @@
-//! Chooses the ports of `roster dev`. The ports are checked before any node starts. A node whose
-//! port is in use would exit, and this command could take a node of another cluster on that port
-//! for its own.
+//! Chooses the ports of `roster dev`, and checks that they are free before any node starts. A node
+//! whose port is in use would exit, and `roster dev` could mistake another cluster's node on that
+//! port for its own.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
@@ -9,7 +9,8 @@ use std::path::Path;
 
 use crate::output::CommandError;
 
-/// Range for free ports, below those that systems use for outgoing connections.
+/// Range in which to search for free ports. It lies below the ephemeral ports that the OS assigns
+/// to outgoing connections.
 const RANGE: Range<u16> = 20_000..32_000;
 
 const TRIES: usize = 100;
@@ -38,8 +39,8 @@ impl Ports {
         Ok(())
     }
 
-    /// Chooses ports for this number of nodes. 0 in `asked` means any free ports. No other process
-    /// uses the returned ports at this moment.
+    /// Chooses ports for `nodes` nodes. A 0 in `asked` means any free ports. The returned ports
+    /// were free when checked, but are not reserved.
     ///
     /// # Errors
     /// [`CommandError::Usage`] for impossible ports; [`CommandError::Failed`] if one of them is in
@@ -66,7 +67,8 @@ impl Ports {
     }
 }
 
-/// Returns the ports that start with the one given by a flag; an empty range for 0.
+/// Returns `nodes` consecutive ports starting at `first`, or an empty range if `first` is 0. `flag`
+/// names the option in error messages.
 #[expect(clippy::reversed_empty_ranges, reason = "it is empty")]
 fn row(flag: &str, first: u16, nodes: u16) -> Result<RangeInclusive<u16>, CommandError> {
     if first == 0 {

@@ -26,7 +26,7 @@ use crate::session::report_heartbeats;
 use crate::shutdown;
 use crate::table::word;
 
-/// Maximum number of items per batch, the limit of the nodes.
+/// Maximum number of items per batch. The nodes refuse larger batches.
 const ITEMS_MAX: usize = 5_000;
 
 /// Maximum size of a batch in bytes, below the nodes' default limit for requests.
@@ -78,21 +78,23 @@ pub(super) struct Register {
     /// app]
     #[arg(long, value_name = "DURATION", conflicts_with = "session")]
     ttl: Option<Span>,
-    /// Session that keeps the instance registered [default: a new one]
+    /// Existing session (see `roster session`) whose heartbeats keep the instance registered
+    /// [default: a new session for this instance]
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// Replace a live instance with the same id; implied by --keep
+    /// If the id is already registered, end that registration and start a new one instead of
+    /// updating it; implied by --keep
     #[arg(long, conflicts_with = "create_only")]
     takeover: bool,
     /// Fail if the instance exists already
     #[arg(long)]
     create_only: bool,
-    /// Fail if the app does not exist
+    /// Fail if the app does not exist, instead of creating it
     #[arg(long)]
     known_app: bool,
     /// Send heartbeats until Ctrl-C, then deregister the instance. Exits with code 4 if another
-    /// process takes over the id; do not restart the command then, or the two processes replace
-    /// each other again and again
+    /// process takes over the id; do not restart the command then, or the two processes will keep
+    /// replacing each other
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
@@ -111,14 +113,15 @@ pub(super) struct Deregister {
     /// standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["app", "id", "reason", "incarnation"])]
     file: Option<PathBuf>,
-    /// Deregister only this incarnation, never a newer registration
+    /// Deregister only this incarnation (the number that `register` printed), never a newer
+    /// registration of the same id
     #[arg(long, value_name = "REVISION")]
     incarnation: Option<Incarnation>,
-    /// Reason, which marks this as an operator's action; without it, the instance counts as having
-    /// left itself
+    /// Reason, which records the removal as an operator's action; without it, the history shows
+    /// that the instance deregistered itself
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation of --file
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -314,8 +317,8 @@ impl Deregister {
     async fn deregister_all(&self, file: &Path) -> Result<(), CommandError> {
         confirm(self.yes, &format!("deregister all instances in {}", file.display()))?;
         let client = self.target.client()?;
-        // The file may be the one that was used for registering, so all fields but the names are
-        // ignored.
+        // Drop all fields except those that identify the instance, so that the file that was used
+        // for registering also works here.
         let complete = |item: &mut Map<String, Value>| {
             item.retain(|key, _| ["app", "id", "incarnation"].contains(&key.as_str()));
             item.insert("op".into(), "deregister".into());
@@ -428,7 +431,8 @@ impl<'a> Batches<'a> {
         Ok(())
     }
 
-    /// Returns the number of the first line that was not sent, or `read` if all lines were sent.
+    /// Returns the number of the first line that has not been sent. If no lines are queued, this is
+    /// `read`, the number of the line being read.
     fn first_waiting(&self, read: u64) -> u64 {
         self.items.first().map_or(read, |item| item.line)
     }

@@ -131,8 +131,8 @@ impl Frame<'_> {
     /// Divides the height among the sections. Each section gets at least one row, even if the
     /// terminal is too small and the last lines are cut off.
     fn rows(&self, height: usize) -> [usize; Part::ALL.len()] {
-        // Apps and shard sets have a blank line, a title and a header each, events no header; the
-        // last line shows the keys.
+        // Count the lines that are not section rows: 3 each for apps and shard sets (blank line,
+        // title, header), 2 for events (no header), and 1 for the key help.
         let others = self.head().len() + self.nodes().len() + 3 + 3 + 2 + 1;
         let left = height.saturating_sub(others);
         let sets = self.reading.count(Part::Sets).min(left / 4).max(1);

@@ -17,8 +17,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const APPS_MAX: usize = 10_000;
 const SETS_MAX: usize = 500;
 
-/// Events read per poll, newest first. This also limits the changes of an app that one poll can
-/// count.
+/// Maximum number of events read per poll, newest first. If more events occur between two polls,
+/// the apps' change counts are too low.
 const EVENTS_MAX: usize = 200;
 
 /// Maximum number of revisions whose state hashes are kept, to compare those of different nodes.
@@ -175,8 +175,8 @@ pub(super) struct Poller {
 
 impl Poller {
     pub fn of(connection: &Connection) -> Result<Self, Error> {
-        // Check the list of addresses as a whole first. Each client below gets only one address and
-        // would not notice all errors in the list.
+        // Create and drop a client to validate the whole address list. The clients below get one
+        // address each, so they would miss errors that concern the list as a whole.
         connection.client()?;
         let options = Options {
             call_timeout: NODE_TIMEOUT,
@@ -259,8 +259,8 @@ impl Poller {
         }
     }
 
-    /// Compares hashes, including earlier ones, since nodes seldom report the same revision in one
-    /// poll.
+    /// Compares the nodes' state hashes at each revision. Includes hashes from earlier polls, since
+    /// nodes seldom report the same revision in one poll.
     fn agreement(&self) -> Agreement {
         let mut most = 0;
         for (revision, answers) in &self.hashes {
@@ -328,7 +328,8 @@ async fn ask(node: String, client: Client) -> Result<NodeAnswers, Error> {
     Ok(NodeAnswers { node, cluster, apps, sets, events })
 }
 
-/// Reads the newest events, without shards: they change together with their instances.
+/// Reads the newest events. Omits shard events, which would only repeat the events of their
+/// instances.
 async fn newest_events(client: &Client) -> Result<Vec<Event>, Error> {
     let kinds = ["instance", "app", "ring", "lock", "election", "alarm", "document"];
     let mut pages = client.events(EventsRequest {

@@ -46,7 +46,8 @@ impl Screen {
         }
         let (width, height) = size();
         let lines = lines(width, height);
-        // A synchronized update, so that no partial screen is visible.
+        // Wrap the output in a synchronized update (terminal mode 2026), so that the terminal never
+        // shows a half-drawn screen.
         let mut text = String::from("\x1b[?2026h\x1b[H");
         for (index, line) in lines.iter().enumerate() {
             if index > 0 {
@@ -80,7 +81,7 @@ fn write(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// Restores the terminal, once.
+/// Restores the terminal. Does nothing if it has already been restored.
 fn restore() {
     if let Some(before) = SAVED_TERMIOS.lock().take() {
         // Errors mean that the terminal is gone.
@@ -89,7 +90,7 @@ fn restore() {
     }
 }
 
-/// Restores the terminal before a panic prints its message.
+/// Installs a panic hook that restores the terminal before the panic message is printed.
 fn restore_in_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

@@ -19,12 +19,12 @@ const TCP_KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Two HTTP clients that trust the same CAs.
 #[derive(Debug)]
 pub(super) struct HttpClients {
-    /// Keeps idle connections for later calls. Such a connection may have died without a message,
-    /// which a call only notices when it gets no answer.
+    /// Keeps idle connections for later calls. Such a connection may have died silently, which a
+    /// call only notices when it gets no answer.
     pub pooled: reqwest::Client,
     /// Opens a new connection for each call.
     pub unpooled: reqwest::Client,
-    /// `None` for the CAs of the system.
+    /// The trusted CAs; `None` for those of the system.
     cas: Option<RootCertStore>,
 }
 
@@ -79,8 +79,8 @@ impl Connections {
         self.http.load_full()
     }
 
-    /// Reads the CA file again after `used` did not trust a node. Returns whether there are other
-    /// HTTP clients now.
+    /// Reads the CA file again after the clients in `used` rejected a node's certificate. Returns
+    /// whether `used` has been replaced by clients with other CAs, so that a retry may succeed.
     pub fn read_again(&self, used: &Arc<HttpClients>) -> bool {
         // The last CAs stay in use if the file cannot be read, for example while it is being
         // replaced.

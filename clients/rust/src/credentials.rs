@@ -37,7 +37,7 @@ impl Token {
     /// Returns the value of the `Authorization` header, for programs that send it themselves.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the file cannot be read or the text is no token.
+    /// [`Error::Invalid`] if the file cannot be read or the text is not a token.
     pub fn header(&self) -> Result<HeaderValue, Error> {
         let (text, from) = match self {
             Self::Text(text) => (text.clone(), "the token".to_owned()),
@@ -78,7 +78,7 @@ impl Authorization {
     }
 
     /// Reads the file again after a node refused the token in `sent`. Returns whether the client
-    /// has another token now.
+    /// now has a different token, so that a retry may succeed.
     pub fn read_again(&self, sent: Option<&HeaderValue>) -> bool {
         // The last token stays in use if the file cannot be read, for example while it is being
         // replaced.

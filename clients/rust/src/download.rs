@@ -18,7 +18,8 @@ pub struct Download {
 }
 
 impl Client {
-    /// Begins a GET at one node, and returns its response to read. Does not ask other nodes.
+    /// Sends a GET to one node and returns the response body as a stream. Does not fail over to
+    /// other nodes.
     ///
     /// # Errors
     /// See [`Client::send`].

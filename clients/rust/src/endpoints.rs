@@ -13,8 +13,8 @@ use crate::error::Error;
 /// Maximum number of endpoints. A longer list is a mistake.
 const ENDPOINTS_MAX: usize = 64;
 
-/// Assumed number of nodes behind a single address, which may be that of a load balancer. Calls
-/// keep time for this many attempts.
+/// Assumed number of nodes behind a single address, which may be that of a load balancer. A call
+/// divides its time limit so that this many attempts fit in.
 const NODES_BEHIND_ONE_ADDRESS: usize = 3;
 
 /// Start of the address of a Unix socket.
@@ -165,7 +165,7 @@ impl Endpoints {
         (index + 1) % self.count()
     }
 
-    /// Records an answer of any endpoint.
+    /// Records that some endpoint has answered, which resets all counts of unanswered attempts.
     pub fn answered(&self) {
         for attempts in &self.unanswered {
             if attempts.load(Ordering::Relaxed) > 0 {
@@ -175,7 +175,7 @@ impl Endpoints {
     }
 
     /// Records an attempt without an answer. Once no configured endpoint answers, the learned ones
-    /// are asked, too. Returns true if this attempt has caused that.
+    /// are asked, too. Returns true if this attempt triggered that fallback.
     pub fn unanswered(&self, index: usize) -> bool {
         if let Some(attempts) = self.unanswered.get(index) {
             attempts.fetch_add(1, Ordering::Relaxed);

@@ -49,7 +49,8 @@ pub enum Error {
         /// The problem, and what to change.
         detail: String,
     },
-    /// The response is not one of a Roster node: another program listens on this address.
+    /// The response is not what a Roster node would send. Probably another program listens on this
+    /// address.
     #[error("{endpoint} does not answer like a Roster node: {detail}")]
     NotRoster {
         /// The node that was asked.
@@ -66,7 +67,7 @@ pub enum Error {
          with it; retry when the cluster answers"
     )]
     Unacknowledged {
-        /// The id of the session.
+        /// The number of the session, which is its id without the secret.
         session: String,
     },
     /// No node has kept the changes after the requested revision.
@@ -190,7 +191,7 @@ fn has_no_connection(e: &reqwest::Error) -> bool {
             ErrorKind::ConnectionReset,
             ErrorKind::ConnectionAborted,
             ErrorKind::BrokenPipe,
-            // A node that dies does not announce the end of its TLS connections.
+            // A node that dies closes its TLS connections without sending `close_notify`.
             ErrorKind::UnexpectedEof,
         ]
         .contains(&kind),

@@ -34,8 +34,8 @@ pub struct Event {
     /// The app of the object; empty for locks and elections.
     pub app: String,
     /// The id of the object within its kind. The id of an app or a ring is the app's name; the id
-    /// of a shard begins with its app's name. Several events can have the same id: `set` and
-    /// `shard` distinguish those of a worker, the value those of a lock or election.
+    /// of a shard begins with its app's name. The id is not always unique: events of one worker
+    /// differ in `set` and `shard`, and events of one lock or election differ in `value`.
     pub id: String,
     /// The incarnation of the instance.
     pub incarnation: Option<Incarnation>,
@@ -49,7 +49,7 @@ pub struct Event {
     pub holder: Option<String>,
     /// For a deleted shard: the other shard sets that contained it.
     pub also_held: Vec<FormerHolder>,
-    /// The reason of a deletion: `deregistered`, `expired`, `replaced` or `operator`; for a worker
+    /// The reason for a deletion: `deregistered`, `expired`, `replaced` or `operator`; for a worker
     /// also `released`, and `worker-left` if its registration ended; for a lock or election
     /// `released`, also if a waiter left the queue; `unmatched` if the object still exists but no
     /// longer matches the filter of this watch. For a put: `operator` if an override changed the
@@ -58,7 +58,7 @@ pub struct Event {
     /// An explanation, for people. A put has one only together with a reason: the new state and the
     /// previous one.
     pub detail: Option<String>,
-    /// The token under which the change was requested, if the cluster asks for tokens.
+    /// The name of the token with which the change was requested, if the cluster requires tokens.
     pub by: Option<String>,
     /// For a put: the object as JSON, as in a read. For the deletion of a lock request or
     /// candidacy: its last value.
@@ -129,7 +129,7 @@ pub(super) enum Message {
     Forbidden {
         detail: String,
     },
-    /// A message of a newer node. The protocol lets older clients ignore it.
+    /// A kind of message that is newer than this client. The protocol allows ignoring it.
     Unknown,
 }
 

@@ -14,13 +14,13 @@ pub(super) struct Failures(Vec<Option<Error>>);
 /// How informative a failure is, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FailureKind {
-    /// The node refused the connection or closed it without an answer.
+    /// No connection could be opened, or the node closed it without an answer.
     NotReached,
     /// The node accepted the connection but did not answer.
     Silent,
-    /// There is no encrypted connection that the client trusts.
+    /// The TLS handshake failed, for example because the node's certificate is not trusted.
     Untrusted,
-    /// Another program than Roster answered.
+    /// A program other than Roster answered.
     NotRoster,
     /// The node answered with a reason.
     Refused,
@@ -37,8 +37,8 @@ impl Failures {
         }
     }
 
-    /// Returns whether all other nodes refused the connection at the last attempt. Always false
-    /// with a single address, since a load balancer may use it for several nodes.
+    /// Returns whether every node except `at` was unreachable at its last attempt. Always false
+    /// with a single address, which may be a load balancer in front of several nodes.
     pub fn is_alone(&self, at: usize) -> bool {
         let is_gone = |error: &Option<Error>| {
             error.as_ref().is_some_and(|error| kind(error) == FailureKind::NotReached)
@@ -60,8 +60,7 @@ impl Failures {
         if groups.is_empty() {
             return last;
         }
-        // The sort is stable, so among equally informative failures the one of the first node on
-        // the list comes first.
+        // The sort is stable, so equally informative failures keep the order of the endpoint list.
         groups.sort_by_key(|group| std::cmp::Reverse(group.kind));
         let (first, others) = (groups.remove(0), groups);
         let others: String = others.iter().map(|group| format!("; {}", group.text())).collect();

@@ -14,8 +14,8 @@ use crate::backoff::RETRY_AFTER_MAX;
 /// Minimum heartbeat interval, whatever a node asks for.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// Maximum heartbeat interval, equal to the longest TTL. With longer intervals, sums with clock
-/// times could overflow.
+/// Maximum heartbeat interval, equal to the longest TTL. Adding an unbounded interval to an
+/// `Instant` could overflow.
 const INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Maximum deviation from the interval, as a fraction.
@@ -24,25 +24,26 @@ const JITTER: f64 = 0.1;
 /// Minimum of the first pause, as a fraction of the interval.
 const FIRST_MIN: f64 = 0.1;
 
-/// The first retry after a failure comes within the heartbeat interval divided by this, and within
-/// [`FIRST_RETRY_MAX`].
+/// Divisor of the heartbeat interval that gives the longest pause before the first retry after a
+/// failure. [`FIRST_RETRY_MAX`] also limits that pause.
 const FIRST_RETRY_PARTS: u32 = 10;
 
 /// Maximum pause before the first retry after a failure, so that the end of an outage is noticed
 /// soon even with a long TTL. The limit doubles with each further failure, up to the interval.
 const FIRST_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// A pause after a failure takes at most the remaining time of the lease divided by this, even if a
-/// node asks for more. So there is another attempt before the lease ends.
+/// Divisor of the lease's remaining time that gives the longest pause after a failure, even if a
+/// node's `Retry-After` asks for more. This leaves time for another attempt before the lease ends.
 const SAFE_PARTS: u32 = 2;
 
-/// After the end of the lease, a pause takes at most this many halves of the heartbeat interval.
-/// The interval is a third of the TTL, so this is half a TTL. A new leader gives every lease a full
-/// TTL, so the heartbeat after such a pause still arrives in time.
+/// Longest pause between attempts after the lease has ended, in halves of the heartbeat interval.
+/// The interval is a third of the TTL, so three halves are half a TTL. A new leader gives every
+/// lease a full TTL, so the heartbeat after such a pause still arrives in time.
 const FAILING_HALVES_MAX: u32 = 3;
 
-/// If an answer took longer than the interval divided by this, many clients probably got their
-/// answers at the same moment, as at the end of an outage. Their next heartbeats are then spread.
+/// Divisor of the heartbeat interval that gives the response time above which an answer counts as
+/// late. Late answers probably reached many clients at the same moment, as at the end of an outage,
+/// so the next pause is randomized to spread their heartbeats.
 const LATE_PARTS: u32 = 10;
 
 /// The heartbeat schedule of one registration or session. [`KeepAlive`](super::KeepAlive) and
@@ -104,21 +105,24 @@ impl HeartbeatSchedule {
 
     fn usual(&self, chance: f64) -> Duration {
         let every = self.turn(chance);
-        // `turn` depends on the first digits of `chance`. The later digits are independent of them.
+        // Derive a second random number from `chance`. `turn` depends on its leading digits, so the
+        // jitter uses the later digits, which are independent.
         let drift = (chance * 1_000.0).fract();
         every.mul_f64(1.0 - JITTER + 2.0 * JITTER * drift)
     }
 
-    /// When the interval gets longer, returns a random multiple of the old interval. If all
-    /// instances skipped the same heartbeats, the load would come in waves.
+    /// Returns the next pause without jitter, normally the interval. Right after the interval has
+    /// grown, returns a random multiple of the old interval, up to the new one. Otherwise all
+    /// instances would skip the same heartbeats, and the load would come in waves.
     fn turn(&self, chance: f64) -> Duration {
         let turns = (self.every.as_secs_f64() / self.before.as_secs_f64()).ceil().max(1.0);
         let turn = (chance * turns).floor() + 1.0;
         self.before.mul_f64(turn).min(self.every)
     }
 
-    /// Returns a random part of a limit that doubles with each failure. This is added to a node's
-    /// `Retry-After`, since many clients may have got the same one.
+    /// Returns the pause after `failures` failures in a row: the node's `Retry-After` plus a random
+    /// fraction of a limit that doubles with each failure. The random part spreads out clients that
+    /// got the same `Retry-After`.
     fn after(&self, failures: u32, safe_for: Duration, chance: f64) -> Duration {
         let first = (self.every / FIRST_RETRY_PARTS).min(FIRST_RETRY_MAX);
         let limit = first.saturating_mul(1 << (failures - 1).min(16)).min(self.every);

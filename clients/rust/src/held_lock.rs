@@ -48,16 +48,17 @@ impl fmt::Display for Loss {
     }
 }
 
-/// A held lock or leadership with its own session. [`HeldLock::release`] releases the lock at once.
-/// Dropping this value only stops the heartbeats, so the next waiter gets the lock after the TTL.
+/// A held lock or leadership with its own session. [`HeldLock::release`] releases the lock
+/// immediately. Dropping this value only stops the heartbeats, so the next waiter gets the lock
+/// after the TTL.
 #[derive(Debug)]
 pub struct HeldLock {
     session: KeptSession,
     fencing_token: Revision,
     watch: Watch,
-    /// True if the watch's initial state, as far as it was received, contains this lock. This is a
-    /// field because a cancelled [`HeldLock::lost`] later continues in the middle of the initial
-    /// state.
+    /// True if the watch's initial state, as far as it was received, contains this lock. The flag
+    /// is a field because [`HeldLock::lost`] may be cancelled in the middle of the initial state,
+    /// and the next call continues from there.
     listed: bool,
 }
 
@@ -78,7 +79,7 @@ impl HeldLock {
     }
 
     /// Waits until another process may hold the lock. All work that needs the lock must then stop
-    /// at once. Cancel safe.
+    /// immediately. Cancel safe.
     pub async fn lost(&mut self) -> Loss {
         let Self { session, fencing_token, watch, listed, .. } = self;
         tokio::select! {
@@ -98,8 +99,8 @@ impl HeldLock {
 }
 
 /// Waits until the watch reports the end of this lock and returns the reason. If the watch fails,
-/// waits forever: the caller also watches the lease, whose end it notices anyway. `listed` is true
-/// if an incomplete initial state contains the lock.
+/// waits forever, and the caller is left to wait for the end of the lease. `listed` records whether
+/// the initial state, as far as it was received, contains the lock.
 async fn wait_for_end(
     watch: &mut Watch,
     listed: &mut bool,
@@ -142,10 +143,10 @@ impl Client {
         self.lock_unless(name, settings, pending()).await
     }
 
-    /// Like [`Client::lock`], but gives up if `stop` completes first, and returns its output as the
-    /// error. The session is then closed, so that this process leaves the queue at once. If the
-    /// cluster does not answer this within 2 s, the session stays open until its TTL is over. It
-    /// also does so if you drop the future of [`Client::lock`].
+    /// Like [`Client::lock`], but gives up if `stop` completes first, and returns the output of
+    /// `stop` as the error. The session is then closed, so that this process leaves the queue
+    /// immediately. If closing takes more than 2 s, the session stays open until it expires, as it
+    /// does when you drop the future of [`Client::lock`].
     ///
     /// # Errors
     /// See [`Client::lock`].
@@ -167,7 +168,7 @@ impl Client {
 
     /// Becomes a candidate with a new session, waits until the election is won, and keeps the
     /// session alive. `value` is published while this process leads, at most 4,096 bytes. For
-    /// `stop` see [`Client::lock_unless`]; without it, use [`pending`].
+    /// `stop` see [`Client::lock_unless`]; pass [`pending`] to wait indefinitely.
     ///
     /// # Errors
     /// See [`Client::send`]. After an error there is no candidacy. [`Error::Unacknowledged`] if the
@@ -187,8 +188,8 @@ impl Client {
                     return Ok(fencing_token);
                 }
                 elected = match self.campaign(name, session, value, LONG_POLL_WAIT).await {
-                    // The session is still alive, so go on: the cluster is probably unreachable
-                    // only for a short time.
+                    // Keep campaigning: the outage is probably short. If it outlasts the session's
+                    // lease, `keep_session_for` ends this loop.
                     Err(error) if error.is_retryable() => None,
                     result => result?,
                 };
@@ -197,7 +198,8 @@ impl Client {
         self.hold_unless(session, request, stop, campaign).await
     }
 
-    /// Opens a session, acquires a lock or leadership with it, and watches that with `request`.
+    /// Opens a session, acquires a lock or leadership with it, and creates a watch from `request`
+    /// to learn when the lock or leadership ends.
     async fn hold_unless<E: From<Error>>(
         &self,
         session: &SessionSettings,

@@ -29,7 +29,7 @@ pub struct EventsRequest {
     pub app: Option<String>,
     /// Only events of this instance.
     pub instance: Option<String>,
-    /// Only changes made with this token.
+    /// Only changes made with the token of this name.
     pub by: Option<String>,
     /// Only these locks. If this or `elections` is set, no other locks or elections are included.
     pub locks: Vec<String>,
@@ -120,7 +120,8 @@ impl Events {
         self.given += events.len();
         self.over = next_cursor.is_none() || self.left() == 0;
         self.cursor = next_cursor;
-        // The response has the revision of the node. Its history cannot be newer.
+        // The response carries the node's current revision. Later revisions do not exist on that
+        // node yet, so they do not count as missing.
         let newest = answer.revision.or(covered.last().map(|(_, to)| *to)).unwrap_or_default();
         let missing = self.request.asked(first_revision, newest).missing_in(&covered);
         Ok(Page { events, covered, missing })
@@ -172,7 +173,8 @@ struct Range {
 }
 
 impl EventsRequest {
-    /// Returns the requested range, limited to the revisions of the cluster that the node has.
+    /// Returns the requested range, clamped to the cluster's `first` revision and the node's
+    /// `newest`.
     fn asked(&self, first: Revision, newest: Revision) -> Range {
         let revision = |bound: &Option<String>| bound.as_deref()?.parse::<Revision>().ok();
         let began_after = Revision(first.0.saturating_sub(1));

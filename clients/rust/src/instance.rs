@@ -16,8 +16,8 @@ use crate::timeouts::Limits;
 /// The data of an instance. Nodes refuse values over the limits below.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Registration {
-    /// The address that the instance listens on. Any text of at most 1,024 bytes, like the next
-    /// four fields.
+    /// The address that the instance listens on. Any text of at most 1,024 bytes; the same limit
+    /// applies to `hostname`, `version` and `zone`.
     pub ip: String,
     /// The port that the instance listens on; 0 for none.
     pub port: u16,
@@ -42,8 +42,8 @@ pub struct Registration {
     /// The session that keeps the instance alive; by default the instance gets one of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
-    /// Replaces a live instance of the same id at once. [`Client::keep_alive`] always does so. Such
-    /// a registration is not retried after an unknown outcome, since each one creates a new
+    /// Replaces a live instance of the same id immediately. [`Client::keep_alive`] always does so.
+    /// Such a registration is not retried after an unknown outcome, since each one creates a new
     /// incarnation.
     #[serde(skip)]
     pub takeover: bool,
@@ -211,10 +211,10 @@ impl Client {
         self.send(registration.call(app, id)?).await?.json()
     }
 
-    /// Registers a new incarnation, which replaces a live one at once. Each request has a
-    /// precondition: that there is no live instance, or that its record was last changed at a
-    /// certain revision. So the request may be repeated. If the first one arrives late, it does not
-    /// replace the incarnation that the repetition has registered.
+    /// Registers a new incarnation, which replaces a live one immediately. Each request has a
+    /// precondition: either there is no live instance, or its record was last changed at a given
+    /// revision. That makes retries safe: a delayed request fails its precondition, and so cannot
+    /// replace the incarnation that its retry has registered.
     pub(super) async fn take_over(
         &self,
         app: &str,
@@ -259,8 +259,8 @@ impl Client {
     /// is empty. All of them are as of one revision.
     ///
     /// Send requests to instances that are `up` or `suspect`. Suspect instances have missed their
-    /// heartbeats, but so many have at the same time that a failure of the network is more likely
-    /// than of the instances.
+    /// heartbeats, but together with so many others that the network has more likely failed than
+    /// the instances.
     ///
     /// # Errors
     /// See [`Client::send`]. `unknown-app` if the app does not exist.
@@ -271,8 +271,8 @@ impl Client {
         }
         for _ in 1..LIST_ATTEMPTS_MAX {
             match self.all_pages(&first).await {
-                // Only the node that sent the first page keeps its revision. Another one was asked
-                // for the next page, so read the list again.
+                // Only the node that sent the first page keeps the state at that page's revision. A
+                // later page failed over to another node, so start again.
                 Err(error) if error.code() == "compacted" => {}
                 result => return result,
             }
@@ -305,8 +305,8 @@ impl Client {
     /// Deregisters an instance. With `incarnation`, a newer incarnation stays registered.
     ///
     /// # Errors
-    /// See [`Client::send`]. `unknown-instance` only if no earlier attempt of this call may have
-    /// deregistered it.
+    /// See [`Client::send`]. `unknown-instance` if the instance does not exist, unless an earlier
+    /// attempt of this call may have deregistered it, which counts as success.
     pub async fn deregister(
         &self,
         app: &str,

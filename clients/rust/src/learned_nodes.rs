@@ -1,5 +1,6 @@
 //! Addresses of other nodes, which the client learns from the cluster and uses while no configured
-//! one answers. So a client outlives the replacement of all nodes that it was configured with.
+//! one answers. This keeps a client working after all nodes that it was configured with have been
+//! replaced.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,38 +14,39 @@ use crate::endpoints::{Endpoint, Endpoints};
 use crate::timeouts::Limits;
 use crate::{Call, Client, Error};
 
-/// Time from the creation of a client to the first reading of the members. Programs that end sooner
-/// cause no further requests.
+/// Delay between the creation of a client and its first read of the cluster's member list. The
+/// delay saves short-lived programs the extra requests.
 const FIRST_READING_MS: u64 = 2_000;
 
-/// Minimum time between two readings. Up to a fifth is added at random, so that clients that
-/// started together do not read together.
+/// Interval between reads of the member list. Up to a fifth is added at random, so that clients
+/// that started together do not read together.
 const READING_MS: u64 = 300_000;
 
-/// Limit for each answer during a reading.
+/// Timeout of each request that reads the member list or checks an address.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time of the next reading of the members.
+/// The time at which the cluster's member list is due to be read again.
 #[derive(Debug)]
 pub(super) struct NextReading {
     created: Instant,
-    /// In milliseconds since `created`.
+    /// The due time, in milliseconds since `created`.
     at_ms: AtomicU64,
 }
 
 impl NextReading {
-    /// If `learns` is false, the members are never read.
+    /// Schedules the first read of the member list, or none at all if `learns` is false.
     pub fn new(learns: bool) -> Self {
         let at_ms = if learns { FIRST_READING_MS } else { u64::MAX };
         Self { created: Instant::now(), at_ms: AtomicU64::new(at_ms) }
     }
 
-    /// Makes the next answer begin a reading.
+    /// Makes the read due now, so that it starts as soon as any endpoint answers a call.
     fn make_due(&self) {
         self.at_ms.store(0, Ordering::Relaxed);
     }
 
-    /// Returns whether the caller has to read the members now.
+    /// Returns true if a read is due, and schedules the next one. Only one of several concurrent
+    /// callers gets true, and that caller must read the member list.
     fn begins(&self) -> bool {
         let now_ms = self.created.elapsed().as_millis() as u64;
         let due_ms = self.at_ms.load(Ordering::Relaxed);
@@ -76,8 +78,8 @@ struct Node {
 }
 
 impl Client {
-    /// Records that an endpoint has answered. If the last reading of the members was some time ago,
-    /// a task reads them from there.
+    /// Records that an endpoint has answered. If a read of the member list is due, spawns a task
+    /// that reads the list from this endpoint.
     pub(super) fn answered(&self, at: usize) {
         self.endpoints.answered();
         if self.next_reading.begins() {
@@ -89,14 +91,15 @@ impl Client {
     /// Records that an endpoint has not answered.
     pub(super) fn unanswered(&self, at: usize) {
         if self.endpoints.unanswered(at) {
-            // Read the members after the next answer. This also finds out whether a configured
-            // endpoint answers again.
+            // The client has just fallen back to learned endpoints. Read the member list after the
+            // next answer, which also checks whether a configured endpoint is back.
             self.next_reading.make_due();
         }
     }
 
     async fn read_members(&self, source: Endpoint) {
-        // If no other member answers now, keep those that answered earlier.
+        // The endpoints that were learned earlier are kept if the list cannot be read or yields no
+        // reachable member.
         if let Ok(cluster) = self.read::<Cluster>(&source, "/v1/cluster").await {
             let found = cluster.nodes.iter().map(|member| self.reach(&cluster, member));
             let mut found: Vec<_> = join_all(found).await.into_iter().flatten().collect();
@@ -115,8 +118,9 @@ impl Client {
         }
     }
 
-    /// Returns the endpoint of a member, unless it is configured or another node answers there.
-    /// Behind a proxy, the addresses of members may be out of reach or lead to another cluster.
+    /// Returns the endpoint of a member after checking that this member answers there; `None` also
+    /// if the endpoint is already configured. The check matters behind a proxy, where the addresses
+    /// of members may be unreachable or lead to another cluster.
     async fn reach(&self, cluster: &Cluster, member: &Member) -> Option<Endpoint> {
         let scheme = if self.endpoints.uses_tls() { "https" } else { "http" };
         let endpoint = Endpoint::parse(&format!("{scheme}://{}", member.api)).ok()?;

@@ -2,14 +2,14 @@
 //! exists.
 //!
 //! The cluster evicts an instance after a whole TTL without a heartbeat, counted from the arrival
-//! of the last one. This process does not know when that was, but certainly not before the
-//! heartbeat was sent. So the lease starts when the last acknowledged heartbeat was sent. It ends
-//! some time before the TTL: this margin allows for clocks that run at different rates, and for the
-//! time that it takes to stop work. At the end of the lease, the process must stop all work that it
-//! does for the instance.
+//! of the last one. This process does not know the time of arrival, only that it cannot be before
+//! the heartbeat was sent. So the lease starts when the last acknowledged heartbeat was sent. The
+//! lease is a fifth shorter than the TTL: this margin allows for clocks that run at different
+//! rates, and for the time that it takes to stop work. At the end of the lease, the process must
+//! stop all work that it does for the instance.
 //!
-//! The cluster's clock goes on while this machine is suspended. The clock of the Tokio runtime
-//! stops, so leases use another clock.
+//! The cluster's clock keeps running while this machine is suspended, but the clock of the Tokio
+//! runtime stops. So leases use [`BootTime`] instead.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The margin between the end of a lease and the earliest possible eviction is the TTL divided by
-/// this.
+/// Divisor of the TTL that gives the margin: the time between the end of a lease and the earliest
+/// possible eviction.
 const MARGIN_PARTS: u32 = 5;
 
 /// Interval at which a lease is checked. A single timer could be late, since the runtime's timers
 /// stand still while the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A clock that goes on while the machine is suspended. Linux's monotonic clock stops.
+/// A clock that keeps running while the machine is suspended. Linux's monotonic clock stops.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
@@ -76,8 +76,8 @@ impl LeaseState {
     }
 }
 
-/// The lease of a registration or session: the time for which this process can be sure that it
-/// still exists. Clones follow the same registration.
+/// The lease of a registration or session: the time for which this process can be sure that the
+/// registration or session still exists. Clones follow the same registration.
 #[derive(Clone, Debug)]
 pub struct Lease {
     state: watch::Receiver<LeaseState>,
@@ -118,7 +118,7 @@ impl Lease {
         *self.state.borrow()
     }
 
-    /// Waits for the next acknowledged heartbeat; forever if heartbeats have ended.
+    /// Waits until the lease is renewed or cut short; forever if heartbeats have ended.
     pub(super) async fn changed(&mut self) {
         if self.state.changed().await.is_err() {
             std::future::pending::<()>().await;

@@ -3,9 +3,10 @@
 //!
 //! A [`Client`] knows the nodes of one cluster and fails over to the next one when a node does not
 //! answer or cannot serve. With a single address, which may be that of a load balancer, the client
-//! asks that address again. While no configured address answers, it asks other nodes that the
-//! cluster has named. A call whose outcome is unknown is retried only if it is idempotent ([`Call`]
-//! says which calls are). Every [`Error`] says whether the call may have taken effect.
+//! asks that address again. While no configured address answers, it asks other nodes, whose
+//! addresses it has learned from the cluster. A call whose outcome is unknown is retried only if it
+//! is idempotent ([`Call`] says which calls are). Every [`Error`] says whether the call may have
+//! taken effect.
 //!
 //! ```no_run
 //! use roster_client::{Client, Item, Registration, WatchRequest};
@@ -29,7 +30,7 @@
 //! the owner of a key, and a [`RingMember`] is a worker that owns keys. A shard set assigns
 //! registered instances, one shard each, to workers: a [`ShardWorker`] starts and stops work as
 //! shards are assigned and revoked. Both stop all work when their [`Lease`] is no longer safe,
-//! before the cluster reassigns it.
+//! before the cluster reassigns that work.
 //!
 //! Exclusive access comes in two forms: [`Client::lock`] acquires a lock, and
 //! [`Client::lead_unless`] runs for election. Both return a [`HeldLock`], which has a fencing token
@@ -109,19 +110,21 @@ pub struct Options {
     pub ca_file: Option<PathBuf>,
     /// The token with which the client authenticates itself.
     pub token: Option<Token>,
-    /// Maximum time for one node to answer a call. By default it is longer than the node's own
-    /// limit. While there is time for another attempt, an idempotent call waits for a shorter time
-    /// until the answer begins: an equal share of `retry_timeout` for each node, at least 2 s.
+    /// Maximum time for one node to answer a call. The default is longer than the node's own
+    /// timeout. While there is time left for another attempt, an idempotent call fails over sooner:
+    /// each node must begin its answer within an equal share of `retry_timeout`, but gets at least
+    /// 2 s.
     pub call_timeout: Duration,
     /// Time for which a call, or the start of a watch, is retried on one node after the other
     /// before its error is returned. Each node is asked at least once, and the last attempt may
     /// take the whole `call_timeout`. A started watch is resumed without a limit. With zero, the
-    /// client never asks other nodes than those of its list.
+    /// client also does not learn addresses from the cluster, and asks only the configured
+    /// endpoints.
     pub retry_timeout: Duration,
     /// Minimum time that one node gets to answer a heartbeat. With a long TTL it gets half of the
     /// heartbeat interval, up to 5 s.
     pub heartbeat_timeout_min: Duration,
-    /// Longest silence of a watch before it reconnects. Nodes send a bookmark every 10 s.
+    /// Time without any data after which a watch reconnects. Nodes send a bookmark every 10 s.
     pub idle_timeout: Duration,
     /// Initial limit of the backoff between attempts. It doubles after each round over all nodes.
     pub backoff_min: Duration,
@@ -181,7 +184,8 @@ impl Client {
             (false, _) => Connections::without_tls(endpoints.socket())?,
         };
         let authorization = Arc::new(Authorization::new(options.token.clone())?);
-        // A token must not go unencrypted to an address that nobody has configured.
+        // A token must not go unencrypted to an address that was learned from the cluster rather
+        // than configured.
         let is_safe = endpoints.uses_tls() || options.token.is_none();
         let learns = is_safe && endpoints.socket().is_none() && !options.retry_timeout.is_zero();
         Ok(Self {

@@ -8,8 +8,8 @@ use tokio::time::timeout;
 
 use crate::error::broken_connection;
 
-/// Maximum length of a line. The longest ones are of rings, with all their slots: about 5 MB with
-/// 10,000 workers.
+/// Maximum length of a line. The longest lines are ring events, which list all slots: about 5 MB
+/// with 10,000 workers.
 const LINE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A streaming response that is read line by line.

@@ -47,9 +47,9 @@ impl Client {
     /// Acquires a lock for a session, and waits up to `wait` for it, at most 10 minutes. Waiters
     /// get the lock in the order of their requests. `owner` distinguishes several holders within
     /// one session. A repeated call with the same session and owner keeps its place in the queue,
-    /// and returns the same fencing token if the lock is already held. So the client can repeat the
-    /// call when a connection breaks. If you drop the future, this process soon leaves the queue.
-    /// Closing the session releases the lock.
+    /// and returns the same fencing token if the lock is already held. The client relies on this to
+    /// repeat the call when a connection breaks. If you drop the future, this process soon leaves
+    /// the queue. Closing the session releases the lock.
     ///
     /// # Errors
     /// See [`Client::send`]. `lock-held` if the lock was not free in time; `unknown-session`, also

@@ -15,13 +15,15 @@ use crate::lease::{BootTime, Lease, LeaseState};
 use crate::timeouts::Limits;
 use crate::{Client, Options};
 
-/// Heartbeat interval while a ring epoch that this instance has acknowledged is not stable yet. The
-/// answers to heartbeats report when it is. After the time for which a dead worker can delay the
-/// epoch, the usual interval applies again, since a live worker could delay it forever.
+/// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch.
+/// The interval is short because only responses to heartbeats report that the epoch is stable. It
+/// applies for [`TTLS_UNTIL_EVICTED`] TTLs at most: by then a dead worker has been evicted, and a
+/// live worker could delay the epoch forever.
 const UNSETTLED_EVERY: Duration = Duration::from_millis(200);
 
-/// An evicted instance registers again after a random delay of up to this time and up to the
-/// heartbeat interval, so that instances which were evicted together do not all return at once.
+/// Maximum random delay before an evicted instance registers again, so that instances that were
+/// evicted together do not all return at the same time. A shorter heartbeat interval lowers the
+/// maximum.
 const REREGISTRATION_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Longest time that one node gets to answer a heartbeat.
@@ -69,8 +71,8 @@ pub enum Ended {
     Refused(Error),
 }
 
-/// Keeps an instance registered. [`KeepAlive::leave`] deregisters the instance at once. Dropping
-/// this value only stops the heartbeats, so the instance expires.
+/// Keeps an instance registered. [`KeepAlive::leave`] deregisters the instance immediately.
+/// Dropping this value only stops the heartbeats, so the instance expires.
 #[derive(Debug)]
 pub struct KeepAlive {
     client: Client,
@@ -86,13 +88,13 @@ impl Client {
     /// asks for. A heartbeat that one node does not acknowledge goes to the next node. Needs a
     /// Tokio runtime, like the rest of this client.
     ///
-    /// Each process gets its own incarnation. If another process has the id, this one replaces it
-    /// at once, so a restarted process need not wait until its predecessor has expired. With
+    /// Each process gets its own incarnation. If another process has the id, this process replaces
+    /// it immediately, so a restarted process need not wait until its predecessor has expired. With
     /// [`Registration::only_if_absent`], the registration fails instead. A replaced process gets
     /// [`Ended::Replaced`] with its next heartbeat at the latest.
     ///
-    /// If the instance expires, it is registered again with its present data, including changes by
-    /// others, unless another process has registered it by then.
+    /// If the instance expires, it is registered again with its latest data, including changes that
+    /// other clients have made, unless another process has registered the id by then.
     ///
     /// # Errors
     /// Errors of the first registration, see [`Client::register`].
@@ -133,7 +135,7 @@ impl Client {
 }
 
 impl KeepAlive {
-    /// Returns the present state.
+    /// Returns the current state.
     pub fn status(&self) -> Status {
         self.status.borrow().clone()
     }
@@ -143,16 +145,16 @@ impl KeepAlive {
         self.lease.clone()
     }
 
-    /// Acknowledges a ring epoch: work has stopped on all keys that belong to others at this epoch.
-    /// Sends a heartbeat with the epoch at once; later heartbeats repeat it.
+    /// Acknowledges a ring epoch: work has stopped on all keys that belong to other workers at this
+    /// epoch. Sends a heartbeat with the epoch immediately; later heartbeats repeat it.
     pub(super) fn ack_epoch(&self, epoch: Revision) {
         self.acked_epoch.send_replace(epoch);
     }
 
-    /// Waits for the next change of the state and returns the new one. Returns at once if it is
-    /// [`Status::Ended`], which is final.
+    /// Waits for the next change of the state and returns the new one. Returns immediately if the
+    /// state is [`Status::Ended`], which is final.
     pub async fn changed(&mut self) -> Status {
-        // An error means that the task has ended. It has set its final status before.
+        // An error means that the task has ended. The task sets its final status before it ends.
         let _ = self.status.changed().await;
         self.status.borrow_and_update().clone()
     }
@@ -265,7 +267,8 @@ impl HeartbeatTask {
         }
     }
 
-    /// Returns whether an acknowledged epoch may still become stable soon.
+    /// Returns whether the epoch that this instance has acknowledged is not stable yet and may soon
+    /// be. See [`UNSETTLED_EVERY`].
     fn waits_for_stable_epoch(&self) -> bool {
         self.acked_at.is_some_and(|at| {
             at.elapsed() < self.registered.ttl * TTLS_UNTIL_EVICTED
@@ -327,7 +330,7 @@ impl HeartbeatTask {
         }
     }
 
-    /// Ends the lease at once, because the cluster has ended this incarnation.
+    /// Ends the lease immediately, because the cluster has ended this incarnation.
     fn lost(&self) {
         self.lease_sender.send_modify(|state| state.safe_until = BootTime::now());
     }
@@ -361,8 +364,9 @@ impl HeartbeatTask {
         }
     }
 
-    /// Handles an existing registration of the id. If it may be an earlier attempt of this process,
-    /// waits for it to expire; otherwise another process has replaced this one.
+    /// Handles `instance-exists` in response to registering again. If an earlier attempt of this
+    /// process may have created that instance, keeps retrying until the instance has expired.
+    /// Otherwise another process has replaced this one.
     fn handle_existing_instance(&mut self, error: Error) -> Result<(), Ended> {
         match self.unknown_outcome_until {
             Some(until) if Instant::now() < until => {

@@ -37,8 +37,8 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Interval at which the client checks that a node is alive while the node lets a call wait.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// If a connection breaks after more than this time, the node was working. The backoff and the time
-/// limit for retries then start again.
+/// A connection that lasted longer than this before it broke counts as served by a working node,
+/// not as a failed attempt. The backoff and the time limit for retries are then reset.
 pub(super) const SERVED_MIN: Duration = Duration::from_secs(1);
 
 /// Characters that are not escaped in a path segment: unreserved ones of RFC 3986.
@@ -62,8 +62,9 @@ pub fn path(segments: &[&str]) -> Result<String, Error> {
     Ok(path)
 }
 
-/// An API request. After an unknown outcome it is retried only if it is idempotent: GET, and PUT,
-/// PATCH and DELETE without a precondition; POST only with an idempotency key.
+/// An API request. After an unknown outcome it is retried only if it is idempotent. Idempotent
+/// requests are GET; PUT, PATCH and DELETE without a precondition; and POST with an idempotency
+/// key.
 #[derive(Clone, Debug)]
 pub struct Call {
     method: Method,
@@ -72,8 +73,8 @@ pub struct Call {
     headers: HeaderMap,
     body: Option<Bytes>,
     repeatable: bool,
-    /// True if the call must not use an idle connection, which may have died without a message.
-    /// Calls that are not repeatable always open a new connection.
+    /// True if the call must not use an idle connection, which may have died silently. Calls that
+    /// are not repeatable always open a new connection.
     new_connection: bool,
     limits: Option<Limits>,
 }
@@ -247,9 +248,9 @@ impl Client {
     /// until every node was asked and `Options::retry_timeout` is over.
     ///
     /// # Errors
-    /// Returns a refusal at once if no other node would answer differently. After a failure at
-    /// every node, the most informative one is returned, with a summary of the others; a node's own
-    /// refusal comes before a failed connection. [`Error::outcome`] covers all attempts.
+    /// Returns a refusal immediately if no other node would answer differently. If the call fails
+    /// at every node, returns the most informative failure with a summary of the others; a node's
+    /// refusal ranks above a failed connection. [`Error::outcome`] covers all attempts.
     pub async fn send(&self, mut call: Call) -> Result<Answer, Error> {
         let limits = self.limits_of(&call);
         let mut failover = Failover::new(self, limits);
@@ -269,8 +270,9 @@ impl Client {
         }
     }
 
-    /// Sends a deletion. A refusal with the code `unknown` is a success if an earlier attempt may
-    /// have deleted the object.
+    /// Sends a deletion. `unknown` is the error code for a missing object, such as
+    /// `unknown-session`. That error counts as success if an earlier attempt may have deleted the
+    /// object.
     pub(super) async fn delete(&self, call: Call, unknown: &str) -> Result<(), Error> {
         match self.send(call).await {
             Err(error) if error.code() == unknown && error.outcome() == Outcome::Unknown => Ok(()),
@@ -281,9 +283,9 @@ impl Client {
     /// Sends a long poll: a call that a node may leave unanswered for up to `wait`. `call` builds
     /// the request from the remaining wait, which is 0 only if `wait` is 0. The request must be
     /// idempotent, because it is sent again when the connection breaks, and after
-    /// [`LONG_POLL_WAIT`] in any case. If a node was working on it until then, the time limit for
-    /// retries starts again. With `checks_node`, the client meanwhile asks the node for `/livez`,
-    /// and stays with the node for as long as that is answered.
+    /// [`LONG_POLL_WAIT`] in any case. An attempt that lasted longer than [`SERVED_MIN`] resets the
+    /// time limit for retries. With `checks_node`, the client polls the node's `/livez` during the
+    /// wait, and stays with that node for as long as it responds.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -318,9 +320,9 @@ impl Client {
                 }
             };
             if error.code() == "lock-held" {
-                // This refusal is final, unless an earlier request was interrupted. The cluster may
-                // notice the end of that request late and then remove the owner from the queue, so
-                // the owner must ask again.
+                // `lock-held` is final, unless an earlier attempt was interrupted. The cluster may
+                // have noticed that interruption late and removed the owner from the queue before
+                // the wait was over. In that case, ask again.
                 if !failover.unknown || Instant::now() >= until {
                     return Err(error);
                 }
@@ -331,7 +333,8 @@ impl Client {
                 failover.start_anew();
                 let was_sent = matches!(error, Error::NoAnswer { outcome: Outcome::Unknown, .. });
                 if checks_node && was_sent {
-                    // This node keeps the waiter's place for 2 s only, and the next node may hang.
+                    // Retry on the same node, which is alive. A disconnected waiter keeps its place
+                    // in the queue for only 2 s, and another node might hang for longer than that.
                     failover.unknown = true;
                     continue;
                 }
@@ -389,8 +392,8 @@ impl Client {
     }
 
     /// Sends a call to one node and waits up to `limit` for the headers of a successful response.
-    /// If the node refuses the token and the token file has another one by now, the call is
-    /// repeated.
+    /// If the node refuses the token and the token file now contains a different one, repeats the
+    /// call with the new token.
     pub(super) async fn open_within(
         &self,
         limit: Duration,
@@ -416,8 +419,8 @@ impl Client {
         Err(refusal(endpoint, response).await)
     }
 
-    /// Sends a call. If the node is not trusted and the CA file has other CAs by now, the call is
-    /// repeated, since nothing was sent yet.
+    /// Sends a call. If the node's certificate is not trusted and the CA file has changed, repeats
+    /// the call with the new CAs. That is safe, since the failed handshake sent no request.
     async fn send_trusted(
         &self,
         endpoint: &endpoints::Endpoint,
@@ -493,7 +496,8 @@ impl<'a> Failover<'a> {
         }
     }
 
-    /// Starts the time limit for retries again, after a node was working on the call.
+    /// Resets the time limit for retries and the backoff, after a node has held a long poll open
+    /// and so has shown that it works.
     fn start_anew(&mut self) {
         let count = self.client.endpoints.count();
         self.retry_timeout = RetryTimeout::new(count, self.limits, Instant::now());
@@ -506,7 +510,8 @@ impl<'a> Failover<'a> {
         self.retry_timeout.ask(Instant::now(), self.failures.is_alone(self.at))
     }
 
-    /// Moves to the next node after a pause, or returns the error for all attempts.
+    /// Handles a failed attempt: moves to the next node after a pause, or gives up and returns an
+    /// error that covers all attempts.
     async fn failed(&mut self, call: &Call, error: Error) -> Result<(), Error> {
         let endpoints = &self.client.endpoints;
         let goes_on = call.may_retry_after(&error);

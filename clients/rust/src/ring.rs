@@ -16,8 +16,8 @@ use crate::error::Error;
 use crate::request::{Answer, Call, MSGPACK, path};
 use crate::watch::wait_text;
 
-/// Duration of a long poll. A call that waits longer is repeated after this time. So the client
-/// soon notices a node that hangs, or a connection that has died without a message.
+/// Maximum duration of one long poll. A call that has to wait longer is sent again after this time,
+/// so that the client soon notices a node that hangs or a connection that has died silently.
 pub(super) const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 
 impl Client {
@@ -30,8 +30,8 @@ impl Client {
         parse_ring(&self.send(ring_request(app)?).await?, app)
     }
 
-    /// Waits up to [`LONG_POLL_WAIT`] for a ring with another epoch than this one, and returns the
-    /// present ring.
+    /// Waits up to [`LONG_POLL_WAIT`] for the ring's epoch to differ from `epoch`, and returns the
+    /// current ring.
     async fn next_ring(&self, app: &str, epoch: Revision) -> Result<View, Error> {
         let poll = ring_request(app)?.query("index", epoch);
         let call = |left| Ok(poll.clone().query("wait", wait_text(left)));
@@ -100,8 +100,8 @@ impl RingFollower {
         self.view()
     }
 
-    /// Returns the last failure to read the ring, because of which it may be outdated; `None` after
-    /// a success.
+    /// Returns the error of the last attempt to read the ring, `None` if it succeeded. While there
+    /// is an error, the ring may be outdated.
     pub fn error(&self) -> Option<Error> {
         self.shared.error.borrow().clone()
     }

@@ -1,9 +1,10 @@
 //! Decides on which keys a ring member may start work. Pure logic, without sockets and clocks.
 //!
 //! A worker may start work on a key once no other worker is still busy with it. To decide this, the
-//! member looks for the first epoch since which it has owned the key without interruption. Once
-//! this epoch is stable, all workers have acknowledged it, and so have stopped their work on the
-//! key. To find the epoch, the member keeps all rings since the newest stable one.
+//! member looks for the first epoch since which it has owned the key without interruption. Work may
+//! start once this epoch is stable, which means that all workers have acknowledged it, and so have
+//! stopped their work on the key. To find the epoch, the member keeps all rings since the newest
+//! stable one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,8 +12,9 @@ use std::sync::Arc;
 use roster_registry::names::{Incarnation, Revision};
 use roster_registry::ring::View;
 
-/// Maximum number of rings to keep. There are more only while another worker fails to acknowledge
-/// epochs for a long time. Dropping one may delay the start of work, but never allows it too early.
+/// Maximum number of rings to keep. The limit is reached only if another worker fails to
+/// acknowledge epochs for a long time. Dropping the oldest ring may delay the start of work, but
+/// never lets work start too early.
 const VIEWS_MAX: usize = 256;
 
 /// The rings that one worker knows under one lease.
@@ -27,8 +29,8 @@ pub(super) struct RingHandover {
 }
 
 impl RingHandover {
-    /// Starts with the ring `view`. The worker must not be busy with any key. Keys that it owned in
-    /// earlier rings count as new.
+    /// Starts with the ring `view`. The worker must not be busy with any key. Even keys that it
+    /// owned in earlier rings have to wait until the epoch of `view` is stable.
     pub fn new(id: &str, incarnation: Incarnation, view: Arc<View>) -> Self {
         Self {
             id: id.into(),

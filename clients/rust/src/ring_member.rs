@@ -35,8 +35,8 @@ pub trait RingWork: Send + Sync + 'static {
 
 /// A registered worker of a ring. It follows the ring, stops work on lost keys, acknowledges the
 /// new epoch, and knows on which keys work may start. Before you drop it, call
-/// [`RingMember::leave`], which stops all work. Dropping it without that is like a crash:
-/// heartbeats end, but no work is stopped.
+/// [`RingMember::leave`], which stops all work. Dropping the member without that call is like a
+/// crash: heartbeats end, but no work is stopped.
 #[derive(Debug)]
 pub struct RingMember {
     keep: Arc<KeepAlive>,
@@ -84,8 +84,8 @@ impl Client {
 impl RingMember {
     /// Returns whether work on the key may start now: this worker owns it in the newest known ring,
     /// no other worker is still busy with it, and the lease is safe. The ring may change right
-    /// after the answer. So before you call this, record the work in a place where [`RingWork`]
-    /// finds it in order to stop it.
+    /// after the answer. So record the work before you call this method, in a place where your
+    /// [`RingWork`] can find and stop it.
     pub fn may_start(&self, key: &[u8]) -> bool {
         self.safe_handover().is_some_and(|handover| handover.may_start(key))
     }
@@ -116,9 +116,9 @@ impl RingMember {
     }
 
     /// Returns the fencing token to send along with every external side effect: the newest stable
-    /// epoch. Later owners of a key have a larger one. A process that takes over this worker's id
-    /// also has a larger one, although the ring does not change then. `None` before any epoch is
-    /// stable, and while the lease is not safe.
+    /// epoch, that is, the newest one that all workers have acknowledged. Later owners of a key
+    /// have a larger token. So does a process that takes over this worker's id, although the ring
+    /// does not change then. `None` before any epoch is stable, and while the lease is not safe.
     pub fn fencing_token(&self) -> Option<Revision> {
         let epoch = self.safe_handover()?.stable_epoch();
         (epoch > Revision(0)).then_some(epoch)
@@ -129,7 +129,7 @@ impl RingMember {
         self.keep.status()
     }
 
-    /// Stops all work, then deregisters, so that other workers can start at once.
+    /// Stops all work, then deregisters, so that other workers can start immediately.
     ///
     /// # Errors
     /// See [`KeepAlive::leave`]. All work has stopped in any case.

@@ -19,8 +19,8 @@ use crate::lease::{BootTime, Lease, LeaseState};
 use crate::registration::heartbeat_limits;
 use crate::request::{Call, path};
 
-/// Maximum time for closing a session when the caller must stop. If that is not enough, the session
-/// expires by itself.
+/// Maximum time for closing a session when the caller must stop. If the cluster does not answer in
+/// time, the session is left to expire.
 const CLOSING_MAX: Duration = Duration::from_secs(2);
 
 /// Parameters of a new session.
@@ -58,7 +58,7 @@ struct OpenBody<'a> {
 }
 
 /// Returns the number of a session, as lists and events show it. The whole id of a session also has
-/// a secret, as in `17.9f3c2a81b04d5e6f`. Anybody who knows it can use the session.
+/// a secret, as in `17.9f3c2a81b04d5e6f`. Anybody who knows the whole id can use the session.
 pub fn session_number(id: &str) -> &str {
     id.split_once('.').map_or(id, |(number, _)| number)
 }
@@ -80,12 +80,12 @@ impl Client {
         self.send(call).await?.json()
     }
 
-    /// Closes a session. Its locks, candidacies and instances end in the same revision, in which
-    /// the next waiters get the locks.
+    /// Closes a session. Its locks, candidacies and instances end, and the next waiters get the
+    /// locks, all in one revision.
     ///
     /// # Errors
-    /// See [`Client::send`]. `unknown-session` only if no earlier attempt of this call may have
-    /// closed it.
+    /// See [`Client::send`]. `unknown-session` if the session does not exist, unless an earlier
+    /// attempt of this call may have closed it, which counts as success.
     pub async fn close_session(&self, session: &str) -> Result<(), Error> {
         self.delete(Call::delete(path(&["v1", "sessions", session])?), "unknown-session").await
     }
@@ -117,10 +117,9 @@ impl Client {
         Ok(KeptSession { client: self.clone(), id, incarnation, lease, ended, task })
     }
 
-    /// Opens a session, keeps it alive, and sends a request with its id. Gives up if `stop`
-    /// completes first, and returns its output as the error. If the request does not succeed, the
-    /// session is closed; if the cluster does not answer this within 2 s, the session expires by
-    /// itself.
+    /// Opens a session, keeps it alive, and calls `request` with the session's id. If `stop`
+    /// completes first, gives up and returns the output of `stop` as the error. Unless `request`
+    /// succeeds, the session is closed, or left to expire if closing takes more than 2 s.
     ///
     /// # Errors
     /// See [`Client::open_session`], and those of `request`. [`Error::Unacknowledged`] if the
@@ -136,8 +135,8 @@ impl Client {
         let session = tokio::select! {
             opened = &mut opening => opened?,
             stopped = &mut stop => {
-                // The session may already exist, but only the response tells its id, without which
-                // it cannot be closed.
+                // The cluster may already have opened the session. Wait for the response, since
+                // closing the session requires its id.
                 if let Ok(Ok(session)) = timeout(CLOSING_MAX, opening).await {
                     session.try_close().await;
                 }
@@ -157,7 +156,7 @@ impl Client {
     }
 }
 
-/// A change in the heartbeats of a session that may still exist.
+/// The state of a session's heartbeats, which [`KeptSession::gone`] reports when it changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeartbeatStatus {
     /// No heartbeat was acknowledged for most of the TTL. The session may have expired.
@@ -166,8 +165,8 @@ pub enum HeartbeatStatus {
     Acknowledged,
 }
 
-/// Keeps a session alive. [`KeptSession::close`] closes the session at once. Dropping this value
-/// only stops the heartbeats, so the session expires.
+/// Keeps a session alive. [`KeptSession::close`] closes the session immediately. Dropping this
+/// value only stops the heartbeats, so the session expires.
 #[derive(Debug)]
 pub struct KeptSession {
     client: Client,
@@ -205,19 +204,19 @@ impl KeptSession {
     }
 
     /// Waits until the cluster reports that the session has ended, or refuses it, and returns that
-    /// error. Unacknowledged heartbeats alone do not end the wait; `tell` is called when the lease
-    /// ends and when a heartbeat is acknowledged again. Cancel safe.
-    pub async fn gone(&self, mut tell: impl FnMut(HeartbeatStatus)) -> Error {
+    /// error. Unacknowledged heartbeats alone do not end the wait; `on_status` is called when the
+    /// lease ends and when a heartbeat is acknowledged again. Cancel safe.
+    pub async fn gone(&self, mut on_status: impl FnMut(HeartbeatStatus)) -> Error {
         loop {
             self.lost().await;
             if let Some(why) = self.ended.get() {
                 return why.clone();
             }
-            tell(HeartbeatStatus::Unacknowledged);
+            on_status(HeartbeatStatus::Unacknowledged);
             if let Some(why) = self.gone_unless_heard().await {
                 return why;
             }
-            tell(HeartbeatStatus::Acknowledged);
+            on_status(HeartbeatStatus::Acknowledged);
         }
     }
 
@@ -236,8 +235,8 @@ impl KeptSession {
         }
     }
 
-    /// Like [`KeptSession::close`], but gives up after 2 s and ignores errors. The session expires
-    /// then.
+    /// Like [`KeptSession::close`], but gives up after 2 s and ignores errors. A session that could
+    /// not be closed expires after its TTL.
     pub async fn try_close(self) {
         drop(timeout(CLOSING_MAX, self.close()).await);
     }
@@ -283,8 +282,8 @@ impl HeartbeatTask {
                 }
                 // The session has ended, or the cluster refuses it.
                 Err(error) => {
-                    // Set the reason before ending the lease, because that wakes callers who read
-                    // the reason.
+                    // Set the reason first: ending the lease wakes callers, which then read the
+                    // reason.
                     drop(self.ended.set(error));
                     self.lease_sender.send_modify(|state| state.safe_until = BootTime::now());
                     return;

@@ -14,14 +14,14 @@ pub(super) struct AssignmentState {
     running: BTreeMap<String, Revision>,
     /// Shards in progress that were told to stop and have not stopped yet.
     stopping: BTreeSet<String>,
-    /// Shards whose release was sent, and whether the cluster has confirmed it. This worker must
-    /// not start them again with the same fencing token, even if its view still lists them, because
-    /// the release may still take effect.
+    /// Shards whose release was sent. The value is true once the cluster has confirmed the release.
+    /// This worker must not start them again with the same fencing token, even if its view still
+    /// lists them, because the release may still take effect.
     released_shards: BTreeMap<ShardToken, bool>,
 }
 
-/// Actions to take, in any order. Actions that have to wait for a stop are returned by a later
-/// call.
+/// Actions to take, in any order. An action that has to wait until work has stopped is returned by
+/// a later call of [`AssignmentState::steps`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Steps {
     pub stop: Vec<ShardToken>,
@@ -33,7 +33,7 @@ impl AssignmentState {
     /// Returns the actions that bring the work in line with the cluster's view. A shard that is
     /// being revoked is stopped first and released by a later call; a shard with a new fencing
     /// token is stopped first and started again later. If a revocation is cancelled while the work
-    /// stops, the shard is started again under its present fencing token.
+    /// stops, the shard is started again under its current fencing token.
     pub fn steps(&self, view: &WorkerView) -> Steps {
         let mut steps = Steps::default();
         let mut kept = BTreeSet::new();

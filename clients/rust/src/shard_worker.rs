@@ -24,8 +24,9 @@ use crate::registration::{KeepAlive, Status};
 use crate::shard_assignment::AssignmentState;
 use crate::shards::{Released, ShardToken, WorkerView};
 
-/// After a stop has completed, the worker waits this long for other stops before it releases
-/// shards, because one release of many shards is cheaper for the cluster than many releases.
+/// Time for which the worker, after work on one shard has stopped, waits for more shards to stop
+/// before it releases them. One release of many shards is cheaper for the cluster than many
+/// separate releases.
 const RELEASE_BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// Callbacks that start and stop the work on a shard.
@@ -58,8 +59,8 @@ pub struct ShardWorkerSettings {
 /// and releases shards that are revoked. When its lease ends it stops all work, before the cluster
 /// can reassign the shards, and starts again with the shards that it has under the next lease. A
 /// shard is never released or started again before its work has stopped. Before you drop the
-/// worker, call [`ShardWorker::leave`], which stops all work. Dropping it without that is like a
-/// crash: heartbeats end, but no work is stopped.
+/// worker, call [`ShardWorker::leave`], which stops all work. Dropping the worker without that call
+/// is like a crash: heartbeats end, but no work is stopped.
 #[derive(Debug)]
 pub struct ShardWorker {
     keep: KeepAlive,
@@ -126,13 +127,13 @@ impl ShardWorker {
 
     /// Returns the reason why the shards in progress may differ from those assigned:
     /// [`ShardWork::stop`] takes longer than a fifth of the TTL, or the last call to the cluster
-    /// failed. `None` if neither is so.
+    /// failed. `None` if neither is the case.
     pub fn error(&self) -> Option<Error> {
         let late = not_stopped(&self.late.borrow());
         late.or_else(|| self.error.borrow().clone())
     }
 
-    /// Stops all work, then deregisters, so that other workers get the shards at once.
+    /// Stops all work, then deregisters, so that other workers get the shards immediately.
     ///
     /// # Errors
     /// See [`KeepAlive::leave`]. All work has stopped in any case.
@@ -175,8 +176,8 @@ impl ShardSetClient {
                 Err(error) => error,
             };
             if is_no_worker(&error) {
-                // The cluster does not know this worker, so it holds no shards. Without an epoch to
-                // wait for, the next request is no long poll.
+                // The cluster does not know this worker, so it holds no shards. Clearing `index`
+                // makes the next request a plain read instead of a long poll.
                 let epoch = index.take().unwrap_or_default();
                 publish_if_changed(&views, WorkerView { epoch, shards: Vec::new() });
             }
@@ -186,8 +187,8 @@ impl ShardSetClient {
         }
     }
 
-    /// Releases the shards in one call and returns those that are confirmed. The next steps retry
-    /// the others.
+    /// Releases the shards in one call and returns those whose release the cluster has confirmed.
+    /// [`AssignmentState::steps`] returns the remaining shards again for a retry.
     async fn release(self: Arc<Self>, fencing_tokens: Vec<ShardToken>) -> Vec<ShardToken> {
         match self.client.release_shards(&self.set, &self.id, &fencing_tokens).await {
             Ok(results) => {
@@ -256,12 +257,13 @@ struct WorkerTask {
     lease: Lease,
     work: Arc<dyn ShardWork>,
     state: AssignmentState,
-    /// Stops in progress. They go on when the lease under which they began has ended.
+    /// Calls of [`ShardWork::stop`] in progress. They continue even after the lease has ended.
     stops: FuturesUnordered<BoxFuture<'static, ShardToken>>,
     running_sender: watch::Sender<Vec<ShardToken>>,
-    /// Shards whose stop takes longer than the margin of the lease.
+    /// Shards whose stop has taken longer than the lease's margin, a fifth of the TTL.
     late: watch::Sender<BTreeSet<ShardToken>>,
-    /// The incarnation for which work is done now. All work for earlier ones was told to stop.
+    /// The incarnation whose shards are being processed. All work for earlier incarnations has been
+    /// told to stop.
     served: watch::Sender<Option<Incarnation>>,
 }
 
@@ -279,7 +281,7 @@ impl WorkerTask {
                 incarnation = lease.safe() => incarnation,
             };
             self.served.send_replace(Some(incarnation));
-            // Read the assigned shards anew for each lease, since those that were read earlier may
+            // Read the assigned shards again for each lease, since those that were read earlier may
             // have been reassigned.
             let (views, view) = watch::channel(None);
             let following = self.shard_set.clone().follow(incarnation, views);
@@ -290,8 +292,8 @@ impl WorkerTask {
                 () = lease.over(incarnation) => {}
                 () = self.serve(incarnation, view) => {}
             }
-            // Keep `state` for the next lease: it has the released shards, whose release may still
-            // be on its way to the cluster.
+            // Keep `state` for the next lease: it remembers the shards whose release may still be
+            // in flight, which must not be started again.
             self.begin_stops(&self.state.not_stopping().collect::<Vec<_>>());
         }
         while !self.stops.is_empty() {
@@ -306,34 +308,34 @@ impl WorkerTask {
         incarnation: Incarnation,
         mut views: watch::Receiver<Option<WorkerView>>,
     ) {
-        let mut revoking: Releasing = None;
+        let mut releasing: Releasing = None;
         loop {
             let view = views.borrow_and_update().clone();
             if let Some(view) = view {
-                self.apply(incarnation, &view, &mut revoking);
+                self.apply(incarnation, &view, &mut releasing);
             }
             tokio::select! {
                 () = self.wait_for_stops() => {}
                 Ok(()) = views.changed() => {}
-                done = finished(&mut revoking) => {
-                    revoking = None;
+                done = finished(&mut releasing) => {
+                    releasing = None;
                     self.state.released(done);
                 }
             }
         }
     }
 
-    fn apply(&mut self, incarnation: Incarnation, view: &WorkerView, revoking: &mut Releasing) {
+    fn apply(&mut self, incarnation: Incarnation, view: &WorkerView, releasing: &mut Releasing) {
         self.state.forget(view);
         let mut steps = self.state.steps(view);
         if self.begin_stops(&steps.stop) {
             steps = self.state.steps(view);
         }
         self.start(incarnation, &steps.start);
-        if revoking.is_none() && !steps.release.is_empty() {
+        if releasing.is_none() && !steps.release.is_empty() {
             let fencing_tokens: Vec<_> = steps.release.into_iter().take(RELEASES_MAX).collect();
             self.state.revoking(&fencing_tokens);
-            *revoking = Some(self.shard_set.clone().release(fencing_tokens).boxed());
+            *releasing = Some(self.shard_set.clone().release(fencing_tokens).boxed());
         }
     }
 
@@ -375,7 +377,7 @@ impl WorkerTask {
     }
 
     /// Waits until a stop completes, then up to [`RELEASE_BATCH_DELAY`] for others. Cancel safe:
-    /// completed stops are recorded at once.
+    /// completed stops are recorded immediately.
     async fn wait_for_stops(&mut self) {
         self.wait_for_stop().await;
         let others = async {
@@ -396,7 +398,7 @@ impl WorkerTask {
         }
     }
 
-    /// Waits for one stop after the other, until this future is dropped.
+    /// Polls the stops in progress and records those that complete, until this future is dropped.
     async fn drive_stops(&mut self) -> Infallible {
         loop {
             self.wait_for_stops().await;
@@ -408,7 +410,8 @@ impl WorkerTask {
     }
 }
 
-/// Stops the work on a shard, and reports it in `late` if that takes longer than the margin.
+/// Stops the work on a shard. If stopping takes longer than `margin`, the shard is listed in `late`
+/// until it has stopped.
 async fn stop(
     work: Arc<dyn ShardWork>,
     shard: ShardToken,
@@ -426,9 +429,9 @@ async fn stop(
     shard
 }
 
-async fn finished(revoking: &mut Releasing) -> Vec<ShardToken> {
-    match revoking {
-        Some(revoking) => revoking.await,
+async fn finished(releasing: &mut Releasing) -> Vec<ShardToken> {
+    match releasing {
+        Some(releasing) => releasing.await,
         None => std::future::pending().await,
     }
 }

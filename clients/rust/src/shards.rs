@@ -98,8 +98,8 @@ impl Client {
         self.send_waiting(LONG_POLL_WAIT, false, call).await?.json()
     }
 
-    /// Releases shards on which work has stopped, at most 10,000. Idempotent, because a shard that
-    /// is assigned again has another fencing token.
+    /// Releases shards on which work has stopped, at most 10,000. The call is idempotent: a shard
+    /// that is assigned again gets a new fencing token, so a repeated release does not affect it.
     ///
     /// # Errors
     /// See [`Client::send`].

@@ -19,7 +19,8 @@ pub(super) struct Limits {
     pub share: Duration,
     /// Time for a node to answer when no other node will be asked.
     pub each: Duration,
-    /// Time for all attempts together. Afterwards no node is asked a second time.
+    /// Time for all attempts together. Once it has passed, the call goes only to nodes that have
+    /// not been asked yet.
     pub all: Duration,
 }
 
@@ -36,7 +37,7 @@ impl Limits {
 pub(super) struct RetryTimeout {
     limits: Limits,
     until: Instant,
-    /// Nodes that have not been asked yet. The call does not give up before this is 0.
+    /// Number of nodes that have not been asked yet. The call does not give up before this is 0.
     unasked: usize,
 }
 
@@ -45,10 +46,10 @@ impl RetryTimeout {
         Self { limits, until: now + limits.all, unasked: nodes }
     }
 
-    /// Returns how long the next node gets to begin its answer. A node gets the whole time `each`
-    /// if it is the last one to ask, or if `is_alone` says that no other node could be reached.
-    /// Such a node may need that time, since it answers that there is no leader only after its own
-    /// time limit.
+    /// Returns how long the next node gets to begin its answer. That is normally `limits.share`.
+    /// The node gets the longer `limits.each` if this is the last attempt, or if no other node
+    /// could be reached (`is_alone`). The longer time lets a node without a leader run into its own
+    /// timeout and answer with the reason.
     pub fn ask(&mut self, now: Instant, is_alone: bool) -> Duration {
         self.unasked = self.unasked.saturating_sub(1);
         match is_alone || self.is_over(now + self.limits.share) {

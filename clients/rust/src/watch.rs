@@ -21,7 +21,7 @@ use crate::watch_state::{Next, Rejected, WatchState};
 
 const NDJSON: &str = "application/x-ndjson";
 
-/// Default time for a node to catch up with the revision that a watch resumes from.
+/// Default time that a lagging node gets to catch up with the revision that a watch resumes from.
 const WAIT: Duration = Duration::from_secs(5);
 
 /// Maximum number of different reasons that are reported during one interruption.
@@ -32,9 +32,9 @@ const REASONS_REPORTED_MAX: usize = 16;
 pub struct WatchRequest {
     /// Only these apps; all if empty.
     pub apps: Vec<String>,
-    /// Only these locks. If this or `elections` is set, no other locks or elections are included,
-    /// and without `apps` and `kinds` no other objects either. If both are empty, `apps` also
-    /// selects locks and elections by name.
+    /// Only these locks. If `locks` or `elections` is set, no other locks or elections are
+    /// included, and other kinds of objects only if `apps` or `kinds` asks for them. If `locks` and
+    /// `elections` are both empty, the names in `apps` also select locks and elections.
     pub locks: Vec<String>,
     /// Only these elections; see `locks`.
     pub elections: Vec<String>,
@@ -43,13 +43,13 @@ pub struct WatchRequest {
     pub kinds: Vec<String>,
     /// Only instances that match this CEL expression.
     pub filter: Option<String>,
-    /// Changes after this revision. Without it, the initial state comes first.
+    /// The revision after which the watch starts. With `None`, the initial state comes first.
     pub from: Option<Revision>,
-    /// Time for a node to catch up with the revision to start from; default 5 s.
+    /// Time that a lagging node gets to catch up with the revision to start from; default 5 s.
     pub wait: Option<Duration>,
-    /// Start over with the initial state if the next changes have been compacted, or if one revision
-    /// has more than 64 MiB of them. Without this option, the watch then ends with an error, if it
-    /// started with `from` or if its initial state was complete.
+    /// Start over with the initial state if the next changes have been compacted, or if one
+    /// revision has more than 64 MiB of changes. Without this option, the watch ends with an error
+    /// in these cases, unless it is still reading its initial state.
     pub restart: bool,
     /// Accept the initial state that the node has, without asking the leader.
     pub stale: bool,
@@ -112,8 +112,8 @@ pub enum Item {
 }
 
 /// A watch: every change once and in order. It reconnects and resumes by itself, and ends when it
-/// is dropped. It reads only while [`Watch::next`] is awaited. If that is too slow, the node closes
-/// the stream, and the watch resumes it as after any other interruption.
+/// is dropped. The stream is read only while [`Watch::next`] is awaited. If the caller is too slow,
+/// the node closes the stream, and the watch resumes it as after any other interruption.
 pub struct Watch {
     items: BoxStream<'static, Result<Item, Error>>,
     position: Option<Revision>,
@@ -147,10 +147,10 @@ impl Watch {
     /// Waits for the next item and returns it. Cancel safe, as in `select!`.
     ///
     /// # Errors
-    /// Errors that the watch cannot recover from. It has ended then and returns the same error
-    /// again: [`Error::Compacted`] after every node was asked, [`Error::TooLarge`], a refusal such
-    /// as an unknown kind, or the last failure if it could not start within
-    /// [`Options::retry_timeout`](super::Options::retry_timeout).
+    /// Errors that the watch cannot recover from: [`Error::Compacted`] after every node was asked,
+    /// [`Error::TooLarge`], a refusal such as an unknown kind, or the last failure if the watch
+    /// could not start within [`Options::retry_timeout`](super::Options::retry_timeout). An error
+    /// ends the watch, and later calls return the same error.
     pub async fn next(&mut self) -> Result<Item, Error> {
         if let Some(ended) = &self.ended {
             return Err(ended.clone());
@@ -220,11 +220,12 @@ struct WatchConnection {
     compaction: Option<Compaction>,
     /// True if a node ended the last stream because the caller may no longer see the changes.
     is_forbidden: bool,
-    /// Reasons reported since the stream ended; `None` while connected.
+    /// Reasons already reported as [`Item::Interrupted`] since the stream ended; `None` while
+    /// connected.
     reported: Option<BTreeSet<String>>,
 }
 
-/// The search for compacted changes: one node no longer has the next changes, but others may.
+/// The search for a node that still has the next changes, after one node has compacted them.
 struct Compaction {
     restart_from: Revision,
     detail: String,
@@ -303,8 +304,9 @@ impl WatchConnection {
     }
 
     /// Returns how long the next node gets to begin its stream. A node that lags behind may need
-    /// the whole `wait`. Before the watch has started, however, another node may be further ahead,
-    /// so each node gets that wait only if the request asked for one.
+    /// the whole `wait`. Before the watch has started, it is better to move on to another node,
+    /// which may be further ahead. So a node then gets extra time only if the request sets `wait`
+    /// or if no other node will be asked.
     fn limit(&mut self) -> Duration {
         let (wait, nodes) = (self.wait(), self.client.endpoints.count());
         let Limits { share, each, all } = self.client.limits();
@@ -405,8 +407,9 @@ impl WatchConnection {
         }
     }
 
-    /// Handles a node's message that the token was revoked or lost its grant. The watch is resumed
-    /// once, since the token file may have another token by now.
+    /// Handles a node's message that the token was revoked or lost its grant. The watch reconnects
+    /// once, since the token file may contain a new token by now. A second such message in a row
+    /// ends the watch.
     fn forbidden(&mut self, detail: &str) -> Result<(), Error> {
         if std::mem::replace(&mut self.is_forbidden, true) {
             return Err(Error::forbidden(detail));
@@ -444,8 +447,8 @@ impl WatchConnection {
     /// Handles the end of a stream. The watch will reconnect.
     fn broke(&mut self, why: String) -> Result<(), Error> {
         if self.connected.take().is_some_and(|since| since.elapsed() > SERVED_MIN) {
-            // The connection worked for a while, so this is no repeated failure. Proxies regularly
-            // end silent connections.
+            // The connection worked for a while, so its end does not count as a repeated failure.
+            // Proxies routinely close idle connections.
             self.backoff.reset();
             self.client.endpoints.answered();
         }

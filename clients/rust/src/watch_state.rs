@@ -17,7 +17,7 @@ use crate::watch::Item;
 /// instances.
 const BUFFERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The effect of a message on the stream.
+/// The action that the watch takes after a message.
 #[derive(Debug)]
 pub(super) enum Next {
     /// Keep reading.
@@ -39,8 +39,8 @@ pub(super) enum Next {
 pub(super) enum Rejected {
     /// The message is out of order, so the stream cannot be trusted any more.
     OutOfOrder(String),
-    /// The revision is too large to buffer. Every node would send it again, so the watch can go on
-    /// only with the initial state.
+    /// The revision is too large to buffer. Every node would send it again, so the watch can only
+    /// continue by starting over with the initial state.
     TooLarge { revision: Revision, bytes_max: usize },
 }
 
@@ -112,8 +112,8 @@ impl WatchState {
                 self.broken();
                 Ok(Next::Compacted { restart_from, detail, line })
             }
-            // The node may not have sent all changes up to its revision, so the position stays as
-            // it is.
+            // The node may not have sent all changes up to the revision in this message, so the
+            // position does not advance.
             Message::Forbidden { detail } => Ok(Next::Forbidden(detail)),
             Message::Unknown => Ok(Next::Continue),
         }
@@ -135,8 +135,8 @@ impl WatchState {
             Some(buffered) if buffered > revision => {
                 return Err(Rejected::OutOfOrder(format!("revision {revision} after {buffered}")));
             }
-            // Events of a revision are contiguous, so an event of a later one completes the
-            // buffered one.
+            // Events of a revision are contiguous, so an event of a later revision shows that the
+            // buffered revision is complete.
             Some(buffered) if buffered < revision => self.release(out),
             Some(_) | None => {}
         }
@@ -200,9 +200,9 @@ impl WatchState {
         Ok(Next::Complete)
     }
 
-    /// Handles the end of the stream by the node. The revision in the node's message becomes the
-    /// position, unless a revision was received only in part. In doubt the position stays: resuming
-    /// too early is safe, too late loses changes.
+    /// Handles a message with which the node closes the stream. The revision in the message becomes
+    /// the position, unless a revision or the initial state was received only in part. Keeping the
+    /// old position is always safe, whereas resuming too late would lose changes.
     fn stop(&mut self, revision: Revision) {
         if self.buffered.is_empty() && !self.in_initial_state {
             self.position = self.position.map(|position| position.max(revision));

@@ -32,7 +32,7 @@ impl Catalog {
         Ok(Reply::AppPut { created })
     }
 
-    /// Returns the apps whose policy asks for metrics of their own.
+    /// Returns the apps that have per-app metrics enabled, see [`AppPolicy::metrics`].
     pub fn apps_with_metrics(&self) -> impl Iterator<Item = (&AppName, &Arc<App>)> {
         self.apps_after(None).filter(|(_, app)| app.record.policy.metrics)
     }
@@ -79,8 +79,8 @@ impl Catalog {
         Ok(Reply::AppDeleted { instances })
     }
 
-    /// Deletes an app that has had no instances for the time that its policy allows. It has no
-    /// documents either, since apps with documents are not deleted this way.
+    /// Deletes an app that has been without instances for its `remove_when_empty_after_ms`. There
+    /// are no documents or ring to remove, since that timer is not set for an app that has any.
     pub(super) fn end_empty_app(&mut self, name: &AppName, events: &mut Vec<Event>) {
         self.forget_overrides(name);
         self.forget_self_preservation(name, &Reason::Empty, events);
@@ -155,14 +155,14 @@ impl Catalog {
         self.emit_state_change(at, key, before, reason, events);
     }
 
-    /// Emits an event for the changed state of an instance, if the instance is live. `said` is the
-    /// operator's reason.
+    /// Emits an event for the changed state of an instance, if the instance is live. `reason` is
+    /// the operator's reason for an override, or empty.
     pub(super) fn emit_state_change(
         &mut self,
         at: At,
         key: &InstanceKey,
         before: State,
-        said: &str,
+        reason: &str,
         events: &mut Vec<Event>,
     ) {
         let Some(instance) = self.instance(key).cloned() else { return };
@@ -172,7 +172,7 @@ impl Catalog {
             ttl_ms: self.session(instance.session).map_or(0, |session| session.ttl_ms()),
             now: InstanceState { instance: instance.clone(), state: self.state_of(key) },
             before: Some(InstanceState { instance, state: before }),
-            said: said.into(),
+            said: reason.into(),
         });
     }
 

@@ -1,5 +1,5 @@
-//! Rebuilds a catalogue from the records of a snapshot. Records come sorted by key, so the large
-//! maps are built without insertions; the state hash of each record is computed by the thread that
+//! Rebuilds a catalogue from the records of a snapshot. Two things make this fast: records come
+//! sorted by key, so the large maps are built in bulk, and each record is hashed by the thread that
 //! decoded it.
 
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::eviction::TtlScale;
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
 use crate::packed_map::CompactMap;
 
-/// Records with their part of the state hash. May be created on any thread.
+/// A batch of records with the sum of their hashes. Batches can be hashed in parallel.
 #[derive(Debug, Default)]
 pub struct HashedRecords {
     pub(super) records: Vec<Record>,
@@ -44,11 +44,12 @@ pub struct CatalogBuilder {
     sessions: Vec<(SessionId, Session)>,
     /// True once a record of another kind followed the sessions.
     has_all_sessions: bool,
-    /// The most recent app.
+    /// The app whose record came last. The records of its instances follow it.
     app: Option<Arc<AppName>>,
-    /// Instances of that app, until a record of another kind follows.
+    /// The instances of `app` so far. They are inserted when a record of another kind follows.
     instances: Vec<(InstanceId, Arc<Instance>)>,
-    /// Instances with their sessions, in the order of the records.
+    /// The session of each instance, in the order of the records. [`Self::finish`] uses this list
+    /// to attach the instances to their sessions.
     held: Vec<(SessionId, Arc<AppName>, InstanceId)>,
 }
 
@@ -60,19 +61,19 @@ impl CatalogBuilder {
     }
 
     /// Adds the next records, as [`Self::add`] does.
-    pub fn add_all(&mut self, counted: HashedRecords) -> Result<(), Inconsistent> {
-        let newer = counted.records.iter().find_map(|record| match record {
+    pub fn add_all(&mut self, hashed: HashedRecords) -> Result<(), Inconsistent> {
+        let newer = hashed.records.iter().find_map(|record| match record {
             Record::Clock(clock) => Some(clock.level).filter(|level| *level > LEVEL),
             _ => None,
         });
         if let Some(level) = newer {
             return Err(Inconsistent(newer_level(level).to_string()));
         }
-        if !counted.records.into_iter().all(|record| self.place(record)) {
+        if !hashed.records.into_iter().all(|record| self.place(record)) {
             let why = "a record is repeated, out of order, or refers to a missing one";
             return Err(Inconsistent(why.into()));
         }
-        self.hash.add_hash(counted.hash);
+        self.hash.add_hash(hashed.hash);
         Ok(())
     }
 
@@ -228,7 +229,8 @@ impl CatalogBuilder {
     }
 }
 
-/// Replaces texts of the instance by equal ones that the app's instances share.
+/// Deduplicates the instance's version, zone and metadata keys with those of the app's other
+/// instances, to save memory.
 fn share(app: &mut App, instance: &mut Arc<Instance>) {
     // The instance was just decoded and is not shared yet, so this does not copy it.
     app.shapes.share(&mut Arc::make_mut(instance).profile);

@@ -123,10 +123,12 @@ impl App {
         self.documents.range::<_, DocumentName>((from, Unbounded))
     }
 
-    /// Returns the last change of the list of documents: a client that read the list at this
-    /// revision or later has the present one. If the app never had documents, this is a revision
-    /// since the app's creation: an earlier app of this name may have had documents, and clients
-    /// that saw those must learn that they are gone.
+    /// Returns the revision of the last change to the list of documents. A client that read the
+    /// list at this revision or later is up to date.
+    ///
+    /// If the app never had documents, the result is not 0 but a revision at or after the app's
+    /// creation. A deleted app of the same name may have had documents, and a client that still has
+    /// those must see a change.
     pub fn documents_changed(&self) -> Revision {
         match self.record.documents_changed {
             Revision(0) => self.record.revision.min(self.record.members_changed),

@@ -1,5 +1,6 @@
-//! Suspect sessions, self-preservation and TTL scaling: decisions of the leader that are replicated
-//! for the next leader and for watchers, and the operators' overrides of them.
+//! Suspect sessions, self-preservation and TTL scaling. The leader makes these decisions, and
+//! replicates them so that the next leader and watchers know them. Operators can override
+//! self-preservation.
 
 use smol_str::SmolStr;
 
@@ -13,9 +14,9 @@ use crate::eviction::{Scope, SelfPreservation, TtlScale};
 use crate::limits::{SCALE_PERCENT_MAX, SCALED_TTL_MS_MAX};
 use crate::names::SessionId;
 
-/// When the TTL scale falls, deadlines get shorter only after the longest scaled TTL plus this
-/// time, in milliseconds. The margin covers differences between the clocks of successive leaders,
-/// which cluster time and deadlines depend on.
+/// Safety margin for lowering the TTL scale. Clients may still rely on the longer TTLs that they
+/// were given, so deadlines keep the old scale for `SCALED_TTL_MS_MAX` plus this margin. The margin
+/// covers differences between the clocks of successive leaders.
 const TTL_SCALE_MARGIN_MS: u64 = 10_000;
 
 impl Catalog {
@@ -143,8 +144,9 @@ impl Catalog {
         }
     }
 
-    /// Sets the TTL scale. A larger one lengthens the deadlines at once; a smaller one shortens
-    /// them only when no client can still rely on a longer TTL.
+    /// Sets the TTL scale. A higher scale lengthens lease deadlines immediately. A lower scale is
+    /// advertised to clients immediately, but shortens deadlines only once no client can still rely
+    /// on a longer TTL.
     pub(super) fn set_ttl_scale(&mut self, at: At, c: SetTtlScale) -> Reply {
         let advertised_percent = c.percent.clamp(100, SCALE_PERCENT_MAX);
         if c.term != at.term || advertised_percent == self.clock.ttl_scale.advertised_percent {
@@ -171,8 +173,8 @@ impl Catalog {
         });
     }
 
-    /// Returns true if the scope's app exists. Any node id is accepted, since this state does not
-    /// contain the nodes of the cluster.
+    /// Returns false if the scope names an app that does not exist. A scope that names a node is
+    /// always accepted, since the catalogue does not know the cluster's members.
     pub(super) fn has_scope(&self, scope: &Scope) -> bool {
         scope.app().is_none_or(|app| self.apps.contains_key(app))
     }

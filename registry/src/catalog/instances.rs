@@ -33,9 +33,10 @@ impl Catalog {
         let default_policy = AppPolicy { kind: c.create_app.unwrap_or(0), ..AppPolicy::default() };
         let policy = known.map_or(&default_policy, |app| &app.record.policy);
         let live = known.and_then(|app| app.instances.get(&c.key.id)).cloned();
-        // The first registration after a restore begins a new incarnation. It is accepted even on
-        // the condition that the instance does not exist (`If-None-Match: *`), which clients send
-        // after a refused heartbeat.
+        // An instance restored from a backup is only a placeholder until its process registers
+        // again, which begins a new incarnation. The process does so after its heartbeat was
+        // refused, and sends `If-None-Match: *`. For that condition, the placeholder must therefore
+        // count as absent.
         let is_restored = live.as_ref().is_some_and(|live| self.is_restored(live));
         let is_absent = is_restored && c.condition == Condition::Absent;
         let current = live.as_ref().filter(|_| !is_absent).map(|live| live.revision);
@@ -71,9 +72,10 @@ impl Catalog {
         Ok(registered)
     }
 
-    /// Begins a new incarnation, on the given session or on a private one. The app must exist;
-    /// `app` is its stored name if it existed before the command. Emits no [`Event::SessionPut`],
-    /// since [`Event::InstancePut`] renews the session's lease, too.
+    /// Begins a new incarnation, on the session that the command names or on a new private one. The
+    /// app must exist. `app` is the app's shared name, or `None` if this command created the app.
+    /// Emits no [`Event::SessionPut`], since the leader also renews the session's lease when it
+    /// sees the [`Event::InstancePut`].
     fn begin(
         &mut self,
         at: At,
@@ -110,7 +112,8 @@ impl Catalog {
         Registered { created: true, incarnation, session, ttl_ms }
     }
 
-    /// Updates the profile of the live incarnation. Only a private session takes a new TTL.
+    /// Handles a repeated registration: updates the profile of the live incarnation and renews its
+    /// session. A requested TTL applies only if the session is private.
     fn renew(
         &mut self,
         at: At,
@@ -191,9 +194,9 @@ impl Catalog {
         items: Vec<BatchItem>,
         events: &mut Vec<Event>,
     ) -> Vec<ApplyResult> {
-        // Reserve the whole size at once: each registration emits one event, and the first of an
-        // app one more for the app. The events stay in memory for a while, and a list that grows
-        // step by step can reach twice the size of its content.
+        // Reserve the capacity up front: one event per registration, plus one in case an app is
+        // created. The watch cache keeps this vector, and growing it step by step could leave half
+        // of its capacity unused.
         events.reserve_exact(items.len() + 1);
         items
             .into_iter()
@@ -273,7 +276,8 @@ impl Catalog {
         events.push(Event::InstancePut { key: key.clone(), now, ttl_ms, before, said });
     }
 
-    /// Stores a session that was renewed by a change to one of its instances or by a lock request.
+    /// Stores a session that a repeated registration or a lock request has renewed, and emits the
+    /// event that makes the leader extend its lease.
     pub(super) fn renew_session(
         &mut self,
         at: At,
@@ -312,19 +316,21 @@ impl Catalog {
         match wanted {
             None => Ok(live),
             Some(wanted) if wanted == live.incarnation => Ok(live),
-            // The instance comes from a restored backup, which gave it a new incarnation. No other
-            // process has replaced the client, so the client should register again.
+            // The incarnations differ only because a restore from a backup renumbered the instance.
+            // `StaleIncarnation` would tell the client that another process has taken over, and the
+            // client would stop for good. `UnknownInstance` makes it register again instead.
             Some(_) if self.is_restored(live) => Err(unknown()),
             Some(_) => Err(Refusal::StaleIncarnation { current: live.incarnation }),
         }
     }
 
-    /// Checks that the session exists and has room for one more instance or lock request. The
-    /// session `left` always has room, since the same command removes an instance from it.
+    /// Checks that the session exists and has room for one more instance or lock request.
+    /// `losing_one` is a session from which the same command removes an instance, so that session
+    /// always has room.
     pub(super) fn check_session_room(
         &self,
         session: Option<SessionId>,
-        left: Option<SessionId>,
+        losing_one: Option<SessionId>,
     ) -> Result<(), Refusal> {
         let Some(id) = session else { return Ok(()) };
         // A private session belongs to its only instance; nothing else can be attached to it.
@@ -332,16 +338,16 @@ impl Catalog {
             return Err(Refusal::UnknownSession(id));
         };
         let limit = SESSION_ATTACHMENTS_MAX as u64;
-        if left != Some(id) && u64::from(named.attachments) >= limit {
+        if losing_one != Some(id) && u64::from(named.attachments) >= limit {
             return Err(Refusal::SessionFull { session: id, limit });
         }
         Ok(())
     }
 }
 
-/// Refuses to end an incarnation in the log entry that began it. An incarnation is identified by
-/// the revision of its start, so one entry can begin only one incarnation of an id. A later item of
-/// the same batch may update it, but not end or replace it.
+/// Refuses to end an incarnation in the log entry that began it, which a later item of the same
+/// batch might try. An incarnation's number is the revision of its start, so a successor that began
+/// in the same entry would get the same number.
 fn may_end(at: At, live: &Instance) -> Result<(), Refusal> {
     if live.incarnation == Incarnation::from(at.revision) {
         return Err(Refusal::StaleIncarnation { current: live.incarnation });
@@ -351,10 +357,10 @@ fn may_end(at: At, live: &Instance) -> Result<(), Refusal> {
 
 /// Returns the requested TTL if the app's policy allows it, or the app's default if none was
 /// requested.
-fn ttl_within(policy: &AppPolicy, named: Option<u64>) -> Result<u64, Refusal> {
+fn ttl_within(policy: &AppPolicy, requested: Option<u64>) -> Result<u64, Refusal> {
     let min_ms = policy.ttl_min_ms.unwrap_or(TTL_MS_MIN);
     let max_ms = policy.ttl_max_ms.unwrap_or(TTL_MS_MAX);
-    match named {
+    match requested {
         // `clamp` would panic if the minimum is above the maximum.
         None => Ok(policy.ttl_ms.unwrap_or(TTL_MS_DEFAULT).max(min_ms).min(max_ms)),
         Some(ttl_ms) if (min_ms..=max_ms).contains(&ttl_ms) => Ok(ttl_ms),

@@ -1,6 +1,8 @@
-//! Locks and elections: requests, grants and releases. The locks that an entry frees are granted at
-//! its end, so that none goes to a waiter that leaves the queue in the same entry. An entry has at
-//! most one command about locks, so no command sees a lock that is free and has waiters.
+//! Locks and elections: requests, grants and releases.
+//!
+//! A freed lock is granted at the end of the log entry, so that it cannot go to a waiter that the
+//! same entry removes, as an eviction of several sessions can. No command sees the lock in between,
+//! free but with waiters, since an entry has at most one command about locks.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -43,8 +45,8 @@ impl Catalog {
         Ok(Reply::LockRequested { fencing_token })
     }
 
-    /// Handles the first request of an owner. Returns the fencing token if the lock is granted at
-    /// once.
+    /// Handles the first request of an owner. Returns the fencing token if the lock is granted
+    /// immediately.
     fn request_first(
         &mut self,
         at: At,
@@ -76,8 +78,8 @@ impl Catalog {
         Ok(fencing_token)
     }
 
-    /// Handles a repeated request of an owner, who keeps the position in the queue. When earlier
-    /// requests time out, they no longer remove the owner from the queue.
+    /// Handles a repeated request of an owner, who keeps its position in the queue. The new request
+    /// supersedes the earlier ones, so their timeouts no longer remove the owner from the queue.
     fn request_again(
         &mut self,
         at: At,

@@ -1,6 +1,6 @@
-//! Idempotency keys: the first response to a request is kept and repeated (invariant S13) for
-//! `IDEMPOTENCY_MS` of cluster time. The kept responses are part of the replicated state, so every
-//! node can repeat them.
+//! Idempotency keys (invariant S13). The first response to a request is kept for `IDEMPOTENCY_MS`
+//! of cluster time, and retries get that response instead of being applied. The kept responses are
+//! part of the replicated state, so a retry may go to any node.
 
 use super::{ApplyResult, At, Catalog, Kept};
 use crate::command::{Outcome, Refusal, Request};

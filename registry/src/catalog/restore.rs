@@ -1,10 +1,10 @@
-//! Creates the state that a backup contains, and the state of a new cluster that is restored from a
-//! backup.
+//! Backup and restore: the state that is written to a backup, and the state of a new cluster that
+//! starts from a backup.
 //!
-//! Clients of the earlier cluster may still run, and others may have taken over their instances and
-//! locks after the backup was made. So everything gets new numbers: the revisions, session ids and
-//! fencing tokens that clients remember are invalid in the new cluster, and clients that ask again
-//! get the present state (invariant S15).
+//! Clients of the earlier cluster may still be running, and the backup may be outdated: instances
+//! and locks may have changed hands since it was made. So a restore renumbers everything. The
+//! revisions, session ids and fencing tokens that clients remember are invalid in the new cluster,
+//! which forces clients to fetch the current state (invariant S15).
 
 use std::sync::Arc;
 
@@ -28,8 +28,8 @@ impl Catalog {
         catalog
     }
 
-    /// Returns whether an instance comes from a backup, and its process has not registered it in this
-    /// cluster yet.
+    /// Returns whether an instance was restored from a backup and its process has not registered it
+    /// in this cluster yet.
     pub fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == Incarnation::from(self.clock.began_after)
     }
@@ -38,8 +38,8 @@ impl Catalog {
 /// The parameters of a restore. Together with the backup they determine the new cluster's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
-    /// The revision after which the new cluster begins. All records get it, and session ids are
-    /// counted up from it.
+    /// The revision after which the new cluster begins. All restored records get this revision, and
+    /// the new session ids count up from it.
     pub began_after: Revision,
     pub session_key: SessionKey,
     /// False drops the tokens of the backup.
@@ -48,12 +48,13 @@ pub struct Restore {
 
 /// Builds the state of a new cluster from the records of a backup.
 ///
-/// Instances stay until their processes register again or their TTL is over. Workers keep their
-/// shards, with new fencing tokens. Locks and elections are free. Sessions without instances, stored
-/// answers and self-preservation end.
+/// Instances stay until their processes register again or their TTL expires. Workers keep their
+/// shards, with new fencing tokens. Dropped are all locks and elections, sessions without
+/// instances, responses kept for idempotency keys, and active self-preservation.
 ///
-/// Every node of the new cluster runs this when it loads the first snapshot. So, as with
-/// [`Catalog::apply`], later versions must make the same state of the same records.
+/// Every node of the new cluster runs the restorer when it loads the first snapshot. So, like
+/// [`Catalog::apply`], it must produce the same state from the same records in all later versions,
+/// or the nodes would diverge.
 #[derive(Debug)]
 pub struct Restorer {
     restore: Restore,
@@ -107,7 +108,8 @@ impl Restorer {
         Ok(self.builder.finish())
     }
 
-    /// Counts an instance of a session, and returns the session's new id.
+    /// Counts one more instance on the session that had the id `former` in the backup. Returns the
+    /// session's new id, or `None` if the backup has no such session.
     fn attach(&mut self, former: SessionId) -> Option<SessionId> {
         let at = self.sessions.binary_search_by_key(&former, |(id, _)| *id).ok()?;
         let attachments = &mut self.sessions[at].1.attachments;
@@ -140,7 +142,8 @@ impl Restorer {
             }
             Record::Instance { key, mut value } => {
                 let instance = Arc::make_mut(&mut value);
-                // An unknown session keeps its id, so that the check of the whole state finds it.
+                // If the backup lacks the session, keep the old id. `Catalog::verify_records` then
+                // reports the inconsistency.
                 instance.session = self.attach(instance.session).unwrap_or(instance.session);
                 (instance.incarnation, instance.revision) = (revision.into(), revision);
                 Record::Instance { key, value }

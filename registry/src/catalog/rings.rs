@@ -65,8 +65,9 @@ impl Catalog {
         if old == wanted {
             return;
         }
-        // Only a nearly full ring can have instances that wait for room: fewer slots are free than
-        // the largest weight.
+        // This change frees slots. If the ring had fewer free slots than the largest weight, an
+        // instance may have been left out for lack of room, so try to add it at the end of the
+        // entry.
         if wanted < old && held(ring) + usize::from(WEIGHT_MAX) > RING_SLOTS_MAX {
             self.touched.rings_with_room.insert(key.app.clone());
         }

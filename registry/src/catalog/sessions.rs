@@ -36,8 +36,9 @@ impl Catalog {
         Ok(Reply::SessionClosed { instances })
     }
 
-    /// Ends the sessions that the leader found expired, except those that were renewed since. Ends
-    /// none if the command was proposed in an earlier term than the log entry (invariants S5, S6).
+    /// Ends the sessions that the leader found expired, except those that a registration or lock
+    /// request has renewed since. Ends none if the leader's term has changed between the decision
+    /// and the log entry (invariants S5, S6).
     pub(super) fn evict(&mut self, at: At, c: &Evict, events: &mut Vec<Event>) -> Reply {
         let (mut ended, mut dropped) = (0, 0);
         for eviction in &c.sessions {

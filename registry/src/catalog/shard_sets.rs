@@ -1,5 +1,6 @@
-//! Shard sets: their shards follow the live instances of some apps, their workers those of another
-//! app, and a plan assigns the shards to the workers (invariants S6, S11).
+//! Shard sets: keeps the shards of each set in sync with the live instances of the apps that it
+//! covers, and its workers in sync with those of the workers' app (invariants S6, S11).
+//! [`crate::shards`] assigns the shards to the workers.
 //!
 //! The changes of one entry are hashed and emitted once, at its end:
 //! [`Catalog::settle_shard_sets`].
@@ -67,8 +68,9 @@ impl Catalog {
         let revision = self.known_shard_set(&c.set)?.record.revision;
         check(c.condition, Some(revision), || Refusal::ShardSetExists(c.set.clone()))?;
         self.touched.shard_sets.remove(&c.set);
-        // This entry has not changed any shard before. So the state hash contains the shards as
-        // they are now, and `remove_shard_set` can subtract them.
+        // Changed shards are rehashed only at the end of an entry, but this entry has changed none.
+        // So the state hash matches the current shards, and `remove_shard_set` can subtract them
+        // from it.
         let Some(deleted) = self.remove_shard_set(&c.set) else {
             return Ok(Reply::ShardSetDeleted);
         };
@@ -157,7 +159,7 @@ impl Catalog {
         addresses.entry(key.clone()).or_insert_with(|| Address::of(profile));
     }
 
-    /// Returns the shards whose instances have another address than before the entry.
+    /// Returns the shards whose instances changed their address in this entry.
     fn take_moved(&mut self) -> BTreeSet<ShardId> {
         let addresses = std::mem::take(&mut self.touched.addresses);
         let has_moved = |(key, before): &(InstanceKey, Address)| {
@@ -270,7 +272,8 @@ impl Catalog {
         self.touched.shard_sets.insert(set.clone());
     }
 
-    /// Applies a changed number of copies, or another app whose instances are the workers.
+    /// Applies a changed configuration to the group: the number of copies, and the app that
+    /// provides the workers.
     fn reconfigure(
         &mut self,
         at: At,
@@ -412,15 +415,16 @@ fn worker(instance: &Instance, state: State) -> Worker {
     Worker { weight, zone, available: state.is_in_service() }
 }
 
-/// The part of a shard's record that its worker must know: the holder, its fencing token, whether
-/// the shard is being revoked, and whether it is deleted and so has no address.
+/// Returns the part of a shard's record that its worker must know, as (holder, fencing token, is
+/// being revoked, is deleted). `None` if the shard has no holder.
 fn assignment(shard: Option<&Shard>) -> Option<(&InstanceId, Revision, bool, bool)> {
     let shard = shard?;
     let revoking = shard.next.is_some() || shard.deleted;
     Some((shard.holder.as_ref()?, shard.fencing_token, revoking, shard.deleted))
 }
 
-/// Adds the shards of which nothing but the address has changed. `changes` must be sorted by shard.
+/// Adds the shards whose record is unchanged but whose instance has a new address, so that their
+/// holders are notified. `changes` must be sorted by shard.
 fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, group: &Group) {
     let is_unchanged =
         |shard: &&ShardId| changes.binary_search_by(|change| change.shard.cmp(shard)).is_err();
@@ -433,8 +437,9 @@ fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, group: &Grou
     changes.extend(moved);
 }
 
-/// Emits the events for the workers that a changed shard affects. The previous holder belongs to
-/// the app that provided the workers before the entry, the present one to the app that does now.
+/// Emits the events for the workers that lose or get a changed shard. `app_before` is the app of
+/// the previous holder and `app` that of the new one. They differ only if this entry changed the
+/// app that provides the workers.
 fn emit_assignment_changes(
     set: &ShardSetName,
     (app_before, app): (&AppName, &AppName),

@@ -1,5 +1,5 @@
-//! All writes to the maps, which keep the state hash, the indexes and the counts consistent with
-//! the records. Also the conversion to the records of a snapshot.
+//! The low-level writes to the catalogue's maps. Each write keeps the state hash, the indexes and
+//! the counts consistent with the records. Also converts the state to the records of a snapshot.
 
 use std::sync::Arc;
 
@@ -116,8 +116,9 @@ impl Catalog {
         Some(inserted)
     }
 
-    /// Attaches an instance to a session that is not private. Must come after the session was
-    /// renewed, as that updates the number of suspects for the instances attached until then.
+    /// Attaches an instance to a shared session. Renew the session first: renewing a suspect
+    /// session lowers `App::suspects` for every attached instance, and the new instance was never
+    /// counted there.
     pub(super) fn attach_to_session(&mut self, session: SessionId, key: &InstanceKey) {
         self.held.insert((session, key.clone()), ());
     }
@@ -178,8 +179,8 @@ impl Catalog {
         changed
     }
 
-    /// Updates the state hash for a changed ring. `before` is the ring's part of the state hash so
-    /// far.
+    /// Updates the state hash for a changed ring. `before` is the ring's old hash, which the state
+    /// hash still contains.
     pub(super) fn rehash_ring(&mut self, app: &AppName, before: RingHash, ring: &Ring) {
         self.hash.change(kind::RING, app, Some(before), Some(hashed(ring)));
     }
@@ -461,7 +462,7 @@ impl Catalog {
         self.kept_bytes -= old.bytes;
     }
 
-    /// Returns all records, in an order that [`CatalogBuilder`] accepts.
+    /// Returns all records, in an order that [`super::CatalogBuilder`] accepts.
     pub fn records(&self) -> impl Iterator<Item = Record> + '_ {
         let clock = std::iter::once(Record::Clock(self.clock));
         let sessions =
@@ -535,7 +536,8 @@ impl Catalog {
     }
 }
 
-/// An instance as it was stored.
+/// The result of [`Catalog::insert_instance`]: the stored instance, and whether its app has a ring
+/// to update.
 pub(super) struct Inserted {
     pub instance: Arc<Instance>,
     pub has_ring: bool,

@@ -74,7 +74,8 @@ impl Catalog {
         self.set_token(name, Some(Arc::new(token)));
     }
 
-    /// Raises the level. It never falls.
+    /// Raises the cluster's level; a lower level is ignored. Also sets the key that signs session
+    /// ids, if the cluster has none yet.
     pub(super) fn raise_level(&mut self, c: &RaiseLevel) -> Reply {
         self.clock.level = self.clock.level.max(c.level);
         if self.access.session_key.is_none() {

@@ -12,8 +12,8 @@ use crate::names::{AppName, InstanceKey, SessionId, ShardId, ShardSetName};
 use crate::ring::Ring;
 
 impl Catalog {
-    /// Checks the derived data and the references between records. Iterates over the whole state:
-    /// for tests.
+    /// Checks the derived data and the references between records. Meant for tests, since it
+    /// rehashes the whole state.
     pub fn verify(&self) -> Result<(), Inconsistent> {
         self.verify_records()?;
         self.verify_instances()?;

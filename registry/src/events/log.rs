@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::Change;
 use crate::names::Revision;
 
-/// The maximum size of one read, unless a single change is larger. Limits the memory that a slow
-/// reader keeps in use after changes were dropped from the cache.
+/// The maximum size of one read, unless a single change is larger. A slow reader keeps the changes
+/// that it has read alive after the cache drops them, and this limit bounds that memory.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
 /// The limits of the watch cache. Beyond either, the oldest changes are dropped.
@@ -88,7 +88,7 @@ impl WatchCache {
         }
     }
 
-    /// Advances to this revision: the entries up to it had no further changes.
+    /// Advances [`Self::newest`] to `revision`, for log entries that had no events.
     pub fn pass(&mut self, revision: Revision) {
         self.newest = self.newest.max(revision);
     }
@@ -99,8 +99,8 @@ impl WatchCache {
         *self = Self::starting_after(revision, self.limits);
     }
 
-    /// Returns at most `count` changes after `revision`, oldest first, and the revision up to which
-    /// they are complete.
+    /// Returns at most `count` changes after `revision`, oldest first. Also returns the revision up
+    /// to which no change is missing; pass it to the next call to continue.
     pub fn after(
         &self,
         revision: Revision,
@@ -119,8 +119,8 @@ impl WatchCache {
         Ok((changes, upto))
     }
 
-    /// Returns at most `count` changes before `revision` (exclusive), newest first, and the
-    /// revision (exclusive) down to which they are complete.
+    /// Returns at most `count` changes before `revision`, newest first. Also returns a lower bound:
+    /// the result has every change above that bound and below `revision`.
     pub fn before(&self, revision: Revision, count: usize) -> (Vec<Arc<Change>>, Revision) {
         let end = self.changes.partition_point(|change| change.at.revision < revision);
         let changes = some(self.changes.range(..end).rev(), count);
@@ -132,7 +132,8 @@ impl WatchCache {
     }
 }
 
-/// Takes changes up to the limits of number and size.
+/// Takes at most `count` changes and at most [`READ_BYTES_MAX`]. The first change is taken whatever
+/// its size.
 fn some<'a>(changes: impl Iterator<Item = &'a Arc<Change>>, count: usize) -> Vec<Arc<Change>> {
     let mut bytes = 0;
     let fits = |change: &&Arc<Change>| {

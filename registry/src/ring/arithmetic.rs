@@ -1,10 +1,10 @@
-//! The hash functions of rings, which every implementation must compute alike, to the bit.
+//! The hash functions of rings. Every implementation must compute exactly the same bits;
 //! `docs/ring.md` lists the usual sources of differences.
 
 use twox_hash::XxHash64;
 
-/// The number that is added to a hash for each further probe of a key and each further copy of a
-/// worker.
+/// SplitMix64's increment. Multiples of it are added to a hash to derive further hashes: one for
+/// each slot that a key tries, and one for each unit of a worker's weight.
 pub const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// XXH64 of raw bytes.
@@ -26,8 +26,9 @@ pub fn jump(hash: u64, buckets: u32) -> u32 {
     jump_consistent_hash::hash(hash, buckets as usize)
 }
 
-/// The number that a key's hash is mixed with to score one copy of a worker. A worker of weight w
-/// has w copies, counted from 0. `id_hash` is XXH64 of the worker's id with the ring's seed.
+/// Returns the token of one copy (virtual node) of a worker. Mixing the token with a key's hash
+/// gives the copy's score for that key. A worker of weight w has w copies, numbered from 0.
+/// `id_hash` is XXH64 of the worker's id with the ring's seed.
 pub const fn token(id_hash: u64, copy: u64) -> u64 {
     mix64(id_hash.wrapping_add(GAMMA.wrapping_mul(copy)))
 }

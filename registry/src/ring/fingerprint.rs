@@ -17,8 +17,9 @@ pub(super) fn held(slot: u32, holder_hash: u64) -> u64 {
     number([HELD, u64::from(slot), holder_hash, 0])
 }
 
-/// Hashes a vacant slot with the hash of its last holder's id and the slot that became vacant
-/// before it. No slot is vacant twice, so these pairs determine the order of all vacant slots.
+/// Hashes a vacant slot with the hash of its last holder's id and with `before`, the slot that
+/// became vacant just before it. Each slot is linked to its predecessor in this way, so the sum of
+/// these hashes also covers the order of the vacant slots.
 pub(super) fn hole(before: Option<u32>, slot: u32, holder_hash: u64) -> u64 {
     number([HOLE, u64::from(slot), holder_hash, before.map_or(u64::MAX, u64::from)])
 }

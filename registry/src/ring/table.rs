@@ -24,8 +24,8 @@ pub(super) struct Table {
     pub slots: Vec<Handle>,
     /// The workers by handle, in any order of ids.
     pub workers: Vec<Worker>,
-    /// The [`token`] of each worker's first copy, by handle. Stored apart from the workers, since
-    /// ranking the workers for a key reads all of these tokens.
+    /// The [`token`] of each worker's first copy (virtual node), by handle. Ranking the workers for
+    /// a key reads all of these tokens, so they are stored contiguously.
     first_tokens: Vec<u64>,
 }
 
@@ -120,7 +120,8 @@ impl Table {
             .find(|holder| *holder != VACANT)
     }
 
-    /// The `count` workers with the highest scores, without `except`: score and handle, best first.
+    /// Returns the `count` workers with the highest scores as (score, handle), best first. Skips
+    /// the worker `except`.
     fn ranked(&self, hash: u64, count: usize, except: Handle) -> Vec<(u64, Handle)> {
         let mut best = Vec::with_capacity(count.min(self.workers.len()) + 1);
         let mut least = 0;
@@ -141,8 +142,8 @@ impl Table {
         best
     }
 
-    /// The score of a worker for a key: the highest hash among the worker's copies. A worker with
-    /// more weight has more copies, so it has the highest score more often.
+    /// Returns the score of a worker for a key: the highest hash among the worker's copies (virtual
+    /// nodes). A worker has one copy per unit of weight, so a heavier worker wins more often.
     fn score(&self, hash: u64, handle: Handle, worker: &Worker) -> u64 {
         let first = mix64(hash ^ self.first_tokens[handle as usize]);
         (1..u64::from(worker.weight))

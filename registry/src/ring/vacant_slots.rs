@@ -8,11 +8,11 @@ use imbl::{OrdMap, OrdSet};
 use super::fingerprint;
 use crate::names::InstanceId;
 
-/// Orders slots by when they became vacant: a counter that is used in this structure only.
+/// A sequence number that orders runs of slots by when they became vacant; lower is older.
 type Age = u64;
 
-/// All slots that a worker leaves at once are stored as one run, so removing a heavy worker adds a
-/// single entry. Clones share their data.
+/// The vacant slots of a ring. All slots that a worker gives up together are stored as one [`Run`],
+/// so removing a worker adds a single entry, whatever its weight. Clones share their data.
 #[derive(Clone, Debug, Default)]
 pub(super) struct VacantSlots {
     runs: OrdMap<Age, Run>,
@@ -73,7 +73,7 @@ impl VacantSlots {
         self.next_age += 1;
     }
 
-    /// Takes the most recently vacated slot of those that `holder` held last.
+    /// Takes the most recently vacated slot among those whose last holder is `holder`.
     pub fn take_newest_of(&mut self, holder: &InstanceId) -> Option<u32> {
         let (_, age) = self.by_holder.get_prev(&(holder.clone(), Age::MAX))?;
         let age = *age;
@@ -105,8 +105,8 @@ impl VacantSlots {
         Some(taken.slot)
     }
 
-    /// The wrapping sum of [`fingerprint::hole`] over all vacant slots. It depends on their order
-    /// and can still be updated with each change.
+    /// Returns the wrapping sum of [`fingerprint::hole`] over all vacant slots. The sum depends on
+    /// the order of the slots, yet each change updates it incrementally.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
     }

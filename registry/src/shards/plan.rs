@@ -59,13 +59,13 @@ pub(super) struct Replanned {
     pub(super) placed: Vec<(PlanKey, InstanceId)>,
     /// The number of these shards that an available worker has to give up.
     pub(super) voluntary: usize,
-    /// The minimum of `voluntary` over all plans that are equally balanced.
+    /// The lowest `voluntary` that any equally balanced plan could achieve.
     pub(super) fewest: usize,
 }
 
-/// Plans the shards of `seats`, which are sorted by id, and the `unplaced` ones, which have no planned
-/// worker. Shards that are not in the result stay where they are. The cost grows with the number of
-/// moves, not of shards.
+/// Computes a balanced plan for the shards already planned on `seats` plus the `unplaced` shards,
+/// which have no planned worker. `seats` must be sorted by id. Shards that are not in the result
+/// stay where they are. The cost grows with the number of moves, not of shards.
 pub(super) fn replan(seats: &[Seat<'_>], mut unplaced: Vec<PlanKey>, copies: u8) -> Replanned {
     if seats.is_empty() {
         return Replanned { placed: Vec::new(), voluntary: 0, fewest: 0 };
@@ -88,13 +88,14 @@ struct Shares {
     /// The number of shards of each worker, in the order of workers. The sum is the number of all
     /// shards.
     loads: Vec<usize>,
-    /// The maximum number of shards that can stay where they are planned, if loads are exact shares
-    /// rounded down or up.
+    /// The maximum number of shards that any balanced plan could leave where they are. A plan is
+    /// balanced if each worker gets its exact share, rounded down or up.
     kept_at_most: usize,
 }
 
-/// Rounds each worker's share down. Then the remaining shards are given out, at most one to each
-/// worker: first where that saves a move, then by the largest remainder, then by id.
+/// Computes the number of shards for each worker. Rounds each exact share down, then hands out the
+/// remaining shards, at most one per worker. Workers that would otherwise have to give up a shard
+/// come first; ties go to the largest remainder, then to the lowest id.
 fn shares(shards: usize, seats: &[Seat<'_>]) -> Shares {
     let weights: u64 = seats.iter().map(|seat| u64::from(seat.weight)).sum();
     let exact = |seat: &Seat<'_>| shards as u64 * u64::from(seat.weight);
@@ -128,9 +129,10 @@ fn keep(seat: &Seat<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
     firm + soft
 }
 
-/// Assigns the unplaced shards, in their order, to workers with room: each to one of its standbys if
-/// one has room, the others to workers in the order of ids. Standbys are computed only for the
-/// first shards if there are very many, see [`STANDBY_SEARCH_STEPS_MAX`].
+/// Assigns the unplaced shards, in order, to workers with room. A shard goes to one of its standby
+/// workers if possible; the remaining shards fill up the workers in the order of their ids. If
+/// there are very many shards, only the first ones try their standbys, see
+/// [`STANDBY_SEARCH_STEPS_MAX`].
 fn place(
     seats: &[Seat<'_>],
     unplaced: Vec<PlanKey>,

@@ -1,5 +1,5 @@
-//! The workers that a shard prefers: a deterministic ranking by score (rendezvous hashing), from
-//! which standbys are chosen, spread over zones.
+//! Ranks the workers for a shard by rendezvous hashing. The best workers, spread over zones, are
+//! the shard's standbys, which prepare to take it over.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,9 @@ pub(super) fn hash(seed: u64, id: &str) -> u64 {
 struct Candidate {
     /// The number of the worker's zone, which is faster to compare than its name.
     zone: usize,
-    /// The token of the worker's first copy; `tokens` has those of the others. A worker has as many
-    /// copies as its weight, so a heavier one ranks first for more shards. The first token is
-    /// stored apart, since most workers have only this one and the ranking reads all workers in a
-    /// row.
+    /// The hash token of the worker's first copy (virtual node); `tokens` has those of the others.
+    /// A worker has one copy per unit of weight, so a heavier one ranks first for more shards. Most
+    /// workers have weight 1, so storing this token inline saves a pointer dereference per worker.
     token: u64,
     tokens: Vec<u64>,
 }
@@ -53,9 +52,9 @@ impl<'a> Ranking<'a> {
         Self { candidates, zones }
     }
 
-    /// The `count` best workers for the shard with this hash, without `owner`: first the best in
-    /// unused zones (`owner_zone` counts as used), then the best of the others. The iterator is
-    /// lazy: each worker is searched for when asked for.
+    /// Returns the `count` best workers for the shard with this hash, except `owner`. Prefers
+    /// workers in zones that neither the owner (`owner_zone`) nor an earlier result is in. The
+    /// iterator is lazy: each call to `next` searches for one more worker.
     pub(super) fn best(
         &self,
         shard_hash: u64,

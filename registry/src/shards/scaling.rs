@@ -1,13 +1,13 @@
-//! The desired number of workers of a shard set. It rises at once. It falls only after fewer
-//! workers were enough for a whole cool-down, with some headroom, since each change back and forth
-//! moves shards.
+//! The desired number of workers of a shard set. The number rises immediately. It falls only after
+//! fewer workers have been enough, with some headroom, for a whole cool-down period, because every
+//! change of the workers moves shards.
 
 use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-/// Scaling down assumes 10 % more shards than there are, so that a few new ones do not require the
-/// removed worker again.
+/// Scaling down assumes 10 % more shards than there are, so that a few new shards do not
+/// immediately trigger a scale-up again.
 const HEADROOM_PERCENT: u64 = 10;
 
 /// The limits and the ratio that an operator configures.
@@ -27,11 +27,12 @@ pub struct ScalingPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScalingState {
     pub desired: u32,
-    /// The time since which fewer than `desired` have been enough, headroom included. `None` if
-    /// they are not.
+    /// The cluster time at which the cool-down began: since then, fewer than `desired` workers have
+    /// been enough, headroom included. `None` if no scale-down is pending.
     pub lower_since_ms: Option<u64>,
-    /// The highest need since `lower_since_ms`, headroom included: `desired` becomes this when the
-    /// cool-down ends. Equal to `desired` while `lower_since_ms` is `None`.
+    /// The highest number of workers needed since `lower_since_ms`, headroom included. `desired`
+    /// falls to this number when the cool-down ends. Equal to `desired` while `lower_since_ms` is
+    /// `None`.
     pub lower_need: u32,
     /// The time at which `desired` last changed.
     pub changed_at_ms: u64,
@@ -69,7 +70,7 @@ pub fn next(
 ) -> ScalingState {
     let need = policy.need(shards);
     let state = state.copied().unwrap_or(steady(need, now_ms));
-    // Scale up at once if more are needed or the limits changed.
+    // Skip the cool-down if more workers are needed, or if `desired` is outside of changed limits.
     let desired = policy.clamped(u64::from(state.desired)).max(need);
     let state = if desired == state.desired { state } else { steady(desired, now_ms) };
     scaled_down(policy, state, shards, now_ms)

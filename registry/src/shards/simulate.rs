@@ -12,7 +12,7 @@ pub struct Simulation {
     pub moves: Vec<Move>,
     /// The number of shards that remaining workers would have to give up.
     pub voluntary: usize,
-    /// The minimum of `voluntary` over all plans that are equally balanced.
+    /// The lowest `voluntary` that any equally balanced plan could achieve.
     pub fewest: usize,
     /// The load of each worker before and after the change, by id.
     pub loads: Vec<LoadChange>,
@@ -26,7 +26,8 @@ pub struct Move {
     pub to: Option<InstanceId>,
 }
 
-/// The number of shards planned on a worker before and after; 0 where it does not exist.
+/// The number of shards planned on a worker before and after the change. `before` is 0 for a worker
+/// that joins, `after` for one that leaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadChange {
     pub worker: InstanceId,

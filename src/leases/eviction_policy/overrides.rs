@@ -17,7 +17,7 @@ impl EvictionPolicy {
     }
 
     /// Returns the override that applies to an app, or to sessions without instances (`None`). An
-    /// app's own override takes precedence over the one for all.
+    /// app's own override takes precedence over the registry-wide one.
     pub(super) fn override_mode(&self, app: Option<&AppName>) -> Option<EvictionMode> {
         if self.overrides.is_empty() {
             return None;

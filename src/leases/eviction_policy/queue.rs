@@ -1,12 +1,14 @@
-//! Sessions that wait for eviction, in groups that take turns whatever their size.
+//! Queue of the sessions that wait for eviction. Sessions are grouped by app and unreachable node.
+//! The groups are served round-robin, so that a large group cannot delay a small one.
 
 use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use roster_registry::names::{AppName, NodeId, SessionId};
 
-/// Sessions with the same limits: of one app (the first one if there are several, `None` if there
-/// is none), and attributed to the same unreachable node.
+/// Key of a group of sessions that are subject to the same rate limits: they have the same app, and
+/// are attributed to the same unreachable node or to none. `app` is the first app of a session with
+/// several, and `None` for a session without instances.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     pub app: Option<AppName>,

@@ -1,9 +1,10 @@
 //! Rate limit for evictions.
 
-/// Tokens are counted in millionths: slow rates add far less than one per tick.
+/// One token, in the millionths that buckets count in. At slow rates, each refill adds far less
+/// than a whole token.
 const WHOLE: u64 = 1_000_000;
 
-/// Token bucket: one token evicts one instance.
+/// Token bucket. Evicting one instance costs one token.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     millionths: u64,

@@ -67,7 +67,7 @@ impl World {
         }
     }
 
-    /// Stops `count` instances of an app, each on a session of its own.
+    /// Expires `count` instances of an app, each on its own session.
     fn stop(&mut self, name: &str, count: u64) {
         self.stop_by(name, count, Some(1));
     }
@@ -261,7 +261,8 @@ fn sessions_of_an_unreachable_node_are_kept_until_one_ttl_after_its_return() {
     let mut world = World::new(&[("pay", 10_000)]);
     world.down.insert(2, 200);
     world.tick();
-    // Even the first session that expires is kept, since many others have missed a heartbeat, too.
+    // Even the first session that expires is kept, because 200 sessions of node 2 have already
+    // missed a heartbeat.
     world.stop_by("pay", 1, Some(2));
     world.pass(100);
     assert_eq!(world.preserved_scopes(), [Scope::Node(2)]);
@@ -507,7 +508,7 @@ fn a_session_that_expires_again_while_its_mark_is_removed_is_marked_again() {
     assert!(taken_off.iter().all(|mark| mark.session == session && !mark.suspect));
     assert_eq!(taken_off.len(), 1);
     assert!(world.self_preservation.take(again, world.now));
-    // In the state, the session lost its mark.
+    // Simulates that the removal of the suspect mark is applied now.
     world.marked.remove(&session);
     let marks = world.marks();
     assert!(marks.iter().any(|mark| mark.session == session && mark.suspect), "{marks:?}");
@@ -622,7 +623,8 @@ impl Any {
     }
 
     /// Checks that the evictions within each second do not exceed the ordinary rate by more than
-    /// one session, since all instances of a session are evicted at once.
+    /// one session. That much excess is allowed because all instances of a session are evicted
+    /// together.
     fn went_at_the_ordinary_rate(&self) {
         let went = &self.world.went;
         let heaviest = went.iter().map(|(_, gone)| gone.weight()).max().unwrap_or(0);

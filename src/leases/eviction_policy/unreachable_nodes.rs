@@ -7,18 +7,19 @@ use roster_registry::names::NodeId;
 
 use super::{EXAMINED_PER_TURN, EvictionPolicy, ExpiredSession, LastSignOfLife, PendingEviction};
 
-/// A member that is back is remembered for one window of self-preservation and this time, in
-/// milliseconds. The time is longer than the TTL of any likely client.
+/// Number of milliseconds, in addition to one self-preservation window, for which a member is
+/// remembered after it became reachable again. Sessions that expire up to one TTL after its return
+/// are still attributed to the member, so this is longer than any likely TTL.
 const BACK_REMEMBERED_MS: u64 = 120_000;
 
-/// Member that the leader does not reach, or did not reach until recently.
+/// Outage of a member: the leader cannot reach it, or could not until recently.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fault {
     /// Time at which the member was reached again; `None` while it is unreachable.
     pub back: Option<u64>,
-    /// Sessions that missed a heartbeat and sent their last one to this member.
+    /// Number of sessions that missed a heartbeat and sent their last one to this member.
     pub late: u64,
-    /// Expired sessions attributed to this member, and their instances.
+    /// Numbers of expired sessions attributed to this member, and of their instances.
     pub sessions: u64,
     pub instances: u64,
 }
@@ -67,8 +68,9 @@ impl EvictionPolicy {
         self.faults.iter().find(|(node, fault)| may_be(**node, fault)).map(|(node, _)| *node)
     }
 
-    /// Gives each expired session of a member that is back one TTL to send a heartbeat, counted
-    /// from the member's return. Sessions that expire later get the same time in [`Self::take`].
+    /// Gives each expired session of a member that is reachable again one TTL to send a heartbeat,
+    /// counted from the member's return. [`Self::take`] does the same for sessions that expire
+    /// later.
     fn schedule_fault_ends(&mut self) {
         use std::ops::Bound::{Excluded, Unbounded};
         for (node, after) in std::mem::take(&mut self.returned_nodes) {
@@ -93,7 +95,8 @@ impl EvictionPolicy {
                 return;
             }
             self.fault_ends.pop_first();
-            // The member may have failed again, and may have come back a second time.
+            // The entry may be outdated: the member may have failed again since, and even come back
+            // a second time. So check its latest return.
             let is_over = |held: &PendingEviction| {
                 let fault = held.fault_of.and_then(|node| self.faults.get(&node));
                 let back = fault.and_then(|fault| fault.back);

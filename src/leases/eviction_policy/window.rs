@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Number of buckets per window. The window is too long by at most one of them.
+/// Number of buckets per window. Counts expire a bucket at a time, so they may be kept up to one
+/// bucket longer than the window.
 const PARTS: u64 = 60;
 
 /// Sum over a sliding window; the caller passes the time.

@@ -57,12 +57,14 @@ impl Backup {
         Ok(format::read(&self.path, &self.file, &|_| {})?.0)
     }
 
-    /// Like [`Self::read`], but returns the state of a new cluster.
+    /// Like [`Self::read`], but converts the records into the initial state of a new cluster, with
+    /// new revisions, session ids and fencing tokens.
     pub fn restore(&self, restore: Restore) -> Result<Catalog, BackupError> {
         Ok(format::restore(&self.path, &self.file, restore)?)
     }
 
-    /// Writes a snapshot of `version`, which `restore` has made of this backup.
+    /// Writes the first snapshot of a restored cluster. `version` must hold the state that
+    /// [`Self::restore`] returned for the same `restore` parameters.
     pub(super) fn write_snapshot(
         &self,
         out: impl Write,

@@ -29,15 +29,15 @@ use crate::raft_types::{EntryPayload, LogId, TypeConfig, Vote};
 use roster_registry::command::{EncodedCommand, Proposal, Stamp};
 use roster_registry::histogram::Histogram;
 
-/// The size of a stamp: two u64.
+/// The size of a command's [`Stamp`]: its cluster time and wall time, a u64 each.
 const STAMP_BYTES: usize = 16;
 
-/// The maximum size of a body, far above that of any command or membership. Longer bodies are never
-/// written. So a longer length on disk is damage, which is reported before memory is allocated for
-/// it.
+/// The maximum size of a payload's body, far above that of any command or membership. Longer bodies
+/// are never written, so a greater length on disk means damage. The reader reports it before
+/// allocating memory.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The approximate memory for a cached entry besides its command: the maps of the log's cache.
+/// The approximate memory that the log's cache needs for each entry, not counting the command.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
 /// The first byte of a payload. Never change these numbers.
@@ -216,8 +216,8 @@ fn invalid(e: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, e.to_string())
 }
 
-/// A callback in the queue of the log's writer thread, which runs it after the writes queued before
-/// it.
+/// A callback that the log's writer thread runs once it has finished all writes queued before the
+/// callback.
 pub(super) enum WriterCallback {
     Answer(Ack),
     /// Frees the disk space of the files that the writer removed before.
@@ -244,7 +244,7 @@ pub(super) struct Ack {
 }
 
 impl Ack {
-    /// The duration of the write is added to `times`.
+    /// Starts timing a write. Its duration is added to `times` when it completes.
     pub fn new(flushed: IOFlushed<TypeConfig>, times: &Arc<Histogram>) -> Self {
         Self { flushed: Some(flushed), since: Stopwatch::start(), times: times.clone() }
     }

@@ -1,8 +1,8 @@
 //! Decodes the commands of a batch of entries.
 //!
-//! Decoding takes a third of the time of applying registrations, and does not need the state. So a
-//! large batch, such as the log that a starting node replays, is decoded ahead on a separate
-//! thread.
+//! Decoding accounts for a third of the time spent applying registrations, and does not need the
+//! state. So a large batch, such as the log that a starting node replays, is decoded ahead on a
+//! separate thread.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
@@ -48,7 +48,7 @@ impl Decoder {
     pub fn decode(&self, next: &EncodedCommand) -> Decoded {
         match self {
             Self::Inline => next.decode(),
-            // The thread ended early: decode the remaining commands here.
+            // If the thread has ended early, the remaining commands are decoded here.
             Self::Threaded(ahead) => ahead.recv().unwrap_or_else(|_| next.decode()),
         }
     }

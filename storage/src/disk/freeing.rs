@@ -1,9 +1,9 @@
 //! Frees the disk space of removed files on a separate thread, in small steps.
 //!
-//! The log's writer removes old chunks between two syncs. Freeing a chunk of 32 MiB took file
-//! systems 20 to 36 ms, so purging ten of them delayed all writes by a quarter of a second. While a
-//! file is open, removing it removes only its name. So the chunks are opened before the writer
-//! removes them, and truncated step by step afterwards.
+//! The log's writer thread removes old chunks between two syncs. File systems were measured to take
+//! 20 to 36 ms to free a chunk of 32 MiB, so purging ten chunks would delay all writes by a quarter
+//! of a second. Removing a file that is still open only removes its name, which is fast. So the
+//! chunks are opened before the writer removes them, and truncated step by step afterwards.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -11,23 +11,25 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::thread::{self, JoinHandle};
 
-/// The number of bytes freed at once. Syncs on the same disk wait for each step.
+/// The number of bytes freed per step. Small, because a sync on the same disk has to wait for the
+/// current step.
 const STEP_BYTES: u64 = 2 * 1024 * 1024;
 
 /// Open files that may be removed soon.
 pub(super) struct OpenFiles(Vec<File>);
 
 impl OpenFiles {
-    /// Opens the files. One that cannot be opened is skipped, so its space is freed when it is
-    /// removed.
+    /// Opens the files. A file that cannot be opened is skipped: removing it then frees all its
+    /// space in one step.
     pub fn open(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let open = |path| OpenOptions::new().write(true).open(path).ok();
         Self(paths.into_iter().filter_map(open).collect())
     }
 
-    /// Frees the removed files on a new thread, and closes the others. `None` if no file was
-    /// removed, or if no thread could be started, in which case they were freed at once. The caller
-    /// need not wait for the thread: the system frees the remaining space when the process ends.
+    /// Frees the removed files on a new thread, and closes the files that still exist. Returns
+    /// `None` if no file was removed, or if no thread could be started, in which case the space was
+    /// freed immediately. The caller need not wait for the thread: the system frees the remaining
+    /// space when the process ends.
     pub fn free_removed(self) -> Option<JoinHandle<io::Result<()>>> {
         let Self(mut files) = self;
         files.retain(|file| file.metadata().is_ok_and(|known| known.nlink() == 0));

@@ -1,9 +1,10 @@
 //! Reads a chunk of the log record by record and classifies the first unreadable one.
 //!
-//! A power failure can tear the end of the newest chunk: it is truncated, or has sectors that were
-//! never written and read as zeros. None of that was acknowledged, since the fsync never returned.
-//! Everything else is damage to acknowledged data. Where the two look alike, this reports damage: a
-//! node that refuses to start can be replaced, but an acknowledged write that was cut off is lost.
+//! A power failure can tear the end of the newest chunk: the file is cut short, or has sectors that
+//! were never written and read as zeros. A torn write was never acknowledged, since its fsync never
+//! returned. Everything else is damage to acknowledged data. Cases that could be either are
+//! reported as damage: a node that refuses to start can be replaced, but an acknowledged write that
+//! was cut off is lost.
 //!
 //! One kind of damage is mistaken for a torn write: a damaged record whose data includes a whole
 //! aligned sector of zeros.
@@ -22,8 +23,8 @@ const SECTOR_BYTES: usize = 512;
 /// The size of the fields before an entry's body: type, log id, payload kind and payload length.
 const ENTRY_HEAD_BYTES: usize = 4 + 16 + 5;
 
-/// A record that begins with this many zero bytes was not written completely. A valid one begins
-/// with at most 11: the type and the upper bytes of the term in a vote.
+/// The number of leading zero bytes that shows that a record was not written completely. A valid
+/// record begins with at most 11: the type of a vote and the upper bytes of its term.
 const ZEROS_AT_START_MIN: usize = 13;
 
 /// The size of a record's checksum: a u64 with the CRC in its lower half.
@@ -89,17 +90,17 @@ fn holds_unwritten_sector(bytes: &[u8], start: usize, end: usize) -> bool {
     })
 }
 
-/// Returns whether the rest of the sector in which the record begins is all zeros. Then the sector
-/// was not written since the previous record, which was synced earlier.
+/// Returns whether the record's first sector has only zeros from `start` on. If so, the sector was
+/// last written for the previous record, and this record's write never reached it.
 fn begins_in_old_sector(bytes: &[u8], start: usize) -> bool {
     let sector_end = (start / SECTOR_BYTES + 1) * SECTOR_BYTES;
     let begin = &bytes[start..bytes.len().min(sector_end)];
     begin.len() >= ZEROS_AT_START_MIN && begin.iter().all(|b| *b == 0)
 }
 
-/// Returns whether the rest of a file is the beginning of one truncated record. It is not if it
-/// contains another record, or if it is a complete record with a wrong length or type: a flipped
-/// bit can make a complete record look truncated.
+/// Returns whether `rest`, the end of a file, is really one truncated record. A flipped bit in the
+/// length or type can make a complete record look truncated. So this returns false if another valid
+/// record follows, or if correcting the length or type makes the checksum match.
 fn is_cut_short(rest: &[u8]) -> bool {
     let another = (1..rest.len()).any(|at| record_begins(&rest[at..]));
     !another && !is_whole_but_for_its_head(rest)
@@ -118,7 +119,8 @@ fn is_whole_but_for_its_head(record: &[u8]) -> bool {
     heads(body).any(|candidate| matches(&candidate))
 }
 
-/// Copies of the record with each possible type, and with the length that matches the data.
+/// Returns candidate repairs of a record's head: copies with each possible record type, and copies
+/// as an entry with each payload kind and the length that matches the data.
 fn heads(body: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     let typed = (0..=TYPE_MAX).filter(|_| body.len() >= 4).map(|kind| {
         let mut candidate = body.to_vec();

@@ -34,8 +34,8 @@ const READ_BYTES_MAX: u64 = 1024 * 1024;
 /// The buffer for reading a chunk at startup.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// So high that it does not limit the cache, which is limited by its bytes. Overrides the crate's
-/// lower default.
+/// The maximum number of cached entries. Far above the crate's default, so that only
+/// [`LogOptions::cache_bytes`] limits the cache.
 const CACHE_ENTRIES_MAX: usize = 1 << 22;
 
 /// The time for which the writer thread collects queued writes before it syncs them together. With
@@ -43,15 +43,16 @@ const CACHE_ENTRIES_MAX: usize = 1 << 22;
 /// sends batches.
 const BATCH_WAIT: Duration = Duration::from_micros(2);
 
-/// The sizes of the log.
+/// The size limits of the log's files and of its cache.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// The size at which a chunk is closed. A purge removes whole chunks only; each new chunk costs
-    /// a sync of the folder.
+    /// The size at which a chunk (a file of the log) is closed and the next one begins. A purge
+    /// removes whole chunks only; each new chunk costs a sync of the folder.
     pub chunk_bytes: usize,
-    /// The size of the in-memory cache for lagging followers. Older entries are read from disk, up
-    /// to 1 MiB at a time, which blocks writers meanwhile, so the cache should hold what a busy
-    /// leader writes in a second. The entries of the newest chunk are always in memory.
+    /// The size of the in-memory cache of entries for lagging followers. Older entries are read
+    /// from disk, up to 1 MiB at a time, and each such read blocks appends. So the cache should
+    /// hold what a busy leader writes in a second. The entries of the newest chunk are always in
+    /// memory.
     pub cache_bytes: usize,
 }
 
@@ -97,7 +98,7 @@ impl LogStore {
         self.log.read().on_disk_size()
     }
 
-    /// The time until appends and votes were durable, in nanoseconds.
+    /// Returns a histogram of the nanoseconds that each append and vote took to become durable.
     pub fn times(&self) -> &Histogram {
         &self.times
     }
@@ -136,7 +137,8 @@ fn config(folder: &Path, options: LogOptions) -> Result<raft_log::Config, DiskEr
     Ok(config)
 }
 
-/// Finds the damaged file and the offset, which the crate's errors do not tell.
+/// Explains why the log cannot be opened. Scans for the damaged file and offset, which the crate's
+/// errors do not include.
 fn explain_open_error(folder: &Path, error: io::Error) -> DiskError {
     match repair::find_damage(folder) {
         Err(damage) => damage,
@@ -235,10 +237,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Does not sync: the next entry's sync also makes the committed index durable. If it is lost,
-    /// a restarted node waits for the leader to send it again. After a snapshot was installed, the
-    /// committed index can be beyond the end of the log. Then it is not stored, since the snapshot
-    /// contains all entries up to it.
+    /// Does not sync: the next entry's sync also makes the committed index durable. If the index is
+    /// lost, a restarted node waits for the leader to send it again. After a snapshot was
+    /// installed, the index can be beyond the end of the log. Such an index is not stored, since
+    /// the snapshot contains all entries up to it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut log = self.log.write();
         match committed.map(StoredLogId) {
@@ -267,8 +269,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         log.flush(true, Some(WriterCallback::Answer(ack)))
     }
 
-    /// Waits until the truncation is durable. A snapshot may follow that is older than the removed
-    /// entries; if these were back after a crash, openraft would refuse the log.
+    /// Waits until the truncation is durable. openraft may next install a snapshot that is older
+    /// than the removed entries. If a crash then brought these entries back, openraft would refuse
+    /// to start with this log.
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let (sender, written) = TypeConfig::oneshot();
         {

@@ -1,10 +1,11 @@
-//! Prepares the log's folder for opening: sets a torn tail aside, and rejects damage.
+//! Prepares the log's folder for opening. A torn tail (the incomplete last write before a crash) is
+//! moved to a separate file; any other unreadable record is reported as damage.
 //!
-//! The `raft-log` crate would truncate any incomplete record, acknowledged or not, and remove a
-//! last chunk whose first record is incomplete. That is disabled, and [`prepare`] checks the end of
-//! the log before the crate opens it. Only the newest chunk can be torn, since each chunk is synced
-//! before the first record of the next one is written. If the last chunk has no complete first
-//! record, the chunk before it can be torn, too.
+//! By default, the `raft-log` crate truncates any incomplete record, acknowledged or not, and
+//! removes a last chunk (log file) whose first record is incomplete. Roster disables this
+//! behaviour, and [`prepare`] checks the end of the log before the crate opens it. Only the newest
+//! chunk can be torn, since each chunk is synced before the first record of the next one is
+//! written. If the last chunk has no complete first record, the chunk before it can be torn, too.
 //!
 //! The file `NEWEST` contains the name of the newest chunk at the last start, so that the loss of
 //! the last chunks is noticed.
@@ -25,7 +26,8 @@ const NEWEST: &str = "NEWEST";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repair {
     pub file: PathBuf,
-    /// The offset at which the file was truncated. 0: all of it was torn, and it was removed.
+    /// The offset at which the file was truncated. 0 means that the whole file was torn and has
+    /// been removed.
     pub offset: u64,
     /// The number of bytes removed.
     pub bytes: u64,
@@ -54,7 +56,8 @@ pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
 }
 
 /// Reads a file from the disk instead of the page cache. After a failed fsync, Linux keeps the data
-/// in the cache as if it were on the disk, and a restarted node must not count on it.
+/// in the cache as if it had been written, so a restarted node could otherwise read records that
+/// are not durable.
 fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
@@ -87,7 +90,8 @@ pub(super) fn find_damage(folder: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Syncs the newest chunk and stores its name, after the log was opened.
+/// Syncs the newest chunk and stores its name in [`NEWEST`], so that the next start notices if the
+/// chunk is lost. Called after the log is opened.
 pub(super) fn record_newest(folder: &Path) -> Result<(), DiskError> {
     let Some(newest) = chunks(folder)?.pop() else { return Ok(()) };
     File::open(&newest).and_then(|f| f.sync_all()).map_err(DiskError::io("sync", &newest))?;
@@ -127,7 +131,8 @@ fn recorded_newest(folder: &Path) -> Result<Option<String>, DiskError> {
     }
 }
 
-/// Checks that the newest chunk of the last start, or a later one, exists: a log only grows.
+/// Checks that no chunk is missing at the end of the log: the newest chunk must be at least as new
+/// as the one `recorded` at the last start.
 fn ensure_newest_is_there(
     folder: &Path,
     chunks: &[PathBuf],
@@ -141,7 +146,8 @@ fn ensure_newest_is_there(
     }
 }
 
-/// Saves the tail next to the chunk, durably, before the chunk is truncated.
+/// Cuts off the chunk's torn tail at `offset`, after saving the tail durably in a file next to the
+/// chunk.
 fn set_aside(
     folder: &Path,
     chunk: &Path,

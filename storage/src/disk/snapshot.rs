@@ -25,13 +25,14 @@ const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".roster";
 const UNFINISHED: &str = ".tmp";
 
-/// The file name of the spare.
+/// The file name of the [`Spare`].
 const SPARE: &str = "snapshot.spare";
 
 /// The buffer size for copying a file.
 const COPY_BYTES: usize = 1024 * 1024;
 
-/// The number of bytes written between two syncs. Disks take a few milliseconds for them.
+/// The number of bytes written between two syncs. A disk writes this much in a few milliseconds, so
+/// the log's syncs never wait long.
 const PIECE_BYTES: usize = 2 * 1024 * 1024;
 
 /// The alignment for direct I/O, in memory and in the file. Disks have blocks of 512 bytes or 4
@@ -60,8 +61,8 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Writes the snapshot with which a restored cluster begins. The other nodes wait for it, so it
-    /// stays in the page cache.
+    /// Writes the first snapshot of a restored cluster. Does not use direct I/O: the file is sent
+    /// to the waiting nodes right away, so it should stay in the page cache.
     pub(super) fn write_restored(
         folder: &Path,
         version: &Version,
@@ -72,15 +73,15 @@ impl SnapshotFile {
         Self::finish(folder, version, temp_file, written)
     }
 
-    /// Writes a snapshot of a version, into the spare file if there is one. The previous snapshot
-    /// becomes the spare.
+    /// Writes a snapshot of a version, overwriting `spare` if there is one. The file of the
+    /// previous snapshot becomes the next spare.
     pub(super) fn write_into(
         folder: &Path,
         version: &Version,
         spare: Option<Spare>,
     ) -> Result<Self, DiskError> {
         let temp_file = match spare {
-            Some(Spare(room)) => room,
+            Some(Spare(reused)) => reused,
             None => TempFile::create(folder)?,
         };
         let written =
@@ -101,8 +102,8 @@ impl SnapshotFile {
         Self::of(version.snapshot_meta(), temp_file, sum).install(folder)
     }
 
-    /// Loads and verifies the newest snapshot of the folder. Removes unfinished files that a crash
-    /// left. `on_progress` is called with the progress.
+    /// Loads and verifies the newest snapshot of the folder, and reports the progress to
+    /// `on_progress`. Removes unfinished files that a crash left behind.
     pub fn open_newest(
         folder: &Path,
         on_progress: impl Fn(LoadProgress),
@@ -184,7 +185,8 @@ impl SnapshotFile {
     }
 
     /// Returns whether reading or sending the file has failed. The node should then write a new
-    /// snapshot. If it has no state to write, that fails with the reason, which stops the node.
+    /// snapshot from its state in memory. If this file was received from the leader and could not
+    /// be loaded, the node lacks that state; the write then fails and stops the node.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
@@ -194,8 +196,8 @@ impl SnapshotFile {
         self.meta.last_log_id.map_or(0, |id| id.index)
     }
 
-    /// Gives a received file its final name in the folder. The previous snapshot becomes the spare.
-    /// A file from another folder is copied.
+    /// Gives a written or received file its final name in the folder, and keeps the previous
+    /// snapshot's file as the [`Spare`]. A file from another folder is copied.
     pub(super) fn install(self, folder: &Path) -> Result<Self, DiskError> {
         let name = file_name(self.index());
         let path = folder.join(&name);
@@ -272,8 +274,8 @@ impl Incoming {
     }
 }
 
-/// A writer that syncs its file after each piece: hundreds of megabytes in a single sync would
-/// delay the log's syncs on the same disk. Can use direct I/O, which bypasses the page cache:
+/// A writer that syncs its file after every [`PIECE_BYTES`]: hundreds of megabytes in a single sync
+/// would delay the log's syncs on the same disk. Can use direct I/O, which bypasses the page cache:
 /// copying a snapshot into the cache takes longer than encoding it, and the file is not read soon.
 /// [`Write::flush`] writes the last, partial piece.
 struct SyncedPieces {
@@ -281,8 +283,8 @@ struct SyncedPieces {
     direct_io: bool,
     /// The number of bytes written to the file.
     written: u64,
-    /// The buffer. The current piece begins at the aligned index `begin`.
-    room: Vec<u8>,
+    /// The current piece is `buffer[begin..begin + filled]`. `begin` aligns it for direct I/O.
+    buffer: Vec<u8>,
     begin: usize,
     filled: usize,
 }
@@ -290,23 +292,23 @@ struct SyncedPieces {
 impl SyncedPieces {
     /// Creates a writer that uses the page cache, for data that is read again soon.
     fn buffered(file: Arc<File>) -> Self {
-        let room = vec![0; PIECE_BYTES];
-        Self { file, direct_io: false, written: 0, room, begin: 0, filled: 0 }
+        let buffer = vec![0; PIECE_BYTES];
+        Self { file, direct_io: false, written: 0, buffer, begin: 0, filled: 0 }
     }
 
     /// Uses direct I/O if the file system supports it, for data that is not read soon.
     fn direct_io(file: Arc<File>) -> Self {
-        let room = vec![0; PIECE_BYTES + BLOCK_BYTES];
-        match room.as_ptr().align_offset(BLOCK_BYTES) {
+        let buffer = vec![0; PIECE_BYTES + BLOCK_BYTES];
+        match buffer.as_ptr().align_offset(BLOCK_BYTES) {
             begin @ 0..BLOCK_BYTES => {
-                Self { file, direct_io: true, written: 0, room, begin, filled: 0 }
+                Self { file, direct_io: true, written: 0, buffer, begin, filled: 0 }
             }
             _ => Self::buffered(file),
         }
     }
 
     fn write_piece(&mut self) -> io::Result<()> {
-        let piece = &self.room[self.begin..self.begin + self.filled];
+        let piece = &self.buffer[self.begin..self.begin + self.filled];
         // The last piece may end with an incomplete block, which direct I/O does not support.
         if self.direct_io && piece.len().is_multiple_of(BLOCK_BYTES) {
             match write_direct(&self.file, piece, self.written) {
@@ -333,7 +335,7 @@ impl Write for SyncedPieces {
         }
         let taken = bytes.len().min(PIECE_BYTES - self.filled);
         let at = self.begin + self.filled;
-        self.room[at..at + taken].copy_from_slice(&bytes[..taken]);
+        self.buffer[at..at + taken].copy_from_slice(&bytes[..taken]);
         self.filled += taken;
         Ok(taken)
     }
@@ -403,14 +405,15 @@ fn index_of(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok()
 }
 
-/// The file of an older snapshot that is no longer read, under a temporary name. The writer
-/// overwrites its content and truncates the rest.
+/// The file of an older snapshot, which the next snapshot overwrites to avoid freeing and
+/// allocating disk space. Has a temporary name, and nothing reads it any more.
 pub(super) struct Spare(TempFile);
 
 impl Spare {
-    /// Takes the spare out of the folder. Returns it for reuse if it is the `retired` file and no
-    /// snapshot still uses that; otherwise deletes it. Renames the spare first, since other threads
-    /// may replace it when they install a snapshot, or delete it when the disk is full.
+    /// Claims the folder's spare file. Returns it for reuse if it is the same file as `retired`
+    /// (the previous snapshot) and no other reference to `retired` exists, so that no transfer is
+    /// reading it. Otherwise deletes it. Renames the file first, since other threads may replace
+    /// the spare when they install a snapshot, or delete it when the disk is full.
     pub fn take(folder: &Path, retired: Option<Arc<File>>) -> Result<Option<Self>, DiskError> {
         let path = TempFile::name_in(folder);
         match std::fs::rename(folder.join(SPARE), &path) {
@@ -420,18 +423,18 @@ impl Spare {
         }
         let opened = OpenOptions::new().read(true).write(true).open(&path);
         let file = Arc::new(opened.map_err(DiskError::io("open", &path))?);
-        let room = TempFile { path, file };
+        let spare = TempFile { path, file };
         let inode = |file: &File| {
             let known =
-                file.metadata().map_err(DiskError::io("read the metadata of", &room.path))?;
+                file.metadata().map_err(DiskError::io("read the metadata of", &spare.path))?;
             Ok((known.dev(), known.ino()))
         };
         let is_free = match retired.and_then(|file| Arc::try_unwrap(file).ok()) {
-            Some(own) => inode(&own)? == inode(&room.file)?,
+            Some(own) => inode(&own)? == inode(&spare.file)?,
             None => false,
         };
-        // If the file is not reused, dropping `room` deletes it.
-        Ok(is_free.then_some(Self(room)))
+        // If the file is not reused, dropping `spare` deletes it.
+        Ok(is_free.then_some(Self(spare)))
     }
 
     /// Opens the spare that an earlier process left. Nobody else has it open.
@@ -449,16 +452,16 @@ impl Spare {
     }
 }
 
-/// Renames older snapshots to the spare, replacing an earlier one. Older snapshots that a crash
-/// leaves behind are renamed at the next start.
+/// Renames each snapshot older than `newest` to [`SPARE`], which replaces any earlier spare. If a
+/// crash interrupts this, the next start does it again.
 fn retire_older(folder: &Path, newest: &str) -> Result<(), DiskError> {
     let names = list(folder)?;
     let older = names.iter().filter(|name| index_of(name).is_some() && name.as_str() < newest);
     for name in older {
         let path = folder.join(name);
         match std::fs::rename(&path, folder.join(SPARE)) {
-            // Another thread may have renamed the file: one writes snapshots while another receives
-            // one.
+            // Another thread may have renamed the file already: the node can write its own snapshot
+            // while it installs one from the leader.
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 return Err(DiskError::io("rename", &path)(e));
             }

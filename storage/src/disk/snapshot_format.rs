@@ -15,8 +15,9 @@
 //! the checksum of the whole file, that no data follows, and that the state has the same hash as
 //! when it was written.
 //!
-//! The first snapshot of a restored cluster has the blocks of the backup, and the parameters of the
-//! restore in its header. Copying the blocks is much faster than encoding the new state.
+//! The first snapshot of a restored cluster contains the backup's blocks unchanged, with the
+//! parameters of the restore in its header. Every node that loads the file repeats the restore.
+//! Copying the blocks is much faster than encoding the restored state.
 
 use std::fs::File;
 use std::hash::Hasher;
@@ -47,13 +48,14 @@ const FORMAT: u32 = 1;
 /// A block is closed once it has this size. Also the size of the read buffer.
 const BLOCK_BYTES: usize = 256 * 1024;
 
-/// The maximum length of a block: it exceeds [`BLOCK_BYTES`] by at most one record, which is far
-/// smaller than this. A longer one is damage and must not cause a large allocation.
+/// The maximum length of a block that a reader accepts. A valid block exceeds [`BLOCK_BYTES`] by at
+/// most one record, so it stays far below this limit. A greater length means damage and must not
+/// cause a large allocation.
 const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The settings of Zstandard. They favour speed, since backups compete with requests for the CPU.
-/// Records resemble their neighbours most, so a table of 2^11 positions finds as much as a larger
-/// one, in less time.
+/// Most matches are in neighbouring records, so a hash table of 2^11 entries compresses as well as
+/// a larger one, in less time.
 const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(-2), CParameter::HashLog(11)];
 
 /// The maximum number of threads that decode blocks. More would wait for the thread that inserts the
@@ -74,13 +76,15 @@ struct Header {
     /// Backups are compressed. Periodic snapshots are not, since they are written and loaded often.
     #[serde(default)]
     is_compressed: bool,
-    /// Only backups need it.
+    /// The key figures of the state, so that a backup can be described without decoding its
+    /// records. Missing in early versions of the format.
     #[serde(default)]
     summary: Option<Summary>,
     /// Set if the records are those of a backup, from which the reader has to restore the state.
     #[serde(default)]
     restored: Option<Restored>,
-    /// The cluster's level, which says whether this binary can read the records.
+    /// The cluster's level. A binary with a lower [`LEVEL`] cannot read the records and rejects the
+    /// file.
     #[serde(default)]
     level: u32,
 }
@@ -106,20 +110,22 @@ impl Header {
         }
     }
 
-    /// Returns the state hash of the records as they are in the file.
+    /// Returns the state hash of the records as they are stored. In the first snapshot of a
+    /// restored cluster, this is the backup's hash rather than `state_hash`.
     fn records_hash(&self) -> u64 {
         self.restored.map_or(self.state_hash, |restored| restored.backup_hash)
     }
 
-    /// Returns the parameters for restoring this file. Tokens that an earlier restore has dropped
-    /// are still among the records, and must not return.
+    /// Returns `restore`, adjusted for this file. If the file itself comes from a restore that
+    /// dropped the backup's tokens, its records still contain these tokens, so the new restore must
+    /// drop them too.
     fn without_dropped_tokens(&self, restore: Restore) -> Restore {
         let has_tokens = self.restored.is_none_or(|earlier| earlier.restore.keeps_tokens);
         Restore { keeps_tokens: restore.keeps_tokens && has_tokens, ..restore }
     }
 }
 
-/// The content of a backup, as far as it is known without decoding its records.
+/// The key figures of a backup. They are stored in its header, so reading them decodes no records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     pub revision: Revision,
@@ -210,7 +216,7 @@ pub(super) fn write(
     let mut compressor = is_compressed.then(compressor).transpose()?;
     let mut records = version.catalog.records();
     let mut count = 0;
-    // The last record of a block exceeds its size.
+    // Leaves room for the last record, which takes the block beyond `BLOCK_BYTES`.
     let mut block = Vec::with_capacity(2 * BLOCK_BYTES);
     loop {
         block.clear();
@@ -228,8 +234,8 @@ pub(super) fn write(
     }
 }
 
-/// Writes the first snapshot of a restored cluster. `version` is the state that `restore` makes of
-/// the backup at `path`.
+/// Writes the first snapshot of a restored cluster by copying the blocks of the backup at `path`.
+/// `version` must be the result of restoring that backup with the parameters `restore`.
 pub(super) fn write_restored(
     file: impl Write,
     version: &Version,
@@ -346,7 +352,8 @@ pub(super) fn read(
     Ok((Version { catalog, applied: header.applied, membership: header.membership }, sum))
 }
 
-/// Reads and verifies a whole backup, and returns the state that `restore` makes of it.
+/// Reads and verifies a whole backup, and converts it into the state of a new cluster with the
+/// parameters `restore`.
 pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Catalog, DiskError> {
     let mut input = Checked::new(path, file);
     let header = input.header()?;
@@ -367,7 +374,8 @@ fn read_catalog(
     Ok((builder.finish(), sum))
 }
 
-/// Like [`read_catalog`], but gives the records the numbers of a new cluster.
+/// Like [`read_catalog`], but gives the records the revisions, session ids and fencing tokens of a
+/// new cluster.
 fn read_restored(
     input: Checked<'_>,
     header: &Header,
@@ -446,9 +454,9 @@ struct Decoded {
     counted: HashedRecords,
 }
 
-/// Starts one thread per core, which applies `work` to blocks. Blocks must be sent to the threads
-/// in turn; the iterator then returns the results in the same order. The threads end when the
-/// senders or the iterator are dropped.
+/// Starts one thread per core, up to [`THREADS_MAX`], each of which applies `work` to blocks. The
+/// caller must send the blocks to the threads round-robin; the iterator then returns the results in
+/// the order of the blocks. The threads end when the senders or the iterator are dropped.
 fn thread_pool<'scope, In: Send + 'scope, Out: Send + 'scope>(
     scope: &'scope thread::Scope<'scope, '_>,
     work: impl Fn(In) -> Out + Copy + Send + 'scope,
@@ -480,7 +488,7 @@ impl Block {
         if is_compressed {
             bytes = decompressed(&bytes).map_err(|why| damaged(&why))?;
         }
-        // Borrows texts from the block; `from_read` would copy each of them twice.
+        // Borrows strings from the block; `from_read` would copy each of them twice.
         let mut input = rmp_serde::Deserializer::from_read_ref(&bytes);
         let mut records = Vec::new();
         loop {
@@ -575,8 +583,8 @@ impl<'a> Checked<'a> {
         Ok(Some(Block { at, checksum, bytes }))
     }
 
-    /// Sends all blocks to the decoders in turn, then verifies the end. Stops if a decoder gave up,
-    /// which reports the reason itself.
+    /// Sends all blocks to the decoders round-robin, then verifies the footer. Stops early if a
+    /// decoder has exited after an error, which [`read_records`] then reports.
     fn distribute(mut self, decoders: &[SyncSender<Block>]) -> Result<Footer, DiskError> {
         for decoder in decoders.iter().cycle() {
             let Some(block) = self.block()? else { break };

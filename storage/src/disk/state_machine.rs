@@ -51,7 +51,8 @@ type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
 pub struct SnapshotStore {
     folder: Arc<Path>,
     newest: Arc<Mutex<Option<SnapshotFile>>>,
-    /// The file of the previous snapshot, which became the spare.
+    /// The open file of the previous snapshot, which is now the [`Spare`]. Its reference count
+    /// shows whether a transfer still reads the file.
     retired: Arc<Mutex<Option<Arc<File>>>>,
     measures: Arc<SnapshotMeasures>,
 }
@@ -116,7 +117,7 @@ pub struct StateMachine {
     observer: Arc<dyn Observer>,
     snapshots: SnapshotStore,
     applying: Arc<ApplyMeasures>,
-    /// Loads the snapshot that was installed last, and publishes its state.
+    /// The background job that loads the most recently installed snapshot and publishes its state.
     loading: Option<Background<()>>,
 }
 
@@ -129,7 +130,7 @@ impl StateMachine {
         Ok(Self::begin(folder, observer, newest))
     }
 
-    /// Begins with the newest snapshot of the folder and its state.
+    /// Creates the state machine from `newest`, the folder's newest snapshot and its loaded state.
     pub(super) fn begin(
         folder: &Path,
         observer: Arc<dyn Observer>,
@@ -170,7 +171,8 @@ impl StateMachine {
         Ok(loaded.map_err(io::Error::other)??)
     }
 
-    /// Returns the published version with these entries applied, which follow it.
+    /// Applies `entries` to a copy of the published version and returns the copy. The entries must
+    /// directly follow that version.
     pub(super) fn replay(&self, entries: Vec<Entry>) -> io::Result<Version> {
         let mut version = Version::clone(&self.published.load());
         for entry in entries {
@@ -290,7 +292,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     /// Returns once the file is durable, which is all that the leader needs to count this node
-    /// towards a majority. Loading the state takes seconds more; only the next calls wait for that.
+    /// towards a majority. Loading the state takes seconds more and runs in the background; later
+    /// calls that need the state wait for it.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
@@ -325,7 +328,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 /// Writes one version to disk, once, while further entries are applied.
 pub struct SnapshotBuilder {
-    /// Moved to the writing thread, since dropping the last reference may drop a million records.
+    /// The version to write. The writing thread takes it and also drops it, since dropping the last
+    /// reference may free a million records.
     version: Option<io::Result<Arc<Version>>>,
     snapshots: SnapshotStore,
     observer: Arc<dyn Observer>,

@@ -8,8 +8,9 @@
 //! ```
 //!
 //! A large block is stored in a file, in one piece, with 0 as the number of parts. A smaller one is
-//! split into parts, each a value in sled. A block itself contains the range of revisions that it
-//! covers, including those without visible changes, so no other record decides what a reader gets.
+//! split into parts, each a value in sled. The block's header states the range of revisions that it
+//! covers, including revisions without changes that clients can see. So a reader can tell from the
+//! block alone that no change in this range is missing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ use roster_registry::msgpack;
 use roster_registry::names::{Revision, TokenName};
 use serde::{Deserialize, Serialize};
 
-/// The maximum encoded size of one log entry's changes, and so of a block in memory, uncompressed.
-/// Larger ones are not stored, see [`super::GapReason::TooLarge`].
+/// The maximum encoded size of one log entry's changes, which also bounds the uncompressed size of
+/// a block. Larger changes are not stored, see [`super::GapReason::TooLarge`].
 pub(super) const CHANGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The buffer capacity kept between blocks, enough for all but the largest.
@@ -144,7 +145,7 @@ impl Block {
 const HEAD_BYTES: usize = 1 + 8 + 8 + 4 + 4;
 const SUM_BYTES: usize = 8;
 
-/// Checks that the bytes are the block that the row describes.
+/// Checks that the bytes are intact and are the block that `row`, its index record, describes.
 pub(super) fn check<'a>(row: &Row, bytes: &'a [u8]) -> Result<Checked<'a>, String> {
     let (content, sum) = bytes.split_last_chunk().ok_or("it is cut short")?;
     if XxHash64::oneshot(0, content) != u64::from_be_bytes(*sum) {
@@ -195,7 +196,8 @@ impl Checked<'_> {
     }
 }
 
-/// A change as it is encoded, by position.
+/// A change as it is stored. Fields are encoded by position, without names, so their order must not
+/// change.
 #[derive(Serialize, Deserialize)]
 struct Stored<E, N> {
     revision: Revision,
@@ -203,7 +205,8 @@ struct Stored<E, N> {
     cluster_ms: u64,
     wall_ms: u64,
     events: Vec<E>,
-    /// Left out if there is none, as in all changes before tokens existed.
+    /// The name of the token that requested the change. Omitted if there is none, which is also how
+    /// changes were stored before Roster had tokens.
     #[serde(default = "Option::default", skip_serializing_if = "Option::is_none")]
     by: Option<N>,
 }

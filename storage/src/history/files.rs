@@ -1,13 +1,13 @@
-//! Large blocks, in files beside those of sled: one after the other in the format of `block.rs`,
-//! with nothing in between. sled writes its data two to three times and copies it even more often;
-//! here it is written once. Small blocks, which grow and are rewritten with every sync, stay in
-//! sled.
+//! Storage for large blocks, in plain files next to sled's. A file is a sequence of blocks in the
+//! format of `block.rs`, with nothing in between. sled would write each block two to three times
+//! and copy it even more often; here it is written once. Small blocks, which grow and are rewritten
+//! with every sync, stay in sled.
 //!
-//! - A block's row in sled has its location ([`BlockLocation`]). The row is written after the block was
-//!   synced, so every row refers to data that survives a power failure. Data without a row is
-//!   unused.
-//! - A file takes blocks until it is full or the process ends. A new process never appends to files
-//!   of an earlier one.
+//! - A block's index row in sled has its location ([`BlockLocation`]). The row is written after the
+//!   block is synced, so every row refers to data that survives a power failure. Data without a row
+//!   is unused.
+//! - Blocks are appended to a file until it is full or the process ends. After a restart, a new
+//!   file begins.
 //! - A file is deleted once no row refers to it and the sled batch that removed the last row is
 //!   synced.
 
@@ -35,7 +35,7 @@ pub(super) struct BlockLocation {
 #[derive(Debug)]
 pub(super) struct Files {
     folder: PathBuf,
-    /// A file of this size or more takes no more blocks.
+    /// The size at which a file is full, so that the next block begins a new file.
     full_bytes: u64,
     /// The numbers of all files, ascending.
     numbers: Vec<u64>,
@@ -109,13 +109,13 @@ impl Files {
         Ok(())
     }
 
-    /// Deletes all files except these and the one that still takes blocks.
+    /// Deletes all files except the `needed` ones and the one that is open for appending.
     pub fn keep(&mut self, needed: &BTreeSet<u64>) -> io::Result<()> {
         let closed = self.closed().to_vec();
         closed.into_iter().filter(|n| !needed.contains(n)).try_for_each(|n| self.delete(n))
     }
 
-    /// The files that take no more blocks.
+    /// Returns the numbers of all files except the one that is open for appending.
     fn closed(&self) -> &[u64] {
         &self.numbers[..self.numbers.len() - usize::from(self.open.is_some())]
     }
@@ -142,7 +142,7 @@ pub(super) fn read(
     bytes: u64,
 ) -> Result<Vec<u8>, StoreError> {
     let path = path(folder, location.file);
-    let visible = |e: io::Error| {
+    let classify = |e: io::Error| {
         let why = format!("cannot read {}: {e}", path.display());
         match Errno::from_io_error(&e) {
             // A bad sector damages only the blocks on it. It must not disable the whole history.
@@ -153,14 +153,14 @@ pub(super) fn read(
             Some(_) | None => StoreError::Io(why),
         }
     };
-    let file = File::open(&path).map_err(visible)?;
+    let file = File::open(&path).map_err(classify)?;
     // Check the length before allocating.
-    let length = file.metadata().map_err(visible)?.len();
+    let length = file.metadata().map_err(classify)?.len();
     if location.offset.checked_add(bytes).is_none_or(|end| end > length) {
         return Err(StoreError::Damaged(format!("{} is cut short", path.display())));
     }
     let mut block = vec![0; bytes as usize];
-    file.read_exact_at(&mut block, location.offset).map_err(visible)?;
+    file.read_exact_at(&mut block, location.offset).map_err(classify)?;
     Ok(block)
 }
 

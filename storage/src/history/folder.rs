@@ -20,8 +20,8 @@ use super::{HistoryError, Sizes};
 use crate::disk::fsync_dir;
 use roster_registry::names::Revision;
 
-/// The number of unfinished attempts in a row to open the folder (the process was killed or
-/// crashed) after which it is set aside.
+/// The number of consecutive attempts to open the folder that may end in a crash or kill of the
+/// process. After that many, the folder counts as damaged and is set aside.
 pub const OPENINGS_MAX: u32 = 5;
 
 /// The number of damaged folders to keep. Older ones are deleted.
@@ -33,7 +33,8 @@ pub(super) struct Contents {
     pub files: Files,
     pub rows: Vec<Row>,
     pub names: Vec<(Revision, GapRecord)>,
-    /// The first revisions of blocks whose row is unreadable.
+    /// The blocks whose index row is unreadable, each identified by its first revision. The next
+    /// sync deletes them.
     pub lost: Vec<Revision>,
 }
 
@@ -100,7 +101,8 @@ fn read(
     for (key, value) in store.all(&Key::all_rows())? {
         match Row::read(&key, &value) {
             Ok(row) => rows.push(row),
-            // Set the folder aside, so that the version that wrote it can use it again.
+            // Another version of Roster wrote this row. Reporting damage sets the whole folder
+            // aside unchanged, so that this other version can still use it.
             Err(UNKNOWN_FORMAT) => return Err(StoreError::Damaged(format!("it {UNKNOWN_FORMAT}"))),
             Err(why) => {
                 unreadable("the block at", &key, why);

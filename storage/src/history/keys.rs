@@ -89,11 +89,12 @@ impl Key {
     }
 }
 
-/// The number of marks that all locks share. Part of the format: readers compute the same marks.
+/// The number of different [`Mark`]s that lock names are hashed to. Changing it changes the format,
+/// since readers must compute the same marks as the writer.
 const LOCK_MARKS: u32 = 512;
 
-/// A hash of an app or a lock in a row. A block whose row lacks the mark has no change of that app
-/// or lock.
+/// A hash of the name of an app or a lock. A block's [`Row`] lists the marks of all its changes, so
+/// a reader can skip a block whose row lacks the mark that it looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Mark(pub u32);
 
@@ -102,8 +103,8 @@ impl Mark {
         Self(XxHash64::oneshot(0, app.as_str().as_bytes()) as u32)
     }
 
-    /// One of a small number of marks, which locks share: one log entry may release 10,000 locks of
-    /// a session, and a row must remain a small value.
+    /// Returns the mark of a lock. All locks share [`LOCK_MARKS`] marks: one log entry may release
+    /// 10,000 locks of a session, and the block's row must still be a small value in sled.
     pub fn of_lock(lock: &LockKey) -> Self {
         let seed = match lock.kind {
             LockKind::Lock => 1,
@@ -247,7 +248,8 @@ fn checksum(key: &[u8], value: &[u8]) -> u64 {
     hash.finish()
 }
 
-/// The error for a format that another version of the binary wrote: the data is not damaged.
+/// The error for a record in a format that another version of Roster wrote. Such a record is not
+/// damaged.
 pub(super) const UNKNOWN_FORMAT: &str = "has a format that this version of Roster does not know";
 
 const SHORT: &str = "it is cut short";

@@ -1,5 +1,5 @@
-//! The revisions that the history covers: the rows of its blocks, in order, and the reasons for the
-//! gaps between them.
+//! The revisions that the history covers: an in-memory index with the [`Row`] (metadata) of each
+//! block, in order, and the reasons for the gaps between the blocks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(super) struct Coverage {
     bytes: u64,
 }
 
-/// The state of the history directly after or before a revision.
+/// The result of looking up the revisions directly after or before a given revision.
 #[derive(Debug)]
 pub(super) enum Lookup {
     Covered(Arc<Row>),
@@ -67,7 +67,7 @@ impl Coverage {
         self.names.iter().filter(|(_, name)| name.upto <= floor).map(|(first, _)| *first).collect()
     }
 
-    /// The row with this `from`.
+    /// Returns the row of the block that begins directly after revision `from`.
     pub fn at(&self, from: Revision) -> Option<&Arc<Row>> {
         self.rows.get(&from)
     }
@@ -134,7 +134,8 @@ impl Coverage {
         let reason = if self.rows.first_key_value().is_some_and(|(floor, _)| upto <= *floor) {
             GapReason::BeyondRetention
         } else if self.end().is_none_or(|end| after >= end) {
-            // A recorded gap after all rows is permanent; later revisions may still be written.
+            // The range lies after the newest block. If a recorded gap contains it, it is missing
+            // for good; otherwise it may still be written.
             let never = self.gap_record_at(upto).filter(|_| self.end().is_some());
             never.map_or(GapReason::NotYet, |name| name.reason)
         } else {
@@ -149,8 +150,8 @@ impl Coverage {
         (name.upto >= revision).then_some(name)
     }
 
-    /// The recorded reason for a gap between rows. Without one, a block was lost: the data is
-    /// damaged.
+    /// Returns the recorded reason for a gap between two blocks. If none was recorded, a block must
+    /// have been lost, so the reason is damage.
     fn reason_within(&self, after: Revision, upto: Revision) -> GapReason {
         let mut names = self.names.range(..=upto).rev();
         let named = names.find(|(_, name)| name.upto > after);

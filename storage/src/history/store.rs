@@ -1,17 +1,19 @@
 //! A wrapper around sled that turns all its failures, panics included, into errors.
 //!
-//! - A panic inside sled is reported as damage. After it no function of sled is called
-//!   again, not even to close it, since that could hang.
-//! - `flush` writes sled's buffers with sync_file_range, which does not protect against a power
-//!   failure. So an fdatasync of its file follows, through a handle of our own. Opening syncs the
-//!   directory entries of its files, and `conf`, which sled writes once and never syncs.
-//! - **One batch, one sync.** sled frees a segment of its file once newer copies of its content
-//!   were flushed, and then overwrites it. If the segment were reused before the newer copies are
-//!   synced, a power failure could lose both. So there is one batch between two syncs, and nothing
-//!   of a batch counts as flushed while it is written. For the same reason sled's own flusher is
-//!   disabled.
-//! - A page of sled holds up to 17 values. Pages above a quarter of a segment would be written to
-//!   separate files, which nobody syncs; [`super::Sizes`] keeps them smaller.
+//! - A panic inside sled is reported as damage. After a panic, sled is never called again, not even
+//!   to close it, since the call could hang.
+//! - sled's `flush` writes its buffers with sync_file_range, which does not protect against a power
+//!   failure. So each flush is followed by an fdatasync of sled's data file, through a handle of
+//!   our own. Opening the store syncs the directory entries of sled's files, and the file `conf`,
+//!   which sled writes once and never syncs.
+//! - **One batch, one sync.** sled frees a segment of its file once newer copies of the segment's
+//!   content are flushed, and then overwrites it. If the segment were reused before the newer
+//!   copies are synced, a power failure could lose both. So only one batch is written between two
+//!   syncs, and sled is not flushed until the whole batch is written. For the same reason sled's
+//!   background flusher is disabled.
+//! - A page of sled holds up to 17 values. sled would write a page larger than a quarter of a
+//!   segment to a separate file, which is never synced; [`super::Sizes`] keeps pages smaller than
+//!   that.
 
 use std::any::Any;
 use std::fs::File;
@@ -25,7 +27,8 @@ use sled::{Batch, Db, IVec};
 
 use crate::disk::{ensure_dir, fsync_dir};
 
-/// The size of sled's page cache. It holds newly written pages: rows, and blocks that still grow.
+/// The size of sled's page cache. It holds newly written pages: the index rows of blocks, and small
+/// blocks that still grow.
 const CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The reason why an operation of sled failed.
@@ -83,7 +86,7 @@ impl Store {
         call_sled(|| self.sled.range(range).keys().take(count).collect())
     }
 
-    /// Writes a batch. After that it survives a power failure.
+    /// Writes a batch durably: once this returns, the batch survives a power failure.
     pub fn write(&self, batch: Batch) -> Result<(), StoreError> {
         call_sled(|| {
             self.sled.apply_batch(batch)?;
@@ -128,11 +131,11 @@ fn call_sled<T>(enter: impl FnOnce() -> sled::Result<T>) -> Result<T, StoreError
             Err(StoreError::Io(e.to_string()))
         }
         Ok(Err(e)) => Err(StoreError::Damaged(e.to_string())),
-        Err(panic) => Err(StoreError::Panicked(words(&*panic))),
+        Err(panic) => Err(StoreError::Panicked(panic_message(&*panic))),
     }
 }
 
-fn words(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     panic
         .downcast_ref::<String>()
         .cloned()
