@@ -27,7 +27,7 @@ mod sync {
 
 use std::thread::Result;
 
-use lease::{Due, Judgement, Lease, Marked, ScalePercent, Via};
+use lease::{DeadlineCheck, Lease, LeaseMarkOutcome, MarkedSession, ScalePercent, Via};
 use loom::model::Builder;
 use loom::sync::Arc;
 use loom::thread::{JoinHandle, spawn};
@@ -56,15 +56,15 @@ fn touches(lease: &Arc<Lease>) -> JoinHandle<u64> {
 }
 
 /// Marks the lease for eviction. Returns the eviction to propose, if any.
-fn ends(lease: &Arc<Lease>) -> JoinHandle<Option<Due>> {
+fn ends(lease: &Arc<Lease>) -> JoinHandle<Option<MarkedSession>> {
     let lease = lease.clone();
-    spawn(move || due(lease.end(NOW, PLAIN)))
+    spawn(move || marked_session(lease.mark_for_eviction(NOW, PLAIN)))
 }
 
-fn due(marked: Marked) -> Option<Due> {
-    match marked {
-        Marked::Due(due) => Some(due),
-        Marked::Lives { .. } | Marked::Before => None,
+fn marked_session(outcome: LeaseMarkOutcome) -> Option<MarkedSession> {
+    match outcome {
+        LeaseMarkOutcome::Marked(marked) => Some(marked),
+        LeaseMarkOutcome::Alive { .. } | LeaseMarkOutcome::AlreadyMarked => None,
     }
 }
 
@@ -75,7 +75,7 @@ fn result<T>(thread: JoinHandle<T>) -> T {
 
 /// Returns whether the lease is not marked for eviction, and lives for a TTL from `NOW`.
 fn lives(lease: &Lease) -> bool {
-    lease.look(NOW, PLAIN) == Judgement::Lives { deadline: NOW + TTL }
+    lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Alive { deadline: NOW + TTL }
 }
 
 /// Runs a scenario with three threads beside the test's own. It has too many interleavings to
@@ -115,8 +115,8 @@ fn a_concurrent_touch_leaves_the_session_alive_and_unmarked() {
         let (touches, ends) = (touches(&lease), ends(&lease));
         let (deadline, proposed) = (result(touches), result(ends));
         assert_eq!(deadline, NOW + TTL);
-        if let Some(due) = proposed {
-            assert_eq!(due.touched, FIRST, "it would remove what was just registered");
+        if let Some(marked) = proposed {
+            assert_eq!(marked.touched, FIRST, "it would remove what was just registered");
         }
         assert!(lives(&lease));
         assert!(lease.renew(None, Via::NONE, NOW).is_some(), "the mark is left behind");
@@ -131,7 +131,7 @@ fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
         // This registration is old, because the state machine applies its entry late.
         touched.touch(TTL, SECOND, 0, PLAIN);
         let proposed = result(ends).expect("it is late all the time");
-        let marked = lease.look(NOW, PLAIN) == Judgement::Ending;
+        let marked = lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Marked;
         assert_eq!(proposed.touched == SECOND, marked, "apply drops what names the first touch");
     });
 }
@@ -147,8 +147,11 @@ fn concurrent_touches_and_heartbeats_are_both_kept() {
         result(touches);
         let heard = if acknowledged { NOW + 50 } else { NOW };
         assert_eq!(lease.last_heard().0, heard);
-        assert!(proposed.is_none_or(|due| due.touched == FIRST));
-        assert_eq!(lease.look(NOW, PLAIN), Judgement::Lives { deadline: heard + TTL });
+        assert!(proposed.is_none_or(|marked| marked.touched == FIRST));
+        assert_eq!(
+            lease.check_deadline(NOW, PLAIN),
+            DeadlineCheck::Alive { deadline: heard + TTL }
+        );
     });
 }
 
@@ -156,18 +159,22 @@ fn concurrent_touches_and_heartbeats_are_both_kept() {
 fn unmarking_a_dropped_eviction_keeps_the_mark_of_a_later_one() {
     loom::model(|| {
         let lease = lease();
-        let dropped = due(lease.end(NOW, PLAIN)).expect("it is late");
+        let dropped = marked_session(lease.mark_for_eviction(NOW, PLAIN)).expect("it is late");
         let other = lease.clone();
         let again = spawn(move || {
             // This eviction has the same time as the dropped one, so that only the touch
             // distinguishes their marks.
             other.touch(TTL, SECOND, 0, PLAIN);
-            due(other.end(NOW, PLAIN))
+            marked_session(other.mark_for_eviction(NOW, PLAIN))
         });
         let spared = lease.unmark(&dropped, PLAIN).is_some();
         let proposed = result(again);
-        assert!(proposed.is_some_and(|due| due.touched == SECOND));
-        assert_eq!(lease.look(NOW, PLAIN), Judgement::Ending, "spared before: {spared}");
+        assert!(proposed.is_some_and(|marked| marked.touched == SECOND));
+        assert_eq!(
+            lease.check_deadline(NOW, PLAIN),
+            DeadlineCheck::Marked,
+            "spared before: {spared}"
+        );
         assert!(lease.renew(None, Via::NONE, NOW).is_none());
     });
 }

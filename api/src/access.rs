@@ -31,12 +31,12 @@ use smol_str::{SmolStr, ToSmolStr};
 
 use crate::conventions::AUDIT;
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Arrival, ClientConnection, DocumentKey, Reading};
+use crate::extract::{ClientConnection, ConnectionKind, DocumentKey, Reading};
 use crate::foreign_paths::{is_consul_request, is_eureka_route};
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{
     BodyAnswer, Consistency, Feed, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget,
-    HistoryPage, Node, NodeChange, Past, Registry, Renewed, SubscribeError,
+    HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewed, SubscribeError,
 };
 use crate::traffic::AccessIssue;
 
@@ -81,24 +81,17 @@ impl Identity {
         extensions: &Extensions,
         options: &ApiOptions,
     ) -> Result<Self, ApiError> {
-        if arrival(extensions) == Some(Arrival::AdminSocket) {
+        if connection_kind(extensions) == Some(ConnectionKind::AdminSocket) {
             return Ok(Self::Local);
         }
-        let text = match options.authentication {
-            Authentication::Off => None,
-            Authentication::Optional | Authentication::Required => token_text(headers, extensions),
-        };
-        match (options.authentication, text) {
-            (Authentication::Off | Authentication::Optional, None) => {
-                refuse_foreign_pages(headers, extensions, options.is_local)?;
-                Ok(Self::Anybody)
-            }
-            (Authentication::Required, None) => {
-                refuse_foreign_pages(headers, extensions, false)?;
-                Ok(Self::Anonymous)
-            }
-            (_, Some(text)) => Self::of_text(&text).ok_or_else(wrong_token),
+        if options.authentication != Authentication::Off
+            && let Some(text) = token_text(headers, extensions)
+        {
+            return Self::of_text(&text).ok_or_else(wrong_token);
         }
+        let needs_token = options.authentication == Authentication::Required;
+        refuse_foreign_pages(headers, extensions, options.is_local && !needs_token)?;
+        Ok(if needs_token { Self::Anonymous } else { Self::Anybody })
     }
 
     /// Returns the identity that a token's text, `rst_<name>_<secret>`, claims.
@@ -133,8 +126,8 @@ impl Identity {
     }
 }
 
-fn arrival(extensions: &Extensions) -> Option<Arrival> {
-    extensions.get::<ClientConnection>().map(|connection| connection.arrival)
+fn connection_kind(extensions: &Extensions) -> Option<ConnectionKind> {
+    extensions.get::<ClientConnection>().map(|connection| connection.kind)
 }
 
 /// Returns the text of a request's token, or `None` if the request has no token. If the
@@ -270,7 +263,7 @@ impl Caller {
         let access = access.unwrap_or_default();
         identity.token(&access)?;
         if options.authentication == Authentication::Optional {
-            if arrival(extensions) == Some(Arrival::Plain) {
+            if connection_kind(extensions) == Some(ConnectionKind::PlaintextOnTlsPort) {
                 options.traffic.count_access(AccessIssue::Plain);
             }
             if identity == Identity::Anybody && !is_health_check(extensions) {
@@ -291,16 +284,16 @@ impl Caller {
         }
     }
 
-    /// Runs the permission check `judge` on the grants that the caller's token has in `access`.
-    /// Fails if the token was revoked or `judge` reports a missing grant.
-    fn judge<T>(
+    /// Runs `check` on the grants that the caller's token has in `access`.
+    /// Fails if the token was revoked or `check` reports a missing grant.
+    fn check_grants<T>(
         &self,
         access: &Access,
-        judge: impl FnOnce(&Grants) -> Result<T, Missing>,
+        check: impl FnOnce(&Grants) -> Result<T, Missing>,
     ) -> Result<T, ApiError> {
         static EVERYTHING: LazyLock<Grants> = LazyLock::new(Grants::of_everything);
         let token = self.identity.token(access).map_err(|e| e.with_client(self.address))?;
-        judge(token.map_or(&EVERYTHING, |token| &token.grants)).map_err(|missing| {
+        check(token.map_or(&EVERYTHING, |token| &token.grants)).map_err(|missing| {
             let name = self.name().map(|name| format!("token \"{name}\" may not do this: "));
             let detail = format!("{}{missing}", name.unwrap_or_default());
             ApiError::forbidden(detail).with_client(self.address)
@@ -372,13 +365,13 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
         grants.require_for_all(Level::Admin)?;
     }
     let read = |name| grants.require(Level::Read, name);
-    if filter.kinds.has_any_of_apps() {
+    if filter.kinds.has_app_scoped() {
         match &filter.apps {
             Some(apps) => apps.iter().try_for_each(|app| read(app.as_str()))?,
             None => return grants.require_for_all(Level::Read),
         }
     }
-    if filter.kinds.meets(Kinds::locks()) {
+    if filter.kinds.intersects(Kinds::locks()) {
         match &filter.locks {
             Some(locks) => locks.iter().try_for_each(|lock| read(lock.name.as_str()))?,
             None => return grants.require_for_all(Level::Read),
@@ -419,12 +412,12 @@ impl GuardedRegistry {
         self.registry.access().unwrap_or_else(|| self.caller.access.clone())
     }
 
-    /// Runs the permission check `judge` on the caller's current grants.
-    pub fn judge<T>(
+    /// Runs `check` on the caller's current grants.
+    pub fn check_grants<T>(
         &self,
-        judge: impl FnOnce(&Grants) -> Result<T, Missing>,
+        check: impl FnOnce(&Grants) -> Result<T, Missing>,
     ) -> Result<T, ApiError> {
-        self.caller.judge(&self.access(), judge)
+        self.caller.check_grants(&self.access(), check)
     }
 
     /// Returns whether the caller may still see these events. Cheap as long as no token of the
@@ -432,8 +425,9 @@ impl GuardedRegistry {
     pub fn may_still_follow(&mut self, filter: &EventFilter) -> bool {
         let access = self.access();
         if !Arc::ptr_eq(&access, &self.caller.access) {
-            let judged = self.caller.judge(&access, |grants| authorize_events(filter, grants));
-            if judged.is_err() {
+            let checked =
+                self.caller.check_grants(&access, |grants| authorize_events(filter, grants));
+            if checked.is_err() {
                 return false;
             }
             self.caller.access = access;
@@ -491,14 +485,14 @@ impl GuardedRegistry {
         Ok(self.registry.propose(command, author).await?)
     }
 
-    /// Checks the caller's grants with `judge`, and returns the author of the command for the log
+    /// Checks the caller's grants with `check`, and returns the author of the command for the log
     /// entry.
     fn author(
         &self,
-        judge: impl FnOnce(&Grants) -> Result<(), Missing>,
+        check: impl FnOnce(&Grants) -> Result<(), Missing>,
     ) -> Result<Option<Author>, ApiError> {
         let access = self.access();
-        self.caller.judge(&access, judge)?;
+        self.caller.check_grants(&access, check)?;
         Ok(self.caller.name().map(|name| {
             let known_at = access.tokens.get(&name).map(|token| token.revision);
             Author { name, known_at: known_at.unwrap_or_default() }
@@ -517,13 +511,13 @@ impl GuardedRegistry {
 
     /// See [`Registry::change_node`].
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ApiError> {
-        self.judge(|grants| grants.require_for_all(Level::Admin))?;
+        self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
         Ok(self.registry.change_node(node, change).await??)
     }
 
     /// See [`Registry::drain`].
     pub async fn drain(&self, node: NodeId, is_drained: bool) -> Result<(), ApiError> {
-        self.judge(|grants| grants.require_for_all(Level::Admin))?;
+        self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
         Ok(self.registry.drain(node, is_drained).await??)
     }
 
@@ -536,14 +530,14 @@ impl GuardedRegistry {
     /// Clears the state override of an instance that the caller is about to register, or has
     /// deregistered. Eureka's clients expect this, so the grant to register (`join`) is enough.
     pub async fn end_override(&self, clear: ClearOverride) -> Result<(), ApiError> {
-        self.judge(|grants| grants.require(Level::Join, clear.key.app.as_str()))?;
+        self.check_grants(|grants| grants.require(Level::Join, clear.key.app.as_str()))?;
         self.registry.propose(Command::ClearOverride(clear), None).await?;
         Ok(())
     }
 
     /// Checks that the caller may read a subject.
     pub fn authorize(&self, subject: Subject<'_>) -> Result<(), ApiError> {
-        self.judge(|grants| subject.authorize(grants))
+        self.check_grants(|grants| subject.authorize(grants))
     }
 
     /// See [`Registry::read`].
@@ -553,7 +547,7 @@ impl GuardedRegistry {
         reading: Reading,
     ) -> Result<Arc<Version>, ApiError> {
         let (subject, access) = (subject.into(), self.access());
-        self.caller.judge(&access, |grants| subject.authorize(grants))?;
+        self.caller.check_grants(&access, |grants| subject.authorize(grants))?;
         let Reading { consistency, min_revision } = reading;
         let version = self.registry.read(consistency, min_revision).await;
         let version = version.map_err(ApiError::of_read)?;
@@ -561,7 +555,7 @@ impl GuardedRegistry {
         // partition. So check the grants again if any token has changed.
         let newest = version.catalog.access();
         if !Arc::ptr_eq(&access, newest) {
-            self.caller.judge(newest, |grants| subject.authorize(grants))?;
+            self.caller.check_grants(newest, |grants| subject.authorize(grants))?;
         }
         if subject == Subject::Backup {
             self.log_audit("read the whole state, for a backup");
@@ -582,14 +576,14 @@ impl GuardedRegistry {
         after: Revision,
         max_wait: Duration,
     ) -> Result<Result<Box<dyn Feed>, SubscribeError>, ApiError> {
-        self.judge(|grants| authorize_events(&filter, grants))?;
+        self.check_grants(|grants| authorize_events(&filter, grants))?;
         Ok(self.registry.follow(filter, after, max_wait).await)
     }
 
-    /// See [`Registry::past`].
-    pub async fn past(&self, past: Past) -> Result<HistoryPage, ApiError> {
-        self.judge(|grants| authorize_events(&past.interest, grants))?;
-        self.registry.past(past).await.map_err(ApiError::of_read)
+    /// See [`Registry::query_history`].
+    pub async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, ApiError> {
+        self.check_grants(|grants| authorize_events(&query.interest, grants))?;
+        self.registry.query_history(query).await.map_err(ApiError::of_read)
     }
 
     /// See [`Registry::heartbeat`]. A session id in the heartbeat must have passed
@@ -605,7 +599,7 @@ impl GuardedRegistry {
             HeartbeatTarget::Session(_) => None,
         };
         let apps = heartbeat.acked_epochs.iter().map(|(app, _)| app).chain(app);
-        self.judge(|grants| {
+        self.check_grants(|grants| {
             apps.into_iter().try_for_each(|app| grants.require(Level::Join, app.as_str()))
         })?;
         Ok(self.registry.heartbeat(heartbeat).await?)
@@ -636,7 +630,7 @@ fn describe_without_event(command: &Command) -> Option<String> {
         Command::PutShardSet(c) => Some(format!("created or changed shard set {}", c.set)),
         Command::DeleteShardSet(c) => Some(format!("deleted shard set {}", c.set)),
         Command::PutEvictionOverride(c) => {
-            Some(format!("set evictions of {} to {}", app(&c.scope), c.mode.word()))
+            Some(format!("set evictions of {} to {}", app(&c.scope), c.mode.as_str()))
         }
         Command::ClearEvictionOverride(c) => {
             Some(format!("ended the override of evictions of {}", app(&c.scope)))
@@ -708,7 +702,7 @@ impl SessionIds {
             // A node that has not loaded its state has no key to check the code. If the caller may
             // use any session, the id is accepted, and the leader checks whether the session
             // exists.
-            Some(code) => self.key.map_or(self.is_trusted, |key| key.code(given.id) == code),
+            Some(code) => self.key.map_or(self.is_trusted, |key| key.sign(given.id) == code),
             None => self.is_trusted,
         };
         is_right.then_some(given.id)
@@ -723,7 +717,7 @@ impl SessionIds {
 
     /// Returns the full id, for the session's owner.
     pub(crate) fn full(&self, session: SessionId) -> SmolStr {
-        let code = self.key.map(|key| key.code(session));
+        let code = self.key.map(|key| key.sign(session));
         GivenSession { id: session, code }.to_smolstr()
     }
 }

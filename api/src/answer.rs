@@ -112,7 +112,7 @@ impl Answer {
 
     /// Sets the consistency of the read.
     pub fn read(mut self, consistency: Consistency) -> Self {
-        let word = HeaderValue::from_static(consistency.word());
+        let word = HeaderValue::from_static(consistency.as_str());
         self.0.headers_mut().insert(CONSISTENCY, word);
         self
     }

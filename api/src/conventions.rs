@@ -133,13 +133,13 @@ impl<S> Layer<S> for CommonHeadersLayer {
 /// State shared by all requests to one route.
 pub(crate) struct RouteContext {
     conventions: Arc<Conventions>,
-    place: RouteCounter,
+    counter: RouteCounter,
 }
 
 impl RouteContext {
     pub fn new(conventions: Arc<Conventions>) -> Arc<Self> {
-        let place = conventions.traffic.route_counter();
-        Arc::new(Self { conventions, place })
+        let counter = conventions.traffic.route_counter();
+        Arc::new(Self { conventions, counter })
     }
 
     /// Starts a request. `template` is the path of the matched route, such as `/v1/apps/{app}`.
@@ -150,8 +150,8 @@ impl RouteContext {
         template: Option<&str>,
     ) -> ActiveRequest {
         let request_id = self.conventions.ids.of(headers);
-        let begun = self.place.begin(method, template);
-        let span = span(&self.place, &request_id);
+        let begun = self.counter.begin(method, template);
+        let span = span(&self.counter, &request_id);
         let route_context = self.clone();
         ActiveRequest { request_id, route_context, begun: Some(begun), state_read: None, span }
     }
@@ -187,9 +187,9 @@ where
 /// Creates the span that adds the request id to all log lines of a request. On high-traffic routes
 /// such as heartbeats, the span is only enabled at debug level, because creating it costs more than
 /// renewing a lease.
-fn span(place: &RouteCounter, request_id: &HeaderValue) -> Span {
+fn span(counter: &RouteCounter, request_id: &HeaderValue) -> Span {
     let id = || request_id.to_str().unwrap_or_default();
-    match place.is_frequent() {
+    match counter.is_frequent() {
         true => tracing::debug_span!(target: ACCESS, "request", request_id = id()),
         false => tracing::info_span!(target: ACCESS, "request", request_id = id()),
     }
@@ -222,7 +222,7 @@ impl ActiveRequest {
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
         if let Some(begun) = self.begun {
-            self.route_context.place.end(begun, RequestOutcome::ClientClosed);
+            self.route_context.counter.end(begun, RequestOutcome::ClientClosed);
         }
     }
 }
@@ -266,8 +266,8 @@ fn finish(
     state_read: Option<StateRead>,
     route_context: &RouteContext,
 ) {
-    let RouteContext { conventions, place } = route_context;
-    let took = place.end(begun, RequestOutcome::of(response.status()));
+    let RouteContext { conventions, counter } = route_context;
+    let took = counter.end(begun, RequestOutcome::of(response.status()));
     let response_header = conventions.registry.response_header();
     let error = response.extensions_mut().remove::<ApiError>();
     let read_at = state_read.map_or(response_header.applied, |read| read.revision);
@@ -275,7 +275,7 @@ fn finish(
     let headers = response.headers_mut();
     headers.entry(REVISION).or_insert_with(|| revision_header(revision));
     if let Some(StateRead { consistency, .. }) = state_read {
-        headers.insert(CONSISTENCY, HeaderValue::from_static(consistency.word()));
+        headers.insert(CONSISTENCY, HeaderValue::from_static(consistency.as_str()));
     }
     headers.insert(NODE, conventions.node.clone());
     headers.insert(TERM, number_header(&LAST_TERM, response_header.term));
@@ -284,7 +284,7 @@ fn finish(
         target: ACCESS,
         request_id = id(),
         method = begun.method(),
-        route = place.route(),
+        route = counter.route(),
         status = response.status().as_u16(),
         seconds = took.as_secs_f64(),
         revision = revision.0,
@@ -306,9 +306,9 @@ fn finish(
     };
     if let Some(issue) = denied {
         conventions.traffic.count_access(issue);
-        conventions.denials.log_denial(&error, id(), (begun.method(), place.route()));
+        conventions.denials.log_denial(&error, id(), (begun.method(), counter.route()));
     }
-    conventions.failures.log(&error, id(), place.route(), &response_header);
+    conventions.failures.log(&error, id(), counter.route(), &response_header);
     let body = error.body(id(), conventions.registry.leader(), revision);
     *response.body_mut() = Body::from(body);
 }

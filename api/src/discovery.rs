@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::access::Subject;
 use crate::background::YieldTimer;
 use crate::error::ApiError;
-use crate::extract::{AT_ONCE, NOW};
+use crate::extract::{LINEARIZABLE_READ, STALE_READ};
 use crate::lists::{Frames, ListCache};
 use crate::state::Api;
 
@@ -159,9 +159,9 @@ impl Api {
         &self,
         subject: Subject<'_>,
     ) -> Result<Arc<Version>, ApiError> {
-        match timeout(LEADER_WAIT, self.read(subject.clone(), NOW)).await {
+        match timeout(LEADER_WAIT, self.read(subject.clone(), LINEARIZABLE_READ)).await {
             Ok(Ok(version)) => Ok(version),
-            Ok(Err(_)) | Err(_) => self.read(subject, AT_ONCE).await,
+            Ok(Err(_)) | Err(_) => self.read(subject, STALE_READ).await,
         }
     }
 }

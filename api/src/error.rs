@@ -44,7 +44,7 @@ macro_rules! codes {
 
             /// The code as it appears in answers. In `invalid-<field>`, the name of the invalid
             /// field replaces `<field>`.
-            pub fn word(self) -> &'static str {
+            pub fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$name => $word,)*
                 }
@@ -215,7 +215,7 @@ impl Invalid {
 }
 
 fn invalid_code(field: &str) -> String {
-    Code::Invalid.word().replace("<field>", field)
+    Code::Invalid.as_str().replace("<field>", field)
 }
 
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -231,7 +231,7 @@ impl ApiError {
     fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(Arc::new(Problem {
             status: code.status(),
-            code: code.word().into(),
+            code: code.as_str().into(),
             detail: detail.into(),
             unknown: false,
             client: None,
@@ -463,9 +463,9 @@ impl ApiError {
     /// the process that now holds the instance id. `catalog` is this node's newest state. If
     /// `catalog` has a different incarnation than the error names, for example because this node
     /// lags behind, the error is returned unchanged.
-    pub fn naming_owner(self, catalog: &Catalog, key: &InstanceKey) -> Self {
+    pub fn with_current_owner(self, catalog: &Catalog, key: &InstanceKey) -> Self {
         let because_of_it = [Code::InstanceExists, Code::StaleIncarnation];
-        let is_due = because_of_it.iter().any(|code| code.word() == self.code());
+        let is_due = because_of_it.iter().any(|code| code.as_str() == self.code());
         let Some(live) = catalog.instance(key).filter(|_| is_due) else { return self };
         let (current, owner) = (live.incarnation, described(live));
         let detail = match self.0.incarnation {
@@ -511,7 +511,7 @@ impl ApiError {
 
     /// Returns true if this node cannot serve yet.
     pub fn is_not_ready(&self) -> bool {
-        self.0.code == Code::NotReady.word()
+        self.0.code == Code::NotReady.as_str()
     }
 
     pub fn outcome(&self) -> &'static str {

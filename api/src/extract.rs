@@ -259,16 +259,16 @@ impl Params {
 pub struct ClientConnection {
     /// The client's address.
     pub address: IpAddr,
-    pub arrival: Arrival,
+    pub kind: ConnectionKind,
 }
 
 /// The kind of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Arrival {
+pub enum ConnectionKind {
     /// Over TCP without TLS, on a port that also accepts TLS.
-    Plain,
+    PlaintextOnTlsPort,
     /// Over TCP, on a port without TLS.
-    PlainPort,
+    Plaintext,
     Tls,
     /// Over the Unix socket in the node's data folder, which only the user that runs the node can
     /// open.
@@ -298,11 +298,12 @@ pub(crate) struct Reading {
 }
 
 /// Options for a linearizable read.
-pub(crate) const NOW: Reading =
+pub(crate) const LINEARIZABLE_READ: Reading =
     Reading { consistency: Consistency::Linearizable, min_revision: None };
 
 /// Options for a stale read, which answers from this node's memory without asking the leader.
-pub(crate) const AT_ONCE: Reading = Reading { consistency: Consistency::Stale, min_revision: None };
+pub(crate) const STALE_READ: Reading =
+    Reading { consistency: Consistency::Stale, min_revision: None };
 
 /// Decodes text from a form or a query, where `+` is a space. `None` if it is not UTF-8.
 pub(crate) fn form_text(raw: &str) -> Option<Cow<'_, str>> {
@@ -520,7 +521,7 @@ impl Content {
     }
 
     /// Parses the body as JSON; `None` on any error.
-    pub fn json_if_well_written<'a, T: Deserialize<'a>>(&'a self) -> Option<T> {
+    pub fn json_if_valid<'a, T: Deserialize<'a>>(&'a self) -> Option<T> {
         self.expect_json().ok().and_then(|()| serde_json::from_slice(&self.bytes).ok())
     }
 
@@ -557,7 +558,7 @@ impl Content {
     /// the key for a different request. The digest includes the caller's name: another caller with
     /// the same key must not get the first caller's response, which may contain a secret session
     /// id.
-    pub fn once(&self, caller: Option<TokenName>) -> Result<Option<Once>, Invalid> {
+    pub fn idempotency_key(&self, caller: Option<TokenName>) -> Result<Option<Once>, Invalid> {
         let Some(key) = &self.idempotency_key else { return Ok(None) };
         let invalid = |why: String| Invalid::new("idempotency-key", why);
         let text = str::from_utf8(key).map_err(|_| invalid("is not UTF-8".into()))?;
@@ -648,7 +649,7 @@ fn misfit(path: &serde_path_to_error::Path, why: &str) -> Misfit {
     let named =
         quoted_after(why, "missing field ").or_else(|| quoted_after(why, "duplicate field "));
     let field = named.or_else(|| last_name(path)).unwrap_or_else(|| "body".to_owned());
-    Misfit::Invalid(Invalid::new(field, format!("does not fit: {why}")))
+    Misfit::Invalid(Invalid::new(field, format!("is not valid: {why}")))
 }
 
 fn quoted_after(text: &str, before: &str) -> Option<String> {

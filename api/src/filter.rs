@@ -1,12 +1,12 @@
 //! Filters for lists: `?filter=` (a CEL expression over the fields of an instance), `?q=` (a
 //! plain-text search) and `?state=`.
 //!
-//! Filters are untrusted, so their cost is bounded before they run. Length and nesting of brackets
-//! are checked before parsing; size and depth are checked afterwards, and nested loops (`all`,
-//! `exists`, ...) are rejected. The parser is recursive and runs on its own thread with a large
-//! stack: on a worker thread, a malicious expression would overflow the stack and crash the
-//! process. Unknown names and functions are reported with their position. If the evaluation fails
-//! for an instance, for example because a metadata key is missing, the instance does not match.
+//! Filters are untrusted, so their cost is bounded before they run. The length is checked before
+//! parsing; size and depth are checked afterwards, and nested loops (`all`, `exists`, ...) are
+//! rejected. The parser is recursive and runs on its own thread with a large stack: on a worker
+//! thread, a malicious expression would overflow the stack and crash the process. Unknown names and
+//! functions are reported with their position. If the evaluation fails for an instance, for example
+//! because a metadata key is missing, the instance does not match.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,8 +25,7 @@ use crate::error::Invalid;
 /// Maximum length of a filter.
 const FILTER_BYTES_MAX: usize = 1024;
 
-/// Maximum nesting of brackets before parsing, and of expressions after it.
-const FILTER_BRACKETS_MAX: usize = 12;
+/// Maximum depth of the syntax tree.
 const FILTER_DEPTH_MAX: usize = 48;
 
 /// Maximum number of nodes in the syntax tree, which bounds the work per instance.
@@ -76,8 +75,8 @@ pub(crate) const STATES: [State; 4] =
 /// Parses `?state=`: states, separated by commas.
 pub(crate) fn states(text: &str) -> Result<Vec<State>, Invalid> {
     let named = |word: &str| {
-        STATES.into_iter().find(|state| state.word() == word).ok_or_else(|| {
-            let words = STATES.map(State::word).join(", ");
+        STATES.into_iter().find(|state| state.as_str() == word).ok_or_else(|| {
+            let words = STATES.map(State::as_str).join(", ");
             Invalid::new("state", format!("{word:?} is not known; there are {words}"))
         })
     };
@@ -115,7 +114,7 @@ impl Wanted {
         instance: &Instance,
         state: &'static str,
     ) -> bool {
-        self.states.as_ref().is_none_or(|states| states.iter().any(|one| one.word() == state))
+        self.states.as_ref().is_none_or(|states| states.iter().any(|one| one.as_str() == state))
             && self.search.as_ref().is_none_or(|text| found(text, app, id, instance))
             && self.filter.as_ref().is_none_or(|program| {
                 holds(program, &Fields { app, id, instance, state, metadata: OnceLock::new() })
@@ -159,7 +158,6 @@ fn compile(source: &str) -> Result<Program, Invalid> {
     if source.len() > FILTER_BYTES_MAX {
         return Err(invalid(format!("is over the limit of {FILTER_BYTES_MAX} bytes")));
     }
-    brackets_within(source).map_err(invalid)?;
     std::thread::scope(|scope| {
         std::thread::Builder::new()
             .name("filter-parser".into())
@@ -170,25 +168,6 @@ fn compile(source: &str) -> Result<Program, Invalid> {
             .unwrap_or_else(|_| Err("cannot be parsed".into()))
             .map_err(invalid)
     })
-}
-
-/// Rejects deeply nested brackets, since parsing time grows steeply with the nesting depth.
-fn brackets_within(source: &str) -> Result<(), String> {
-    let mut depth = 0usize;
-    for (at, c) in source.char_indices() {
-        match c {
-            '(' | '[' | '{' => depth += 1,
-            ')' | ']' | '}' => depth = depth.saturating_sub(1),
-            _ => {}
-        }
-        if depth > FILTER_BRACKETS_MAX {
-            return Err(format!(
-                "is nested too deep at position {}; the limit is {FILTER_BRACKETS_MAX}",
-                at + 1
-            ));
-        }
-    }
-    Ok(())
 }
 
 fn parse(source: &str) -> Result<Program, String> {
@@ -224,7 +203,9 @@ impl<'a> Check<'a> {
     fn expression(&mut self, expression: &'a IdedExpr, depth: usize) -> Result<(), String> {
         self.nodes += 1;
         if self.nodes > FILTER_NODES_MAX {
-            return Err(format!("has more than {FILTER_NODES_MAX} parts, the limit"));
+            return Err(format!(
+                "is too complex: the limit is {FILTER_NODES_MAX} operators and operands"
+            ));
         }
         if depth > FILTER_DEPTH_MAX {
             return self.wrong(expression, "it is nested too deep");
@@ -277,7 +258,9 @@ impl<'a> Check<'a> {
                 let result = self.all(parts.into_iter(), depth);
                 self.loop_variables.clear();
                 if self.nodes - before > LOOP_NODES_MAX {
-                    let why = format!("a loop has more than {LOOP_NODES_MAX} parts, the limit");
+                    let why = format!(
+                        "a loop is too complex: the limit is {LOOP_NODES_MAX} operators and operands"
+                    );
                     return self.wrong(expression, &why);
                 }
                 result
@@ -473,6 +456,8 @@ mod tests {
         ] {
             assert!(matched(Some(&filter), None).is_err(), "{filter}");
         }
+        let brackets_in_text = format!("zone != '{}'", "(".repeat(100));
+        assert_eq!(matched(Some(&brackets_in_text), None), Ok(true));
         let deep = "(".repeat(12) + "port" + &")".repeat(12) + " == 8719";
         assert_eq!(matched(Some(&deep), None), Ok(true));
         assert!(started.elapsed().as_secs() < 20, "{:?}", started.elapsed());

@@ -13,6 +13,7 @@ mod answer;
 mod background;
 mod conventions;
 mod discovery;
+mod dyn_handler;
 mod error;
 mod extract;
 mod filter;
@@ -36,7 +37,8 @@ mod wire;
 
 use std::sync::Arc;
 
-pub use extract::{Arrival, ClientConnection};
+pub use dyn_handler::DynHandler;
+pub use extract::{ClientConnection, ConnectionKind};
 pub use machine_refusals::MachineRefusal;
 pub use options::{ApiOptions, Authentication, SentinelSettings};
 pub use service::ApiService;

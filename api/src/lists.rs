@@ -114,7 +114,7 @@ impl Paging {
 
     /// Fails unless the request is for the first page of a list. Long polls require this, because a
     /// cursor pins its pages to one revision, so they would never change.
-    pub fn is_first(&self) -> Result<(), Invalid> {
+    pub fn require_first_page(&self) -> Result<(), Invalid> {
         match self.cursor.as_ref().or(self.after.as_ref()) {
             None => Ok(()),
             Some(_) => Err(Invalid::new("index", "is only possible for the first page of a list")),
@@ -360,7 +360,7 @@ impl Page {
         for (app, id, instance) in lines(self.catalog(), self.listed.app.as_ref(), after) {
             let key = InstanceKey::new(app.clone(), id.clone());
             seen += 1;
-            let state = self.catalog().state_of(&key).word();
+            let state = self.catalog().state_of(&key).as_str();
             if wanted.is_all() || wanted.matches(app, id, instance, state) {
                 keys.push(key.clone());
             }

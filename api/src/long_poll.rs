@@ -122,9 +122,9 @@ pub(crate) fn worker_changed(
     worker: &InstanceId,
     index: Revision,
 ) -> Option<Revision> {
-    let group = &version.catalog.shard_set(set)?.group;
-    group.worker(worker)?;
-    Some(group.epoch()).filter(|epoch| *epoch <= index)
+    let table = &version.catalog.shard_set(set)?.table;
+    table.worker(worker)?;
+    Some(table.epoch()).filter(|epoch| *epoch <= index)
 }
 
 impl Api {

@@ -42,7 +42,7 @@ const ALL: [MachineRefusal; 6] = [
 
 impl MachineRefusal {
     /// The value of the label `reason` in metrics.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::InvalidApp => "invalid-app",
             Self::InvalidIp => "invalid-ip",
@@ -85,7 +85,7 @@ impl MachineRefusals {
     pub fn record(&self, why: MachineRefusal, machine: SmolStr, detail: &str) {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
         if self.is_news(why, &machine, Instant::now()) {
-            let (reason, remedy) = (why.word(), why.remedy());
+            let (reason, remedy) = (why.as_str(), why.remedy());
             tracing::warn!(reason, machine = %machine, "Sentinel heartbeat refused: {detail:?}; {remedy}");
         }
     }

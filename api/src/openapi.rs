@@ -11,20 +11,17 @@ pub(crate) mod refusals;
 pub(crate) mod schemas;
 pub(crate) mod shapes;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use axum::response::Response;
 use bytes::Bytes;
 use http::HeaderMap;
 use twox_hash::XxHash64;
 use utoipa::OpenApi;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use crate::answer::cacheable;
 use crate::error::ProblemDocument;
 use crate::routes;
-use crate::state::ApiState;
 use parameters::Cached;
 use refusals::{OVERLOADED, Refused};
 use schemas::{Name, Number, ReasonText, Replicas, SessionText, ShardText, Tag, TokenText};
@@ -70,17 +67,12 @@ struct Head;
 /// The encoded document and its ETag, built on first use.
 static DOCUMENT: LazyLock<(Bytes, String)> = LazyLock::new(|| {
     let mut description = Head::openapi();
-    description.merge(all_routes().into_openapi());
+    description.merge(routes::Descriptions::openapi());
     // Encoding can only fail through a bug in the descriptions, which the tests find.
     let json = serde_json::to_vec(&finish::finished(description)).expect("a JSON value");
     let tag = format!("\"{:016x}\"", XxHash64::oneshot(0, &json));
     (json.into(), tag)
 });
-
-/// Returns the router of all paths, including that of the document.
-pub(crate) fn all_routes() -> OpenApiRouter<Arc<ApiState>> {
-    routes::all().routes(routes!(document))
-}
 
 /// Returns this OpenAPI document.
 #[utoipa::path(
@@ -95,7 +87,7 @@ pub(crate) fn all_routes() -> OpenApiRouter<Arc<ApiState>> {
         Refused::<{ OVERLOADED }>,
     ),
 )]
-async fn document(asked: HeaderMap) -> Response {
+pub(crate) async fn document(asked: HeaderMap) -> Response {
     let (json, tag) = &*DOCUMENT;
     cacheable(&asked, tag, "application/json", json.clone())
 }

@@ -86,7 +86,7 @@ pub trait Registry: Node {
     ) -> Result<Box<dyn Feed>, SubscribeError>;
 
     /// Reads some changes from the event history that this node keeps.
-    async fn past(&self, past: Past) -> Result<HistoryPage, Unavailable>;
+    async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable>;
 }
 
 /// The status and the background threads of a node. Nothing here reveals registered objects, so no
@@ -107,17 +107,17 @@ pub trait Node: Send + Sync + 'static {
 
     /// Returns the revision ranges for which this node's event history is complete, as pairs of
     /// first and last revision in ascending order.
-    async fn covered(&self) -> Vec<(Revision, Revision)>;
+    async fn covered_ranges(&self) -> Vec<(Revision, Revision)>;
 
     /// Returns the revision to start after in order to read all changes since `wall_ms`
     /// (milliseconds since 1970), or 0 if the history has no change that old. The clocks of
     /// successive leaders may differ by minutes, so timestamps can go back. A change with an older
     /// timestamp than an earlier change is treated as having that earlier change's timestamp.
-    async fn revision_since(&self, wall_ms: u64) -> Revision;
+    async fn start_revision_for_time(&self, wall_ms: u64) -> Revision;
 
     /// Returns the last revision in the history whose time is before a wall-clock time, given in
     /// milliseconds since 1970; 0 if there is none.
-    async fn revision_at(&self, wall_ms: u64) -> Revision;
+    async fn last_revision_before(&self, wall_ms: u64) -> Revision;
 
     /// Runs long work on background threads of low priority and returns when it is done. Dropping
     /// the future stops the work at its next yield. If [`Unavailable::nothing_was_done`] is true
@@ -230,7 +230,7 @@ pub enum SubscribeError {
 
 /// A query over the history.
 #[derive(Clone, Debug)]
-pub struct Past {
+pub struct HistoryQuery {
     pub interest: EventFilter,
     /// The query begins after this revision.
     pub after: Revision,
@@ -263,7 +263,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Linearizable => "linearizable",
             Self::Stale => "stale",
@@ -277,7 +277,7 @@ pub struct Heartbeat {
     pub target: HeartbeatTarget,
     /// A number that the client sends, which the leader stores with the time of the heartbeat.
     /// Sentinel's dashboard shows it as `heartbeatVersion`.
-    pub mark: Option<i64>,
+    pub heartbeat_version: Option<i64>,
     /// For each ring, the newest epoch that the sender has applied. By acknowledging an epoch, the
     /// sender confirms that it has stopped working on keys that other instances own at that epoch.
     #[serde(default)]
@@ -290,9 +290,9 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Creates a heartbeat without mark, acked epochs and sender.
+    /// Creates a heartbeat without version, acked epochs and sender.
     pub fn of(target: HeartbeatTarget) -> Self {
-        Self { target, mark: None, acked_epochs: Vec::new(), sender: None }
+        Self { target, heartbeat_version: None, acked_epochs: Vec::new(), sender: None }
     }
 }
 
@@ -429,7 +429,7 @@ pub struct LastHeartbeat {
     pub wall_ms: u64,
     /// Milliseconds since the last heartbeat, measured on the leader's monotonic clock.
     pub ago_ms: u64,
-    /// The number that the client sent with that heartbeat, see [`Heartbeat::mark`].
+    /// The number that the client sent with that heartbeat, see [`Heartbeat::heartbeat_version`].
     pub mark: Option<i64>,
     /// True if only heartbeats with `observed=true`, which other processes send, keep the session
     /// alive.

@@ -26,10 +26,9 @@ use crate::access::{GivenSession, PREFIX};
 use crate::conventions::{Conventions, ResponseFuture, RouteContext};
 use crate::extract::ClientConnection;
 use crate::foreign_paths::EUREKA_PATHS;
-use crate::openapi;
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{Heartbeat, HeartbeatTarget, Registry};
-use crate::routes::{heartbeats, unknown, unknown_method};
+use crate::routes::{self, heartbeats};
 use crate::state::ApiState;
 
 /// The service for the whole API. Clones share its state.
@@ -49,10 +48,7 @@ impl ApiService {
     pub(crate) fn new(registry: Arc<dyn Registry>, options: ApiOptions) -> Self {
         let conventions = Arc::new(Conventions::new(registry.clone(), options.traffic.clone()));
         let state = Arc::new(ApiState::new(registry, options));
-        let routes = Router::from(openapi::all_routes())
-            .fallback(unknown)
-            .method_not_allowed_fallback(unknown_method)
-            .with_state(state.clone());
+        let routes = routes::router().with_state(state.clone());
         Self {
             of_instances: RouteContext::new(conventions.clone()),
             of_sessions: RouteContext::new(conventions.clone()),
@@ -73,7 +69,7 @@ impl ApiService {
 
     /// Returns the context and the path template of the route that a fast-path heartbeat bypasses,
     /// so that metrics and logs still attribute the heartbeat to that route.
-    fn place(&self, target: &HeartbeatTarget) -> (&Arc<RouteContext>, &'static str) {
+    fn bypassed_route(&self, target: &HeartbeatTarget) -> (&Arc<RouteContext>, &'static str) {
         match target {
             HeartbeatTarget::Instance { .. } | HeartbeatTarget::Observed { .. } => {
                 (&self.of_instances, "/v1/apps/{app}/instances/{id}/heartbeat")
@@ -127,7 +123,7 @@ where
             }
             return Either::Right(self.router.call(request));
         };
-        let (route_context, template) = self.place(&target);
+        let (route_context, template) = self.bypassed_route(&target);
         let active_request =
             route_context.begin(request.method(), request.headers(), Some(template));
         let renewal = async move {

@@ -57,46 +57,46 @@ const OTHER_METHOD: &str = "other";
 
 /// All outcomes, in the order of [`RequestOutcome`].
 const ANSWERS: [RequestOutcome; 6] = [
-    RequestOutcome::Informed,
-    RequestOutcome::Served,
-    RequestOutcome::Redirected,
-    RequestOutcome::Refused,
-    RequestOutcome::Failed,
+    RequestOutcome::Informational,
+    RequestOutcome::Success,
+    RequestOutcome::Redirection,
+    RequestOutcome::ClientError,
+    RequestOutcome::ServerError,
     RequestOutcome::ClientClosed,
 ];
 
 /// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestOutcome {
-    Informed,
-    Served,
-    Redirected,
-    Refused,
-    Failed,
+    Informational,
+    Success,
+    Redirection,
+    ClientError,
+    ServerError,
     /// The client closed the connection before the answer.
     ClientClosed,
 }
 
 impl RequestOutcome {
     /// The label for metrics: the class of the status, or `client_closed`.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Self::Informed => "1xx",
-            Self::Served => "2xx",
-            Self::Redirected => "3xx",
-            Self::Refused => "4xx",
-            Self::Failed => "5xx",
+            Self::Informational => "1xx",
+            Self::Success => "2xx",
+            Self::Redirection => "3xx",
+            Self::ClientError => "4xx",
+            Self::ServerError => "5xx",
             Self::ClientClosed => "client_closed",
         }
     }
 
     pub(crate) fn of(status: StatusCode) -> Self {
         match status.as_u16() {
-            0..200 => Self::Informed,
-            200..300 => Self::Served,
-            300..400 => Self::Redirected,
-            400..500 => Self::Refused,
-            500.. => Self::Failed,
+            0..200 => Self::Informational,
+            200..300 => Self::Success,
+            300..400 => Self::Redirection,
+            400..500 => Self::ClientError,
+            500.. => Self::ServerError,
         }
     }
 }
@@ -134,7 +134,7 @@ impl AccessIssue {
     const ALL: [Self; 4] = [Self::Plain, Self::NoToken, Self::Unauthenticated, Self::Forbidden];
 
     /// The label for metrics.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Plain => "plain",
             Self::NoToken => "no-token",
@@ -166,14 +166,17 @@ impl Traffic {
     /// Returns the number of requests being served.
     pub fn in_flight(&self) -> u64 {
         let ended: u64 =
-            self.routes().iter().flat_map(|route| route.places()).map(MethodCounters::count).sum();
+            self.routes().iter().flat_map(|route| route.methods()).map(MethodCounters::count).sum();
         self.0.begun.load(Ordering::Relaxed).saturating_sub(ended)
     }
 
     /// Returns all counters, ordered by route and method.
     pub fn requests(&self) -> Vec<Requests> {
         let routes = self.routes();
-        routes.iter().flat_map(|route| route.places().map(|place| place.read(route))).collect()
+        routes
+            .iter()
+            .flat_map(|route| route.methods().map(|counters| counters.read(route)))
+            .collect()
     }
 
     /// Returns the number of refused heartbeats from Sentinel's clients for each reason.
@@ -284,7 +287,7 @@ fn method_word(method: usize) -> &'static str {
 struct Route {
     template: String,
     is_frequent: bool,
-    places: [OnceLock<Box<MethodCounters>>; METHODS.len() + 1],
+    methods: [OnceLock<Box<MethodCounters>>; METHODS.len() + 1],
 }
 
 impl Route {
@@ -292,17 +295,17 @@ impl Route {
         let is_frequent = template.starts_with("/v1/apps/")
             || template.ends_with("/heartbeat")
             || ["/v1/heartbeats", "/registry/machine"].contains(&template);
-        Self { template: template.to_owned(), is_frequent, places: Default::default() }
+        Self { template: template.to_owned(), is_frequent, methods: Default::default() }
     }
 
     fn count(&self, method: usize, answered: RequestOutcome, took: Duration) {
-        let place = self.places[method].get_or_init(|| Box::new(MethodCounters::new(method)));
-        place.answers[answered as usize].fetch_add(1, Ordering::Relaxed);
-        place.times.add_time(took);
+        let counters = self.methods[method].get_or_init(|| Box::new(MethodCounters::new(method)));
+        counters.answers[answered as usize].fetch_add(1, Ordering::Relaxed);
+        counters.times.add_time(took);
     }
 
-    fn places(&self) -> impl Iterator<Item = &MethodCounters> {
-        self.places.iter().filter_map(OnceLock::get).map(Box::as_ref)
+    fn methods(&self) -> impl Iterator<Item = &MethodCounters> {
+        self.methods.iter().filter_map(OnceLock::get).map(Box::as_ref)
     }
 }
 
@@ -340,11 +343,11 @@ mod tests {
     #[test]
     fn requests_are_counted_by_the_routers_templates_and_known_methods_only() {
         let traffic = Traffic::default();
-        let place = traffic.route_counter();
+        let counter = traffic.route_counter();
         for method in ["GET", "GET", "BREW", "PROPFIND"] {
             let method = method.parse().expect("a method");
-            let begun = place.begin(&method, Some("/v1/apps/{app}"));
-            place.end(begun, RequestOutcome::of(StatusCode::OK));
+            let begun = counter.begin(&method, Some("/v1/apps/{app}"));
+            counter.end(begun, RequestOutcome::of(StatusCode::OK));
         }
         let nowhere = traffic.route_counter();
         nowhere.end(nowhere.begin(&Method::GET, None), RequestOutcome::of(StatusCode::NOT_FOUND));
@@ -354,31 +357,32 @@ mod tests {
         assert_eq!(
             seen,
             [
-                (apps.clone(), "GET", vec![(RequestOutcome::Served, 2)]),
-                (apps, OTHER_METHOD, vec![(RequestOutcome::Served, 2)]),
-                (UNMATCHED.into(), "GET", vec![(RequestOutcome::Refused, 1)]),
+                (apps.clone(), "GET", vec![(RequestOutcome::Success, 2)]),
+                (apps, OTHER_METHOD, vec![(RequestOutcome::Success, 2)]),
+                (UNMATCHED.into(), "GET", vec![(RequestOutcome::ClientError, 1)]),
             ]
         );
     }
 
     #[test]
     fn labels_of_methods_are_their_names() {
-        for (place, method) in METHODS.iter().enumerate() {
-            assert_eq!(method_word(place), method.as_str());
+        for (index, method) in METHODS.iter().enumerate() {
+            assert_eq!(method_word(index), method.as_str());
         }
     }
 
     #[test]
     fn a_request_is_in_flight_until_it_has_ended() {
         let traffic = Traffic::default();
-        let place = traffic.route_counter();
-        let begun = [place.begin(&Method::GET, Some("/")), place.begin(&Method::GET, Some("/"))];
+        let counter = traffic.route_counter();
+        let begun =
+            [counter.begin(&Method::GET, Some("/")), counter.begin(&Method::GET, Some("/"))];
         assert_eq!(traffic.in_flight(), 2);
-        place.end(begun[0], RequestOutcome::Served);
+        counter.end(begun[0], RequestOutcome::Success);
         assert_eq!(traffic.in_flight(), 1);
-        place.end(begun[1], RequestOutcome::ClientClosed);
+        counter.end(begun[1], RequestOutcome::ClientClosed);
         assert_eq!(traffic.in_flight(), 0);
-        let counts = vec![(RequestOutcome::Served, 1), (RequestOutcome::ClientClosed, 1)];
+        let counts = vec![(RequestOutcome::Success, 1), (RequestOutcome::ClientClosed, 1)];
         assert_eq!(traffic.requests()[0].answered, counts);
     }
 }

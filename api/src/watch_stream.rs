@@ -29,7 +29,7 @@ use crate::extract::Reading;
 use crate::filter::Wanted;
 use crate::registry::{Feed, FeedItem, IfBusy, SubscribeError};
 use crate::state::Api;
-use crate::wire::event::{Format, Frames, Mark, Pick, open_event, pick};
+use crate::wire::event::{Format, Frames, Mark, MatchedEvent, filter_event, unclosed_event_json};
 
 /// Maximum time between bookmarks. A bookmark is a line with the revision up to which the watcher
 /// has all changes.
@@ -100,7 +100,7 @@ struct ChangeStream {
     /// Changes to which the filter is not applied yet.
     changes: VecDeque<Arc<Change>>,
     /// The filtered change being sent, of which `sent` events are already written.
-    current: Option<Picked>,
+    current: Option<FilteredChange>,
     sent: usize,
 }
 
@@ -111,9 +111,9 @@ impl ChangeStream {
 }
 
 /// A change with the events selected for one watcher.
-struct Picked {
+struct FilteredChange {
     change: Arc<Change>,
-    picks: Vec<Pick>,
+    events: Vec<MatchedEvent>,
 }
 
 /// The position in the initial state: the app that is being sent, and its last instance and
@@ -343,7 +343,7 @@ impl<'a> InitialState<'a> {
     /// Moves to the next app and writes its `AppPut` event if the watch includes app events;
     /// returns false if there is no next app.
     fn write_next_app(&mut self) -> bool {
-        if !self.options.interest.kinds.has_any_of_apps() {
+        if !self.options.interest.kinds.has_app_scoped() {
             return false;
         }
         let Some((name, app)) = self.next_app() else { return false };
@@ -385,10 +385,16 @@ impl<'a> InitialState<'a> {
         let key = InstanceKey::new(name.clone(), id.clone());
         let state = self.catalog.state_of(&key);
         let wanted = &self.options.wanted;
-        let matches = wanted.is_all() || wanted.matches(name, id, instance, state.word());
+        let matches = wanted.is_all() || wanted.matches(name, id, instance, state.as_str());
         let ttl_ms = self.catalog.session(instance.session).map_or(0, |session| session.ttl_ms());
         let now = InstanceState { instance: instance.clone(), state };
-        let put = Event::InstancePut { key, now, ttl_ms, before: None, said: SmolStr::default() };
+        let put = Event::InstancePut {
+            key,
+            now,
+            ttl_ms,
+            before: None,
+            override_reason: SmolStr::default(),
+        };
         if self.wants(Kind::Instance) && matches {
             self.frames.initial_event(revision, Kind::Instance, &put);
         }
@@ -421,7 +427,7 @@ impl<'a> InitialState<'a> {
 
     /// Writes the next lock request or candidate, after all apps; returns false if there is none.
     fn write_next_lock_request(&mut self) -> bool {
-        if !self.options.interest.kinds.meets(Kinds::locks()) {
+        if !self.options.interest.kinds.intersects(Kinds::locks()) {
             return false;
         }
         loop {
@@ -504,7 +510,7 @@ impl<'a> InitialState<'a> {
             if let (Some((name, set)), Some(worker), Some(shard)) =
                 (set, &work.worker, work.shards.pop_front())
             {
-                let Some(value) = set.group.shard(&shard) else { continue };
+                let Some(value) = set.table.shard(&shard) else { continue };
                 let fencing_token = value.fencing_token;
                 let live = shard.key().filter(|_| !value.deleted);
                 let live = live.and_then(|key| self.catalog.instance(&key));
@@ -533,7 +539,7 @@ impl Work {
     fn advance(&mut self, options: &WatchOptions, catalog: &Catalog, app: &AppName) -> bool {
         let set = self.set.as_ref().and_then(|name| catalog.shard_set(name));
         if let (Some(set), Some(worker)) = (set, self.workers.pop_front()) {
-            self.shards = set.group.of_worker(&worker).into_iter().cloned().collect();
+            self.shards = set.table.of_worker(&worker).into_iter().cloned().collect();
             self.worker = Some(worker);
             return true;
         }
@@ -547,7 +553,7 @@ impl Work {
         let asked_for = |worker: &&InstanceId| {
             options.interest.id.as_ref().is_none_or(|id| *id == worker.as_str())
         };
-        let workers = set.group.workers().map(|(worker, _)| worker);
+        let workers = set.table.workers().map(|(worker, _)| worker);
         self.workers = workers.filter(asked_for).cloned().collect();
         self.set = Some(name.clone());
         true
@@ -564,7 +570,7 @@ impl ChangeStream {
         while frames.len() < CHUNK_BYTES {
             if self.current.is_none() {
                 let Some(change) = self.changes.pop_front() else { return };
-                self.current = Some(picked(change, options).await);
+                self.current = Some(filter_change(change, options).await);
                 self.sent = 0;
             }
             if self.send_current(frames) {
@@ -575,11 +581,11 @@ impl ChangeStream {
 
     /// Writes the current change; returns true when it is complete.
     fn send_current(&mut self, frames: &mut Frames) -> bool {
-        let Some(Picked { change, picks }) = &self.current else { return true };
-        while let Some(pick) = picks.get(self.sent) {
+        let Some(FilteredChange { change, events }) = &self.current else { return true };
+        while let Some(matched) = events.get(self.sent) {
             self.sent += 1;
-            let Some((open, name)) = open_event(change, pick) else { continue };
-            let last = self.sent == picks.len();
+            let Some((open, name)) = unclosed_event_json(change, matched) else { continue };
+            let last = self.sent == events.len();
             frames.event(&open, name, change.at.revision, last);
             if frames.len() >= CHUNK_BYTES {
                 return last;
@@ -590,15 +596,15 @@ impl ChangeStream {
 }
 
 /// Selects the matching events of a change, yielding regularly.
-async fn picked(change: Arc<Change>, options: &WatchOptions) -> Picked {
-    let mut picks = Vec::new();
+async fn filter_change(change: Arc<Change>, options: &WatchOptions) -> FilteredChange {
+    let mut events = Vec::new();
     for (looked_at, notification) in change.notifications().enumerate() {
         if options.interest.wants(notification) && options.is_of_set(notification.event) {
-            picks.extend(pick(notification, &options.wanted));
+            events.extend(filter_event(notification, &options.wanted));
         }
         if looked_at % YIELD_EVERY == YIELD_EVERY - 1 {
             yield_now().await;
         }
     }
-    Picked { change, picks }
+    FilteredChange { change, events }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use http::Method;
 use roster_cli::connection::{Connection as ClusterConnection, ConnectionOptions};
-use roster_cli::nodes::{asking_once, find_nodes};
+use roster_cli::nodes::{client_without_retries, find_nodes};
 use roster_cli::output::{CommandError, note, print};
 use roster_cli::progress::during;
 use roster_cli::shutdown;
@@ -290,7 +290,7 @@ async fn cpu_seconds(nodes: &[String]) -> Result<f64, String> {
 
 /// Registers the instances for list requests and heartbeats.
 async fn prepare(cluster: &ClusterConnection, app: &str) -> Result<(), Error> {
-    let client = asking_once(cluster)?;
+    let client = client_without_retries(cluster)?;
     for (name, count) in [("listed", LISTED), ("heartbeats", BATCH)] {
         let items = (0..count).map(|i| {
             json!({

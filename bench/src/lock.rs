@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::Method;
 use roster_cli::output::{CommandError, note};
+use roster_client::session_number;
 use serde::Deserialize;
 
 use crate::connection::{Request, send};
@@ -58,7 +59,7 @@ fn loads(session: &str) -> Vec<Load> {
 fn take_and_release(session: &str, lock: impl Fn(usize) -> String + Send + Sync + 'static) -> Job {
     let session = session.to_owned();
     Arc::new(move |worker, call| {
-        let path = format!("/v1/locks/bench-{session}-{}", lock(worker));
+        let path = format!("/v1/locks/bench-{}-{}", session_number(&session), lock(worker));
         let (path, wait) = match call % 2 {
             0 => (format!("{path}/acquire"), format!(r#","wait":"{WAIT}""#)),
             _ => (format!("{path}/release"), String::new()),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::event_lines::{escaped, escaped_json};
 use crate::lists::{Follow, Paging, Source, changes_of};
 use crate::output::{CommandError, Target, confirm, print_answer};
-use crate::table::{Table, word};
+use crate::table::{Table, str_or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct App {
@@ -226,16 +226,16 @@ const LISTED: [&str; 8] =
 fn listed_row(grid: &mut Table, app: &Value) {
     let [instances, up, suspect, draining, maintenance] = counts(app);
     let (kind, revision) = (&app["kind"], &app["revision"]);
-    let name = word(&app["app"]);
+    let name = str_or_dash(&app["app"]);
     grid.row(&[&name, &instances, &up, &suspect, &draining, &maintenance, kind, revision]);
 }
 
 fn row(grid: &mut Table, app: &Value) {
     let [instances, up, suspect, draining, maintenance] = counts(app);
     let spans = ["ttl", "ttl_min", "ttl_max", "remove_when_empty_after"];
-    let [ttl, min, max, empty] = spans.map(|field| word(&app[field]));
+    let [ttl, min, max, empty] = spans.map(|field| str_or_dash(&app[field]));
     grid.row(&[
-        &word(&app["app"]),
+        &str_or_dash(&app["app"]),
         &instances,
         &up,
         &suspect,
@@ -263,7 +263,7 @@ fn count(app: &Value, state: &str) -> u64 {
 }
 
 fn source<'a>(target: &'a Target, call: Call, items: Option<&'static str>) -> Source<'a> {
-    let name = |app: &Value| word(&app["app"]).to_owned();
+    let name = |app: &Value| str_or_dash(&app["app"]).to_owned();
     Source { target, call, items, columns: &COLUMNS, row, name, limit: None }
 }
 
@@ -378,7 +378,7 @@ impl Documents {
             items: Some("documents"),
             columns: &["DOCUMENT", ">BYTES", "CHANGED AT", "CHANGED BY", ">REVISION"],
             row: document_row,
-            name: |document| word(&document["name"]).to_owned(),
+            name: |document| str_or_dash(&document["name"]).to_owned(),
             limit: self.paging.limit(),
         };
         let request = WatchRequest { apps: vec![self.app], ..changes_of(&["document"]) };
@@ -387,7 +387,8 @@ impl Documents {
 }
 
 fn document_row(grid: &mut Table, document: &Value) {
-    let [name, changed_at, by] = ["name", "changed_at", "by"].map(|field| word(&document[field]));
+    let [name, changed_at, by] =
+        ["name", "changed_at", "by"].map(|field| str_or_dash(&document[field]));
     let bytes = document["value"].to_string().len();
     grid.row(&[&name, &bytes, &changed_at, &by, &document["revision"]]);
 }

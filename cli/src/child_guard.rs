@@ -67,10 +67,10 @@ fn pid_number(pid: Pid) -> u32 {
 
 /// Returns a command that the kernel kills when the thread that spawns it ends. Spawn it on the
 /// main thread, which lives as long as the process.
-pub fn tied(command: &[OsString]) -> io::Result<Command> {
-    let mut tied = this_program()?;
-    tied.args(["run-for", &std::process::id().to_string(), "--"]).args(command);
-    Ok(tied)
+pub fn killed_with_parent(command: &[OsString]) -> io::Result<Command> {
+    let mut wrapper = this_program()?;
+    wrapper.args(["run-for", &std::process::id().to_string(), "--"]).args(command);
+    Ok(wrapper)
 }
 
 /// Returns a command that starts this program again, even if its file has been replaced since.

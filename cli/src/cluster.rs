@@ -67,7 +67,7 @@ async fn show(target: &Target) -> Result<(), CommandError> {
 
 async fn upgrade(target: &Target) -> Result<(), CommandError> {
     // The request may be sent again: a cluster that already has the new level keeps it.
-    let call = Call::post("/v1/cluster/upgrade".into()).repeatable();
+    let call = Call::post("/v1/cluster/upgrade".into()).idempotent();
     let text = |upgraded: Value| {
         let (level, revision) = (&upgraded["level"], &upgraded["revision"]);
         format!("the cluster is at level {level} since revision {revision} at the latest")

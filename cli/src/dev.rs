@@ -23,11 +23,11 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cert;
-use crate::child_guard::{kill_and_wait, tied};
+use crate::child_guard::{kill_and_wait, killed_with_parent};
 use crate::connection::{Connection, url};
 use crate::dev::ports::Ports;
 use crate::files::{self, PRIVATE};
-use crate::nodes::asking_once;
+use crate::nodes::client_without_retries;
 use crate::output::{CommandError, note, write_line};
 use crate::shutdown;
 use crate::token::{new_token, sha256};
@@ -380,9 +380,9 @@ fn start_node(dev: &Dev, id: u16, peer_port: u16, folder: &Path) -> Result<DevNo
     if dev.secure {
         command.extend(["--certs".into(), folder.join(CERTS).join(id.to_string()).into()]);
     }
-    // `tied` makes the kernel kill the nodes when this process dies. Otherwise they would keep
+    // The kernel kills the nodes when this process dies. Otherwise they would keep
     // their ports in use.
-    let mut process = tied(&command)
+    let mut process = killed_with_parent(&command)
         .map_err(|e| format!("cannot find this program: {e}"))?
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -445,7 +445,7 @@ struct NodeAnswer {
 /// identity is compared because a node of another cluster may be listening at that address.
 async fn is_ready(connection: &Connection, folder: &Path) -> bool {
     let asked = async {
-        let client = asking_once(connection)?;
+        let client = client_without_retries(connection)?;
         client.send(Call::get("/readyz".into())).await?;
         client.send(Call::get("/v1/node".into())).await?.json::<NodeAnswer>()
     };

@@ -15,7 +15,7 @@ use crate::output::{
 use crate::program::check_command;
 use crate::run_locked::LockedCommand;
 use crate::shutdown::Signals;
-use crate::table::{Table, word};
+use crate::table::{Table, str_or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Election {
@@ -123,7 +123,7 @@ impl Election {
                     items: Some("elections"),
                     columns: &COLUMNS,
                     row,
-                    name: |election| word(&election["name"]).to_owned(),
+                    name: |election| str_or_dash(&election["name"]).to_owned(),
                     limit: paging.limit(),
                 };
                 source.show(paging.follow, changes_of(&["election"])).await
@@ -139,7 +139,8 @@ impl Election {
 const COLUMNS: [&str; 5] = ["ELECTION", "VALUE", ">TOKEN", "LEADER", ">WAITING"];
 
 fn row(grid: &mut Table, election: &Value) {
-    let [name, value, leader] = ["name", "value", "leader"].map(|field| word(&election[field]));
+    let [name, value, leader] =
+        ["name", "value", "leader"].map(|field| str_or_dash(&election[field]));
     grid.row(&[&name, &value, &number(&election["fencing_token"]), &leader, &election["waiting"]]);
 }
 
@@ -156,7 +157,11 @@ fn election_text(target: &Target, election: &Value) -> String {
     }
     let mut next = target.grid(&["NEXT", "SESSION", "VALUE"]);
     for (place, candidate) in candidates.iter().enumerate() {
-        next.row(&[&(place + 1), &word(&candidate["session"]), &word(&candidate["value"])]);
+        next.row(&[
+            &(place + 1),
+            &str_or_dash(&candidate["session"]),
+            &str_or_dash(&candidate["value"]),
+        ]);
     }
     format!("{}\n\n{}", leader.text(), next.text())
 }

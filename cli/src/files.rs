@@ -12,13 +12,13 @@ use tempfile::NamedTempFile;
 pub(crate) const PRIVATE: u32 = 0o600;
 
 /// A file that is completely written, but still has a temporary name.
-pub(crate) struct UnnamedFile<'a> {
+pub(crate) struct StagedFile<'a> {
     path: &'a Path,
     file: NamedTempFile,
     replaces: bool,
 }
 
-impl<'a> UnnamedFile<'a> {
+impl<'a> StagedFile<'a> {
     /// Writes the text to a temporary file in the folder of `path`. Fails if `path` exists, unless
     /// `replaces` is set.
     pub fn write(path: &'a Path, mode: u32, text: &str, replaces: bool) -> Result<Self, String> {
@@ -47,12 +47,13 @@ impl<'a> UnnamedFile<'a> {
         Ok(self)
     }
 
-    pub fn name(self) -> Result<(), String> {
-        let named = match self.replaces {
+    /// Renames the file to its final path.
+    pub fn persist(self) -> Result<(), String> {
+        let persisted = match self.replaces {
             true => self.file.persist(self.path),
             false => self.file.persist_noclobber(self.path),
         };
-        named.map(drop).map_err(|e| problem(self.path, &e.error))
+        persisted.map(drop).map_err(|e| problem(self.path, &e.error))
     }
 }
 
@@ -70,7 +71,7 @@ fn problem(path: &Path, e: &io::Error) -> String {
 
 /// Writes a file atomically. Fails if the file exists, unless `replaces` is set.
 pub(crate) fn write(path: &Path, mode: u32, text: &str, replaces: bool) -> Result<(), String> {
-    UnnamedFile::write(path, mode, text, replaces)?.name()
+    StagedFile::write(path, mode, text, replaces)?.persist()
 }
 
 /// Adds `.old` to the name of a file, and a number if that name is taken, so that another file can
@@ -103,8 +104,8 @@ mod tests {
         let path = folder.path().join("token");
         write(&path, PRIVATE, "old", false).expect("written");
         fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("a mode");
-        let file = UnnamedFile::write(&path, PRIVATE, "new", true).expect("written");
-        file.with_access_of_replaced().and_then(UnnamedFile::name).expect("replaced");
+        let file = StagedFile::write(&path, PRIVATE, "new", true).expect("written");
+        file.with_access_of_replaced().and_then(StagedFile::persist).expect("replaced");
         let mode = fs::metadata(&path).expect("a file").permissions().mode();
         assert_eq!((mode & 0o777, fs::read_to_string(&path).expect("text")), (0o640, "new".into()));
     }

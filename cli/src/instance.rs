@@ -13,7 +13,7 @@ use crate::output::{
     CommandError, Output, Target, note, output_closed, print, print_json, print_name, qualified,
 };
 use crate::shutdown;
-use crate::table::{Table, address, word};
+use crate::table::{Table, address, str_or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Instance {
@@ -247,7 +247,8 @@ fn row(grid: &mut Table, instance: &Value) {
         ["hostname", "ttl", "session", "registered_at", "last_heartbeat"]
             .map(|field| or_dash(&instance[field]));
     let metadata = instance["metadata"].as_object().into_iter().flatten();
-    let metadata: Vec<_> = metadata.map(|(key, value)| format!("{key}={}", word(value))).collect();
+    let metadata: Vec<_> =
+        metadata.map(|(key, value)| format!("{key}={}", str_or_dash(value))).collect();
     let weight = instance["weight"].as_u64().map_or_else(|| "-".into(), |w| w.to_string());
     grid.row(&[
         &app,
@@ -269,14 +270,14 @@ fn row(grid: &mut Table, instance: &Value) {
 
 /// Returns "-" for missing and empty values, so that scripts can split rows at spaces.
 fn or_dash(value: &Value) -> &str {
-    match word(value) {
+    match str_or_dash(value) {
         "" => "-",
         text => text,
     }
 }
 
 pub(super) fn name(instance: &Value) -> String {
-    qualified(word(&instance["app"]), word(&instance["id"]))
+    qualified(str_or_dash(&instance["app"]), str_or_dash(&instance["id"]))
 }
 
 fn source(target: &Target, call: Call) -> Source<'_> {
@@ -448,14 +449,14 @@ impl Show {
         let mut text = grid.text();
         if let Some(metadata) = instance["metadata"].as_object().filter(|all| !all.is_empty()) {
             let mut grid = self.target.grid(&["METADATA", "VALUE"]);
-            metadata.iter().for_each(|(key, value)| grid.row(&[key, &word(value)]));
+            metadata.iter().for_each(|(key, value)| grid.row(&[key, &str_or_dash(value)]));
             text += &format!("\n\n{}", grid.text());
         }
         if let Some(set) = instance.get("override") {
             let [since, expires, reason] =
                 ["since", "expires", "reason"].map(|field| or_dash(&set[field]));
             let mut grid = self.target.grid(&["OVERRIDE", "SINCE", "EXPIRES", "REASON"]);
-            grid.row(&[&word(&instance["state"]), &since, &expires, &reason]);
+            grid.row(&[&str_or_dash(&instance["state"]), &since, &expires, &reason]);
             text += &format!("\n\n{}", grid.text());
         }
         print(&text)
@@ -470,7 +471,8 @@ impl Heartbeat {
         }
         let name = self.which.name()?;
         let text = |renewed: Value| {
-            let [ttl, every] = ["ttl", "heartbeat_interval"].map(|field| word(&renewed[field]));
+            let [ttl, every] =
+                ["ttl", "heartbeat_interval"].map(|field| str_or_dash(&renewed[field]));
             let name = escaped(&name);
             format!("heartbeat for instance {name} accepted; TTL {ttl}, heartbeat interval {every}")
         };
@@ -507,8 +509,7 @@ impl Override {
         }
         // Check first that the instance exists. The API accepts overrides for unknown instances,
         // but on the command line an unknown name is most likely a typo.
-        let instance = Call::get(self.which.path(&[])?).query("consistency", "stale");
-        self.target.client()?.send(instance).await?;
+        self.target.client()?.send(Call::get(self.which.path(&[])?)).await?;
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;
         let name = self.which.name()?;
         let state = if state == "maintenance" { "in maintenance" } else { state };

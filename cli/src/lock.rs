@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use roster_client::{
     AcquiredLock, Call, Client, Error, LockMode, LockSettings, Revision, SessionSettings,
-    WatchRequest, once_key, path,
+    WatchRequest, new_idempotency_key, path,
 };
 use roster_registry::duration::Span;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::output::{CommandError, Output, Target, print, print_json, print_name}
 use crate::program::check_command;
 use crate::run_locked::LockedCommand;
 use crate::shutdown::Signals;
-use crate::table::{Table, word};
+use crate::table::{Table, str_or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Lock {
@@ -187,11 +187,11 @@ const COLUMNS: [&str; 6] = ["LOCK", "MODE", ">TOKEN", "SESSION", "OWNER", ">WAIT
 fn rows(grid: &mut Table, lock: &Value) {
     for holder in lock["holders"].as_array().into_iter().flatten() {
         grid.row(&[
-            &word(&lock["name"]),
-            &word(&holder["mode"]),
+            &str_or_dash(&lock["name"]),
+            &str_or_dash(&holder["mode"]),
             &holder["fencing_token"],
-            &word(&holder["session"]),
-            &word(&holder["owner"]),
+            &str_or_dash(&holder["session"]),
+            &str_or_dash(&holder["owner"]),
             &lock["waiting"],
         ]);
     }
@@ -210,7 +210,7 @@ impl Named {
 }
 
 fn source<'a>(target: &'a Target, call: Call, items: Option<&'static str>) -> Source<'a> {
-    let name = |lock: &Value| word(&lock["name"]).to_owned();
+    let name = |lock: &Value| str_or_dash(&lock["name"]).to_owned();
     Source { target, call, items, columns: &COLUMNS, row: rows, name, limit: None }
 }
 
@@ -275,7 +275,7 @@ pub(super) async fn release(
     body: &Value,
     done: String,
 ) -> Result<(), CommandError> {
-    let call = Call::post(path).json(body)?.once(&once_key())?;
+    let call = Call::post(path).json(body)?.idempotency_key(&new_idempotency_key())?;
     target
         .send(call, name, |answer: Value| format!("{done} at revision {}", answer["revision"]))
         .await
@@ -294,7 +294,7 @@ pub(super) async fn take_away(
 ) -> Result<(), CommandError> {
     let mut call = match fencing_token {
         Some(fencing_token) => Call::delete(path).query("fencing_token", fencing_token),
-        None => Call::delete(path).not_repeatable(),
+        None => Call::delete(path).not_idempotent(),
     };
     if let Some(reason) = reason {
         call = call.query("reason", reason);
@@ -302,7 +302,8 @@ pub(super) async fn take_away(
     target
         .send(call, name, |answer: Value| {
             let broken = answer["broken"].as_array().into_iter().flatten();
-            let sessions: Vec<_> = broken.map(|holder| escaped(word(&holder["session"]))).collect();
+            let sessions: Vec<_> =
+                broken.map(|holder| escaped(str_or_dash(&holder["session"]))).collect();
             let (name, sessions) = (escaped(name), sessions.join(", "));
             let revision = &answer["revision"];
             format!("{what} {name} was taken from session {sessions} at revision {revision}")

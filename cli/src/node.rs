@@ -113,7 +113,7 @@ impl Node {
 /// so the client may retry it.
 async fn change(target: &Target, call: Call, node: u64, now: &str) -> Result<(), CommandError> {
     let text = |_: Value| format!("node {node} {now}");
-    target.send(call.repeatable(), &node.to_string(), text).await
+    target.send(call.idempotent(), &node.to_string(), text).await
 }
 
 impl Voters {
@@ -124,7 +124,7 @@ impl Voters {
             1 => "one node will vote".to_owned(),
             _ => format!("{count} nodes will vote, as soon as enough nodes have caught up"),
         };
-        target.send(call.json(&json!({ "count": count }))?.repeatable(), "", text).await
+        target.send(call.json(&json!({ "count": count }))?.idempotent(), "", text).await
     }
 }
 

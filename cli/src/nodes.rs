@@ -34,13 +34,13 @@ pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
 /// standbys first and the leader last. A connection through an admin socket is returned unchanged.
 pub async fn find_followers(connection: &Connection) -> Result<Connection, Error> {
     let mut cluster: Cluster = read_cluster(connection).await?.json()?;
-    cluster.nodes.sort_by_key(burden);
+    cluster.nodes.sort_by_key(expensive_work_order);
     to_members(connection, cluster)
 }
 
 /// Returns the sort key for choosing a node for expensive work, such as a backup. The leader sorts
 /// last, because slowing it down slows down the whole cluster.
-fn burden(node: &Member) -> u8 {
+fn expensive_work_order(node: &Member) -> u8 {
     match node.role.as_deref() {
         Some("follower" | "standby") => 0,
         Some("leader") => 2,
@@ -76,7 +76,7 @@ async fn read_cluster(connection: &Connection) -> Result<Answer, Error> {
     let first = connection.client()?.send(call()).await?;
     if !has_members(&first) {
         for node in connection.nodes() {
-            let other = asking_once(&connection.at(node))?.send(call()).await;
+            let other = client_without_retries(&connection.at(node))?.send(call()).await;
             if let Some(answer) = other.ok().filter(has_members) {
                 return Ok(answer);
             }
@@ -86,7 +86,7 @@ async fn read_cluster(connection: &Connection) -> Result<Answer, Error> {
 }
 
 /// Creates a client that tries each node once and does not retry.
-pub fn asking_once(connection: &Connection) -> Result<Client, Error> {
+pub fn client_without_retries(connection: &Connection) -> Result<Client, Error> {
     connection.client_with(Options { retry_timeout: Duration::ZERO, ..Options::default() })
 }
 
@@ -101,7 +101,7 @@ mod tests {
         let roles = [Some("leader"), None, Some("standby"), Some("outside"), Some("follower")];
         let nodes = roles.map(|role| json!({"api": "a:1", "role": role}));
         let mut cluster: Cluster = serde_json::from_value(json!({"nodes": nodes})).expect("nodes");
-        cluster.nodes.sort_by_key(burden);
+        cluster.nodes.sort_by_key(expensive_work_order);
         let sorted: Vec<_> = cluster.nodes.iter().map(|node| node.role.as_deref()).collect();
         let expected = [Some("standby"), Some("follower"), None, Some("outside"), Some("leader")];
         assert_eq!(sorted, expected);

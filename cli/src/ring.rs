@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::event_lines::escaped;
 use crate::lists::{Follow, show_and_watch};
 use crate::output::{CommandError, Output, Target, print, print_answer, print_json, print_name};
-use crate::table::word;
+use crate::table::str_or_dash;
 
 #[derive(Debug, clap::Args)]
 pub struct Ring {
@@ -340,7 +340,11 @@ fn simulated_text(target: &Target, simulated: &Simulated) -> String {
     if !moves.is_empty() {
         let mut grid = target.grid(&["KEY", "FROM", "TO"]);
         for one in moves {
-            grid.row(&[&word(&one["key"]), &word(&one["from"]), &word(&one["to"])]);
+            grid.row(&[
+                &str_or_dash(&one["key"]),
+                &str_or_dash(&one["from"]),
+                &str_or_dash(&one["to"]),
+            ]);
         }
         text += &format!("\n\n{}", grid.text());
     }

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::time::{Instant, sleep_until};
 
-use crate::child_guard::{Guard, adopt_orphans, descendants, kill_descendants, tied};
+use crate::child_guard::{Guard, adopt_orphans, descendants, kill_descendants, killed_with_parent};
 use crate::output::{CONFLICT, CommandError, note};
 use crate::program::NOT_RUN;
 use crate::shutdown::{SIGNAL_OFFSET, Signals};
@@ -94,7 +94,7 @@ impl LockedCommand<'_> {
             true => None,
             false => Some(Guard::start().await?),
         };
-        let mut command = tied(self.command)?;
+        let mut command = killed_with_parent(self.command)?;
         command.env(self.name.0, self.name.1);
         command.env("ROSTER_FENCING_TOKEN", held.fencing_token().to_string()).kill_on_drop(true);
         if let Some(guard) = &guard {

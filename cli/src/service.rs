@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::instance;
 use crate::lists::each_page;
 use crate::output::{CommandError, Output, Target, print, print_json, print_name};
-use crate::table::{Table, TableStyle, word};
+use crate::table::{Table, TableStyle, str_or_dash};
 
 /// Filter for the instances that the Nova driver registers.
 const NOVA_FILTER: &str = r#"metadata.servicegroup == "nova""#;
@@ -73,7 +73,7 @@ impl List {
         let mut rows = Rows::new();
         let call = call.query("heartbeats", true);
         each_page(client, &call, Some("instances"), instance::name, None, |_, page| {
-            let is_listed = |one: &&Value| word(&one["app"]).starts_with(&self.prefix);
+            let is_listed = |one: &&Value| str_or_dash(&one["app"]).starts_with(&self.prefix);
             fold(&mut rows, page.iter().filter(is_listed));
             true
         })
@@ -87,7 +87,7 @@ type Rows = BTreeMap<(String, String), Row>;
 
 fn fold<'a>(rows: &mut Rows, instances: impl Iterator<Item = &'a Value>) {
     for instance in instances {
-        let text = |name: &str| word(&instance["metadata"][name]).to_owned();
+        let text = |name: &str| str_or_dash(&instance["metadata"][name]).to_owned();
         let row = rows.entry((text("binary"), text("host"))).or_default();
         let last_heartbeat = instance["last_heartbeat"].as_str().map(str::to_owned);
         // If a service's processes report different zones, the one with the latest heartbeat

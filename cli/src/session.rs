@@ -13,7 +13,7 @@ use crate::output::{
     CommandError, Output, Target, note, print, print_answer, print_json, print_name, qualified,
 };
 use crate::shutdown;
-use crate::table::{Table, word};
+use crate::table::{Table, str_or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Session {
@@ -120,10 +120,11 @@ async fn list_sessions(List { paging, target }: List) -> Result<(), CommandError
         items: Some("sessions"),
         columns: &["SESSION", "NAME", "TTL", "KEEPS"],
         row: |grid, session| {
-            let [id, name, ttl] = ["session", "name", "ttl"].map(|field| word(&session[field]));
+            let [id, name, ttl] =
+                ["session", "name", "ttl"].map(|field| str_or_dash(&session[field]));
             grid.row(&[&id, &name, &ttl, &belongings(session)]);
         },
-        name: |session| word(&session["session"]).to_owned(),
+        name: |session| str_or_dash(&session["session"]).to_owned(),
         limit: paging.limit(),
     };
     source.show(paging.follow, changes_of(&["instance", "lock", "election"])).await
@@ -132,8 +133,10 @@ async fn list_sessions(List { paging, target }: List) -> Result<(), CommandError
 /// Lists the instances, locks and elections that end with a session, in one line.
 fn belongings(session: &Value) -> String {
     let list = |field: &str| session[field].as_array().into_iter().flatten();
-    let instances = list("instances").map(|it| qualified(word(&it["app"]), word(&it["id"])));
-    let named = |kind, field| list(field).map(move |it| format!("{kind} {}", word(&it["name"])));
+    let instances =
+        list("instances").map(|it| qualified(str_or_dash(&it["app"]), str_or_dash(&it["id"])));
+    let named =
+        |kind, field| list(field).map(move |it| format!("{kind} {}", str_or_dash(&it["name"])));
     let mut parts: Vec<String> =
         instances.chain(named("lock", "locks")).chain(named("election", "elections")).collect();
     if let Some(left_off @ 1..) = session["left_off"].as_u64() {
@@ -174,7 +177,7 @@ impl Show {
             items: None,
             columns: &["SESSION", "NAME", "TTL", "TYPE", "OBJECT", "+>FENCING TOKEN"],
             row: rows,
-            name: |session| word(&session["session"]).to_owned(),
+            name: |session| str_or_dash(&session["session"]).to_owned(),
             limit: None,
         };
         source.show(self.follow, changes_of(&["instance", "lock", "election"])).await
@@ -183,7 +186,7 @@ impl Show {
 
 /// Adds a row for each object that depends on the session, or one row if there are none.
 fn rows(grid: &mut Table, session: &Value) {
-    let [id, name, ttl] = ["session", "name", "ttl"].map(|field| word(&session[field]));
+    let [id, name, ttl] = ["session", "name", "ttl"].map(|field| str_or_dash(&session[field]));
     let mut is_empty = true;
     let mut row = |kind: &str, what: &str, fencing_token: &Value| {
         is_empty = false;
@@ -194,12 +197,12 @@ fn rows(grid: &mut Table, session: &Value) {
     };
     let list = |field: &str| session[field].as_array().cloned().unwrap_or_default();
     for instance in list("instances") {
-        let what = qualified(word(&instance["app"]), word(&instance["id"]));
+        let what = qualified(str_or_dash(&instance["app"]), str_or_dash(&instance["id"]));
         row("instance", &what, &Value::Null);
     }
     for lock in list("locks") {
         let kind = if lock["fencing_token"].is_null() { "lock, waiting" } else { "lock" };
-        row(kind, word(&lock["name"]), &lock["fencing_token"]);
+        row(kind, str_or_dash(&lock["name"]), &lock["fencing_token"]);
     }
     for election in list("elections") {
         let kind = if election["fencing_token"].is_null() {
@@ -207,7 +210,7 @@ fn rows(grid: &mut Table, session: &Value) {
         } else {
             "election, leader"
         };
-        row(kind, word(&election["name"]), &election["fencing_token"]);
+        row(kind, str_or_dash(&election["name"]), &election["fencing_token"]);
     }
     if is_empty {
         grid.row(&[&id, &name, &ttl, &"-", &"-", &"-"]);
@@ -237,7 +240,7 @@ impl Keep {
         let kept = match printed {
             Ok(()) => tokio::select! {
                 () = stop.cancelled() => Ok(()),
-                gone = session.gone(|hearing| report_heartbeats(session.id(), hearing)) => Err(gone.into()),
+                error = session.wait_until_ended(|status| report_heartbeats(session.id(), status)) => Err(error.into()),
             },
             Err(end) => Err(end),
         };

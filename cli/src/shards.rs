@@ -12,7 +12,7 @@ use crate::lists::{
 };
 use crate::output::{CommandError, Output, Target, note, print_answer, print_json};
 use crate::ring::Joiner;
-use crate::table::{Table, address, word};
+use crate::table::{Table, address, str_or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Shards {
@@ -234,13 +234,13 @@ impl List {
 }
 
 fn shard_row(grid: &mut Table, shard: &Value) {
-    let [name, holder, next] = ["shard", "holder", "next"].map(|field| word(&shard[field]));
+    let [name, holder, next] = ["shard", "holder", "next"].map(|field| str_or_dash(&shard[field]));
     let (address, state) = (address(shard), shard_state(shard));
     grid.row(&[&name, &address, &holder, &shard["fencing_token"], &next, &state]);
 }
 
 fn shard_name(shard: &Value) -> String {
-    word(&shard["shard"]).to_owned()
+    str_or_dash(&shard["shard"]).to_owned()
 }
 
 fn shard_state(shard: &Value) -> &'static str {
@@ -272,7 +272,7 @@ impl Workers {
             items: Some("workers"),
             columns: &columns,
             row: worker_row,
-            name: |worker| word(&worker["id"]).to_owned(),
+            name: |worker| str_or_dash(&worker["id"]).to_owned(),
             limit: self.paging.limit(),
         };
         source.show(self.paging.follow, request).await
@@ -280,7 +280,7 @@ impl Workers {
 }
 
 fn worker_row(grid: &mut Table, worker: &Value) {
-    let [id, state, zone] = ["id", "state", "zone"].map(|field| word(&worker[field]));
+    let [id, state, zone] = ["id", "state", "zone"].map(|field| str_or_dash(&worker[field]));
     let numbers = ["weight", "held", "incoming", "revoking", "load"];
     let [weight, held, incoming, revoking, load] = numbers.map(|name| &worker[name]);
     grid.row(&[&id, &address(worker), &state, &zone, weight, held, incoming, revoking, load]);
@@ -306,7 +306,7 @@ async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandErr
         items: Some("shard_sets"),
         columns: &columns,
         row: sets_row,
-        name: |set| word(&set["set"]).to_owned(),
+        name: |set| str_or_dash(&set["set"]).to_owned(),
         limit: paging.limit(),
     };
     source.show(paging.follow, request).await
@@ -317,8 +317,8 @@ fn sets_row(grid: &mut Table, set: &Value) {
     let numbers = ["shards", "assigned", "pending", "unassigned", "available_workers"];
     let [shards, assigned, pending, unassigned, available] = numbers.map(|name| &counts[name]);
     grid.row(&[
-        &word(&set["set"]),
-        &word(&set["workers"]),
+        &str_or_dash(&set["set"]),
+        &str_or_dash(&set["workers"]),
         shards,
         assigned,
         pending,
@@ -374,7 +374,7 @@ impl Shown {
 /// Describes the instances that are the shards of a set: their apps, and the metadata that they
 /// need, if any.
 fn covered_text(set: &Value) -> String {
-    let apps = set["apps"].as_array().into_iter().flatten().map(word).collect::<Vec<_>>();
+    let apps = set["apps"].as_array().into_iter().flatten().map(str_or_dash).collect::<Vec<_>>();
     let metadata = set["metadata"].as_object().into_iter().flatten();
     let metadata = metadata.map(|(key, value)| match value.as_str() {
         Some(value) => format!("{key}={value}"),
@@ -388,8 +388,8 @@ fn covered_text(set: &Value) -> String {
 fn set_text(target: &Target, set: &Value) -> String {
     let counts = &set["counts"];
     let mut grid = target.grid(&["SET", "WORKERS", "APPS", ">COPIES", ">EPOCH"]);
-    let name = word(&set["set"]);
-    let workers = word(&set["workers"]);
+    let name = str_or_dash(&set["set"]);
+    let workers = str_or_dash(&set["workers"]);
     grid.row(&[&name, &workers, &covered_text(set), &set["copies"], &set["epoch"]]);
     let columns = [
         ">SHARDS",
@@ -413,7 +413,7 @@ fn set_text(target: &Target, set: &Value) -> String {
 
 fn scaling_text(scaling: &Value) -> String {
     let number = |name: &str| scaling[name].to_string();
-    let victims = scaling["victims"].as_array().into_iter().flatten().map(word);
+    let victims = scaling["victims"].as_array().into_iter().flatten().map(str_or_dash);
     let victims = victims.collect::<Vec<_>>().join(", ");
     let mut text = format!(
         "{} workers recommended, {} running (min {}, max {}): {}",
@@ -421,7 +421,7 @@ fn scaling_text(scaling: &Value) -> String {
         number("current"),
         number("min"),
         number("max"),
-        escaped(word(&scaling["reason"])),
+        escaped(str_or_dash(&scaling["reason"])),
     );
     if !victims.is_empty() {
         text += &format!("\nstop first: {}", escaped(&victims));
@@ -452,13 +452,17 @@ fn plan_text(target: &Target, plan: &Value) -> String {
     }
     let mut grid = target.grid(&["WORKER", ">SHARDS", ">NEW SHARDS"]);
     for load in list("loads") {
-        grid.row(&[&word(&load["worker"]), &load["before"], &load["after"]]);
+        grid.row(&[&str_or_dash(&load["worker"]), &load["before"], &load["after"]]);
     }
     text += &grid.text();
     if !moves.is_empty() {
         let mut grid = target.grid(&["SHARD", "FROM", "TO"]);
         for one in &moves {
-            grid.row(&[&word(&one["shard"]), &word(&one["from"]), &word(&one["to"])]);
+            grid.row(&[
+                &str_or_dash(&one["shard"]),
+                &str_or_dash(&one["from"]),
+                &str_or_dash(&one["to"]),
+            ]);
         }
         text += &format!("\n\n{}", grid.text());
     }
@@ -471,19 +475,19 @@ fn plan_text(target: &Target, plan: &Value) -> String {
 impl Release {
     async fn run(self) -> Result<(), CommandError> {
         let client = self.target.client()?;
-        let fencing_tokens = match self.fencing_token {
-            Some(fencing_token) => self.under(fencing_token),
-            None => self.read_fencing_tokens(&client).await?,
+        let shard_tokens = match self.fencing_token {
+            Some(fencing_token) => self.shard_tokens_with(fencing_token),
+            None => self.read_shard_tokens(&client).await?,
         };
-        if fencing_tokens.is_empty() {
+        if shard_tokens.is_empty() {
             return self.print_no_results();
         }
         let call = Call::post(set_path(&self.set, &["release"])?)
-            .json(&json!({"shards": fencing_tokens}))?;
+            .json(&json!({"shards": shard_tokens}))?;
         let answer = client.send(call).await?;
         let results: Value = answer.json()?;
         print_answer(self.target.output, &answer, &self.set, || {
-            Ok(released_text(&self.target, &results, &fencing_tokens))
+            Ok(released_text(&self.target, &results, &shard_tokens))
         })?;
         let results = results["results"].as_array().into_iter().flatten();
         match results.filter(|one| !one["code"].is_null()).count() {
@@ -493,7 +497,7 @@ impl Release {
     }
 
     /// Prints an empty result list for `-o json` when none of the shards has a holder. Other
-    /// formats print nothing, since `read_fencing_tokens` has already reported each shard.
+    /// formats print nothing, since `read_shard_tokens` has already reported each shard.
     fn print_no_results(&self) -> Result<(), CommandError> {
         match self.target.output {
             Output::Json => print_json(&json!({"results": []}).to_string()),
@@ -501,27 +505,27 @@ impl Release {
         }
     }
 
-    fn under(&self, fencing_token: Revision) -> Vec<ShardToken> {
+    fn shard_tokens_with(&self, fencing_token: Revision) -> Vec<ShardToken> {
         self.shards.iter().map(|shard| ShardToken { shard: shard.clone(), fencing_token }).collect()
     }
 
     /// Reads the current fencing tokens, and reports shards that have no holder.
-    async fn read_fencing_tokens(&self, client: &Client) -> Result<Vec<ShardToken>, CommandError> {
+    async fn read_shard_tokens(&self, client: &Client) -> Result<Vec<ShardToken>, CommandError> {
         let call = Call::get(set_path(&self.set, &["shards"])?).query("deleted", true);
         let mut known = BTreeMap::new();
         each_page(client, &call, Some("shards"), shard_name, None, |_, shards| {
             known.extend(shards.iter().map(|shard| {
                 let holds = shard["holder"].is_string();
                 let fencing_token = shard["fencing_token"].as_u64().filter(|_| holds);
-                (word(&shard["shard"]).to_owned(), fencing_token.map(Revision))
+                (str_or_dash(&shard["shard"]).to_owned(), fencing_token.map(Revision))
             }));
             true
         })
         .await?;
-        let mut fencing_tokens = Vec::new();
+        let mut shard_tokens = Vec::new();
         for shard in &self.shards {
             match known.get(shard) {
-                Some(Some(fencing_token)) => fencing_tokens
+                Some(Some(fencing_token)) => shard_tokens
                     .push(ShardToken { shard: shard.clone(), fencing_token: *fencing_token }),
                 Some(None) => note(&format!("{shard} has no holder; nothing to release")),
                 None => {
@@ -530,19 +534,19 @@ impl Release {
                 }
             }
         }
-        Ok(fencing_tokens)
+        Ok(shard_tokens)
     }
 }
 
-fn released_text(target: &Target, answer: &Value, fencing_tokens: &[ShardToken]) -> String {
+fn released_text(target: &Target, answer: &Value, shard_tokens: &[ShardToken]) -> String {
     let mut grid = target.grid(&["SHARD", ">TOKEN", "RESULT"]);
     let results = answer["results"].as_array().into_iter().flatten();
-    for (result, ShardToken { fencing_token, .. }) in results.zip(fencing_tokens) {
+    for (result, ShardToken { fencing_token, .. }) in results.zip(shard_tokens) {
         let result_text = match result["code"].as_str() {
             None => "released".to_owned(),
-            Some(code) => format!("{code}: {}", word(&result["detail"])),
+            Some(code) => format!("{code}: {}", str_or_dash(&result["detail"])),
         };
-        grid.row(&[&word(&result["shard"]), fencing_token, &result_text]);
+        grid.row(&[&str_or_dash(&result["shard"]), fencing_token, &result_text]);
     }
     grid.text()
 }

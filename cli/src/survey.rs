@@ -247,8 +247,8 @@ impl Survey {
             return None;
         }
         Some(format!(
-            "node {} answers here, but not {}. Check the network between them, and whether a firewall \
-             closes {}",
+            "node {} is reachable from this machine, but not from {}. Check the network between \
+             these nodes, and whether a firewall blocks {}",
             member.id,
             nodes(&from),
             member.peer

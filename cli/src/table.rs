@@ -130,7 +130,7 @@ impl Table {
 }
 
 /// Returns the text of a JSON string, or "-" for any other JSON value.
-pub(crate) fn word(value: &Value) -> &str {
+pub(crate) fn str_or_dash(value: &Value) -> &str {
     value.as_str().unwrap_or("-")
 }
 

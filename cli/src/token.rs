@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 
 use crate::connection::ConnectionOptions;
 use crate::event_lines::escaped;
-use crate::files::{PRIVATE, UnnamedFile, set_aside};
+use crate::files::{PRIVATE, StagedFile, set_aside};
 use crate::output::{CommandError, Output, Target, note, print, print_answer, print_name};
 
 #[derive(Debug, clap::Args)]
@@ -214,8 +214,7 @@ impl Create {
         }
         let token = NewToken::new(name, out.as_deref(), false)?;
         body["sha256"] = token.sha256().into();
-        client.send(call.json(&body)?).await?;
-        token.hand_out()
+        token.register(&client, call.json(&body)?).await
     }
 }
 
@@ -254,16 +253,7 @@ impl Rotate {
             "expires": expires, "overlap": String::from(*overlap),
         });
         let call = Call::put(token_path(name)?).if_unchanged_since(known.revision);
-        match client.send(call.json(&body)?).await {
-            Err(error) if error.outcome() == Outcome::Unknown => {
-                token.hand_out_in_doubt()?;
-                Err(error.into())
-            }
-            result => {
-                result?;
-                token.hand_out()
-            }
-        }
+        token.register(&client, call.json(&body)?).await
     }
 }
 
@@ -281,14 +271,14 @@ struct NewToken<'a> {
     text: String,
     /// The file for the token. It is written before the cluster gets the token's hash, so that no
     /// token is lost because of a full disk.
-    out: Option<(&'a Path, UnnamedFile<'a>)>,
+    out: Option<(&'a Path, StagedFile<'a>)>,
 }
 
 impl<'a> NewToken<'a> {
     fn new(name: &'a TokenName, out: Option<&'a Path>, replaces: bool) -> Result<Self, String> {
         let text = new_token(name)?;
         let write = |path| {
-            let file = UnnamedFile::write(path, PRIVATE, &format!("{text}\n"), replaces)?;
+            let file = StagedFile::write(path, PRIVATE, &format!("{text}\n"), replaces)?;
             Ok::<_, String>((path, file.with_access_of_replaced()?))
         };
         let out = out.map(write).transpose()?;
@@ -299,10 +289,24 @@ impl<'a> NewToken<'a> {
         sha256(&self.text)
     }
 
+    /// Sends the call that stores the token's hash. Prints or saves the token unless the call has
+    /// certainly failed.
+    async fn register(self, client: &Client, call: Call) -> Result<(), CommandError> {
+        match client.send(call).await {
+            Ok(_) => self.hand_out(),
+            Err(error) => {
+                if error.outcome() == Outcome::Unknown {
+                    self.hand_out_in_doubt()?;
+                }
+                Err(error.into())
+            }
+        }
+    }
+
     fn hand_out(self) -> Result<(), CommandError> {
         match self.out {
             Some((path, file)) => {
-                file.name()?;
+                file.persist()?;
                 note(&format!("token {} is in {}", self.name, path.display()));
                 Ok(())
             }
@@ -314,7 +318,7 @@ impl<'a> NewToken<'a> {
     }
 
     /// Prints or saves the new token after a request whose outcome is unknown. If the cluster did
-    /// not store the new token, the previous one is still valid, so an existing token file is
+    /// not store the new token, a previous one is still valid, so an existing token file is
     /// renamed instead of overwritten.
     fn hand_out_in_doubt(self) -> Result<(), CommandError> {
         let name = self.name;
@@ -323,7 +327,7 @@ impl<'a> NewToken<'a> {
         let old = old.map(|old| format!("; the replaced file is now {}", old.display()));
         note(&format!(
             "it is unknown whether the cluster has taken this token. Run `roster whoami` with it: \
-             if it is refused, the last token {name} is still valid{}",
+             if it is refused, the command has not changed token {name}{}",
             old.unwrap_or_default()
         ));
         Ok(())

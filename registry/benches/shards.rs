@@ -3,7 +3,7 @@
 
 use divan::{AllocProfiler, Bencher};
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Changed, Group, Worker};
+use roster_registry::shards::{Changed, ShardTable, Worker};
 
 #[global_allocator]
 static ALLOCATOR: AllocProfiler = AllocProfiler::system();
@@ -32,42 +32,46 @@ fn properties() -> Worker {
 }
 
 /// A shard set that was never planned.
-fn unplanned(shards: usize, workers: usize, copies: u8) -> Group {
-    let mut group = Group::new(0, copies);
+fn unplanned(shards: usize, workers: usize, copies: u8) -> ShardTable {
+    let mut table = ShardTable::new(0, copies);
     for n in 0..workers {
-        group.up(&worker(n), properties());
+        table.put_worker(&worker(n), properties());
     }
     for n in 0..shards {
-        group.add(&shard(n));
+        table.add(&shard(n));
     }
-    group.finish(Revision(1));
-    group
+    table.finish(Revision(1));
+    table
 }
 
-fn planned((shards, workers): (usize, usize)) -> Group {
-    let mut group = unplanned(shards, workers, 1);
-    rebalance(&mut group);
-    group
+fn planned((shards, workers): (usize, usize)) -> ShardTable {
+    let mut table = unplanned(shards, workers, 1);
+    rebalance(&mut table);
+    table
 }
 
-fn without_a_tenth(size: (usize, usize)) -> Group {
-    let mut group = planned(size);
+fn without_a_tenth(size: (usize, usize)) -> ShardTable {
+    let mut table = planned(size);
     for n in 0..size.1 / 10 {
-        group.down(AT, &worker(n * 10));
+        table.remove_worker(AT, &worker(n * 10));
     }
-    group.finish(AT);
-    group
+    table.finish(AT);
+    table
 }
 
-fn rebalance(group: &mut Group) -> Vec<Changed> {
-    group.rebalance(AT);
-    group.finish(AT)
+fn rebalance(table: &mut ShardTable) -> Vec<Changed> {
+    table.rebalance(AT);
+    table.finish(AT)
 }
 
-/// Measures an operation on clones of a group. Applying a log entry changes a clone, too, since
+/// Measures an operation on clones of a table. Applying a log entry changes a clone, too, since
 /// readers use the published version. The result is dropped outside the measured time.
-fn on_copies<T>(bencher: Bencher<'_, '_>, group: &Group, act: impl Fn(&mut Group) -> T + Sync) {
-    bencher.with_inputs(|| group.clone()).bench_local_values(|mut copy| {
+fn on_copies<T>(
+    bencher: Bencher<'_, '_>,
+    table: &ShardTable,
+    act: impl Fn(&mut ShardTable) -> T + Sync,
+) {
+    bencher.with_inputs(|| table.clone()).bench_local_values(|mut copy| {
         let told = act(&mut copy);
         (copy, told)
     });
@@ -93,9 +97,9 @@ fn rebalance_without_changes(bencher: Bencher<'_, '_>, size: (usize, usize)) {
 /// The rebalance after a worker joined.
 #[divan::bench(args = SIZES, sample_count = 50)]
 fn join(bencher: Bencher<'_, '_>, size: (usize, usize)) {
-    let mut group = planned(size);
-    group.up(&worker(size.1), properties());
-    on_copies(bencher, &group, rebalance);
+    let mut table = planned(size);
+    table.put_worker(&worker(size.1), properties());
+    on_copies(bencher, &table, rebalance);
 }
 
 /// The rebalance after a tenth of the workers left.
@@ -107,21 +111,21 @@ fn rebalance_after_a_tenth_left(bencher: Bencher<'_, '_>, size: (usize, usize)) 
 /// The removal of a dead worker, without the rebalance that follows.
 #[divan::bench(args = SIZES, sample_count = 50)]
 fn down(bencher: Bencher<'_, '_>, size: (usize, usize)) {
-    on_copies(bencher, &planned(size), |group| {
-        group.down(AT, &worker(7));
-        group.finish(AT)
+    on_copies(bencher, &planned(size), |table| {
+        table.remove_worker(AT, &worker(7));
+        table.finish(AT)
     });
 }
 
-/// The `max alloc` of this benchmark is the memory that a group of this size takes.
+/// The `max alloc` of this benchmark is the memory that a table of this size takes.
 #[divan::bench(args = SIZES, sample_count = 1, sample_size = 1)]
 fn memory(bencher: Bencher<'_, '_>, size: (usize, usize)) {
-    let group = planned(size);
-    let records: Vec<_> = group.shards().map(|(id, s)| (id.clone(), s.clone())).collect();
+    let table = planned(size);
+    let records: Vec<_> = table.shards().map(|(id, s)| (id.clone(), s.clone())).collect();
     bencher.bench_local(|| {
-        let mut read = Group::new(0, 1);
-        for (id, worker) in group.workers() {
-            read.up(id, worker.clone());
+        let mut read = ShardTable::new(0, 1);
+        for (id, worker) in table.workers() {
+            read.put_worker(id, worker.clone());
         }
         for (id, shard) in &records {
             read.insert_record(id.clone(), shard.clone());

@@ -34,7 +34,7 @@ impl Level {
     const ALL: [Self; 4] = [Self::Read, Self::Join, Self::Operate, Self::Admin];
 
     /// Returns the level as it is written in a grant.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
             Self::Join => "join",
@@ -94,7 +94,7 @@ impl FromStr for Grant {
     fn from_str(text: &str) -> Result<Self, InvalidGrant> {
         let (word, pattern) =
             text.split_once(' ').ok_or_else(|| InvalidGrant::NoPattern(text.into()))?;
-        let level = Level::ALL.into_iter().find(|level| level.word() == word);
+        let level = Level::ALL.into_iter().find(|level| level.as_str() == word);
         let level = level.ok_or_else(|| InvalidGrant::UnknownLevel(text.into()))?;
         let (name, is_prefix) = match pattern.strip_suffix('*') {
             Some(prefix) => (prefix, true),
@@ -129,7 +129,7 @@ impl From<Grant> for SmolStr {
 
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}{}", self.level.word(), self.name, if self.is_prefix { "*" } else { "" })
+        write!(f, "{} {}{}", self.level.as_str(), self.name, if self.is_prefix { "*" } else { "" })
     }
 }
 
@@ -147,15 +147,15 @@ pub struct Grants(pub Vec<Grant>);
 /// The grant that a caller lacks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Missing {
-    #[error("it needs the grant \"{} {name}\"", .level.word())]
+    #[error("it needs the grant \"{} {name}\"", .level.as_str())]
     ForName { level: Level, name: SmolStr },
-    #[error("it needs the grant \"{} *\"", .0.word())]
+    #[error("it needs the grant \"{} *\"", .0.as_str())]
     ForAll(Level),
     /// A grant of this level for any name is enough.
-    #[error("it needs a grant of the level \"{}\"", .0.word())]
+    #[error("it needs a grant of the level \"{}\"", .0.as_str())]
     ForSome(Level),
     #[error("only the leader may propose this command")]
-    OfLeader,
+    LeaderOnly,
 }
 
 impl Grants {
@@ -253,7 +253,7 @@ impl Command {
             | Self::Tick
             | Self::Suspect(_)
             | Self::SetSelfPreservation(_)
-            | Self::SetTtlScale(_) => Err(Missing::OfLeader),
+            | Self::SetTtlScale(_) => Err(Missing::LeaderOnly),
         }
     }
 }
@@ -383,7 +383,7 @@ impl SessionKey {
 
     /// Returns the signature of a session's number. A full session id consists of the number and
     /// this signature.
-    pub fn code(&self, session: SessionId) -> u64 {
+    pub fn sign(&self, session: SessionId) -> u64 {
         let mut hasher = SipHasher24::new_with_key(&self.0);
         hasher.write(&session.0.to_le_bytes());
         hasher.finish()

@@ -33,6 +33,7 @@ pub use store::Inconsistent;
 
 use crate::access::{Access, Author, SessionKey};
 use crate::command::{Command, LEVEL, Outcome, OverrideState, Refusal, ReleasedBy, Reply};
+use crate::compact_map::CompactMap;
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::limits::{STATE_HASH_EVERY, STATE_HASHES_KEPT, TIMERS_PER_ENTRY_MAX};
@@ -41,10 +42,9 @@ use crate::names::{
     AppName, IdempotencyKey, InstanceId, InstanceKey, LockKey, Revision, SessionId, ShardSetName,
     TokenName,
 };
-use crate::packed_map::CompactMap;
 pub use crate::records::{
-    App, AppRecord, At, Clock, Document, Instance, Kept, Override, Record, Session, ShardSet,
-    ShardSetRecord, State, StateHash, recomputed_hash,
+    App, AppRecord, At, CachedResponse, Clock, Document, Instance, Override, Record, Session,
+    ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
 };
 
 /// The replicated state. Cloning is cheap and gives an independent version.
@@ -56,7 +56,7 @@ pub struct Catalog {
     overrides: OrdMap<InstanceKey, Override>,
     shard_sets: OrdMap<ShardSetName, Arc<ShardSet>>,
     locks: OrdMap<LockKey, Arc<LockQueue>>,
-    kept: OrdMap<(IdempotencyKey, u32), Arc<Kept>>,
+    cached_responses: OrdMap<(IdempotencyKey, u32), Arc<CachedResponse>>,
     preserved_scopes: OrdMap<Scope, SelfPreservation>,
     eviction_overrides: OrdMap<Scope, Override<EvictionMode>>,
     /// Every change replaces the whole value, so readers notice a change by comparing pointers.
@@ -77,7 +77,7 @@ pub struct Catalog {
     /// Timers, sorted by the cluster time at which they fire.
     due: OrdSet<(u64, Timer)>,
     /// Total size of the responses kept for idempotency keys, limited by `IDEMPOTENCY_BYTES_MAX`.
-    kept_bytes: u64,
+    cached_response_bytes: u64,
     /// Number of live instances of all apps.
     instances: u64,
     /// Changes of the current entry that have not emitted events yet. Empty between entries.
@@ -107,7 +107,7 @@ struct PendingChanges {
 /// The action that a timer triggers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    Kept(IdempotencyKey, u32),
+    CachedResponse(IdempotencyKey, u32),
     Override(InstanceKey),
     EmptyApp(AppName),
     Scaling(ShardSetName),
@@ -229,7 +229,7 @@ impl Catalog {
     /// Records that the log entry `index` was applied. Must be called after every entry, including
     /// Raft's own. All nodes publish their state hash at the same indexes, so that their states can
     /// be compared.
-    pub fn passed(&mut self, index: u64) {
+    pub fn mark_applied(&mut self, index: u64) {
         if index.is_multiple_of(STATE_HASH_EVERY) {
             self.hash_marks.push_back((index, self.state_hash()));
             while self.hash_marks.len() > STATE_HASHES_KEPT {
@@ -255,7 +255,7 @@ impl Catalog {
             }
             let Some((_, due)) = self.due.remove_min() else { break };
             match due {
-                Timer::Kept(key, part) => self.remove_kept(&key, part),
+                Timer::CachedResponse(key, part) => self.remove_cached_response(&key, part),
                 Timer::Override(key) => self.end_override(at, &key, events),
                 Timer::EmptyApp(app) => self.end_empty_app(&app, events),
                 Timer::Scaling(set) => self.touch_shard_set(&set),

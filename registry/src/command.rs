@@ -925,9 +925,9 @@ fn lock_held(
     match holder {
         Some(LockOwner { session, owner }) => format!(
             "{lock} is held by {owner:?} of session {session} with fencing token {fencing_token}; \
-             {waiting} wait for it"
+             waiters: {waiting}"
         ),
-        None => format!("{waiting} wait for {lock}"),
+        None => format!("{lock} is not available; waiters: {waiting}"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The events that applying log entries produces: every change with its reason and revision.
 
-mod log;
+mod watch_cache;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-pub use log::{Forgotten, WatchCache, WatchCacheLimits};
+pub use watch_cache::{Compacted, WatchCache, WatchCacheLimits};
 
 use crate::access::Grants;
 use crate::command::AppPolicy;
@@ -67,8 +67,8 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// All codes that [`Self::word`] returns.
-    pub const WORDS: [&'static str; 8] = [
+    /// All codes that [`Self::code`] returns.
+    pub const CODES: [&'static str; 8] = [
         "deregistered",
         "expired",
         "replaced",
@@ -86,7 +86,7 @@ impl Reason {
     }
 
     /// The code in the API.
-    pub fn word(&self) -> &'static str {
+    pub fn code(&self) -> &'static str {
         match self {
             Self::Deregistered | Self::SessionClosed => "deregistered",
             Self::Expired { .. } | Self::Empty => "expired",
@@ -159,7 +159,7 @@ pub enum Event {
         /// changed instance does not, the watch reports that the instance left.
         before: Option<InstanceState>,
         /// The operator's reason for the override that changed the state, or empty.
-        said: SmolStr,
+        override_reason: SmolStr,
     },
     InstanceDeleted {
         key: InstanceKey,
@@ -330,7 +330,7 @@ impl Kind {
     ];
 
     /// The name in the API.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::App => "app",
             Self::Instance => "instance",
@@ -389,12 +389,12 @@ impl Kinds {
 
     /// Returns whether the set has a kind to which a filter's list of apps applies: any kind except
     /// locks, elections and sessions.
-    pub fn has_any_of_apps(self) -> bool {
+    pub fn has_app_scoped(self) -> bool {
         self.0 & !(Self::locks() | Kind::Session.into()).0 != 0
     }
 
     /// Returns whether the two sets have a kind in common.
-    pub fn meets(self, other: Self) -> bool {
+    pub fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
 }
@@ -742,7 +742,7 @@ impl EventFilter {
 
     /// Returns whether any notification of the event matches.
     pub fn matches_event(&self, event: &Event) -> bool {
-        self.kinds.meets(event.kinds()) && self.covers(event)
+        self.kinds.intersects(event.kinds()) && self.covers(event)
     }
 
     /// Returns whether the event matches, whatever its kind.
@@ -761,14 +761,17 @@ impl EventFilter {
                 .is_none_or(|(lock, by)| event.lock_request() == Some((lock, by)))
     }
 
-    /// Returns whether the filter selects events by more than their kind and app.
+    /// Returns whether the filter selects events by more than their kind.
     pub fn is_narrow(&self) -> bool {
-        self.is_narrow_in_scope() || self.session.is_some() || self.locks.is_some()
+        self.filters_by_id()
+            || self.apps.is_some()
+            || self.session.is_some()
+            || self.locks.is_some()
     }
 
     /// Returns whether the filter selects by [`Self::id`]. The dispatcher finds watchers by kind,
     /// app, lock, session and lock request, but must check the id for each event.
-    pub fn is_narrow_in_scope(&self) -> bool {
+    pub fn filters_by_id(&self) -> bool {
         self.id.is_some()
     }
 

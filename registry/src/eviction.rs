@@ -23,8 +23,8 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// The name in the API.
-    pub fn word(&self) -> &'static str {
+    /// The kind of scope, as the API names it.
+    pub fn kind_name(&self) -> &'static str {
         match self {
             Self::All => "all",
             Self::App(_) => "app",
@@ -72,7 +72,7 @@ pub enum EvictionMode {
 
 impl EvictionMode {
     /// The name in the API.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "allow",
             Self::Suspend => "suspend",

@@ -9,6 +9,7 @@
 pub mod access;
 pub mod catalog;
 pub mod command;
+pub mod compact_map;
 pub mod duration;
 pub mod events;
 pub mod eviction;
@@ -18,7 +19,6 @@ pub mod limits;
 pub mod lock;
 pub mod msgpack;
 pub mod names;
-pub mod packed_map;
 mod records;
 pub mod ring;
 pub mod shards;

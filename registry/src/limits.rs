@@ -97,7 +97,7 @@ pub const IDEMPOTENCY_ENTRIES_MAX: usize = 262_144;
 /// their number, since responses to batches are large. Error if exceeded: 429 `rate-limited`.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Timers (kept responses, overrides, empty apps, cool-downs) that one entry handles; the rest
+/// Timers (cached responses, overrides, empty apps, cool-downs) that one entry handles; the rest
 /// waits for the next entry, so that no entry takes long.
 pub const TIMERS_PER_ENTRY_MAX: usize = 1_000;
 

@@ -345,7 +345,7 @@ pub enum LockKind {
 
 impl LockKind {
     /// The name in the API.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Lock => "lock",
             Self::Election => "election",
@@ -355,7 +355,7 @@ impl LockKind {
 
 impl fmt::Display for LockKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+        f.write_str(self.as_str())
     }
 }
 

@@ -12,6 +12,7 @@ use twox_hash::XxHash64;
 
 use crate::access::{SessionKey, Token};
 use crate::command::{AppPolicy, Outcome, OverrideState, ShardSetConfig, Stamp};
+use crate::compact_map::CompactMap;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::instance_profile::{PackedProfile, Shapes};
 use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX};
@@ -21,10 +22,9 @@ use crate::names::{
     AppName, DocumentName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey, Revision,
     SessionId, ShardId, ShardSetName, TokenName,
 };
-use crate::packed_map::CompactMap;
 use crate::ring::Ring;
 use crate::shards::scaling::ScalingState;
-use crate::shards::{Group, Shard};
+use crate::shards::{Shard, ShardTable};
 
 /// The position and time of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -300,7 +300,7 @@ pub struct Document {
 pub struct ShardSet {
     pub record: ShardSetRecord,
     /// The assignments. The workers are derived from the live instances of the workers' app.
-    pub group: Group,
+    pub table: ShardTable,
 }
 
 /// The record of a shard set, without its shards.
@@ -320,9 +320,9 @@ pub struct ShardSetRecord {
     pub without_workers_since_ms: Option<u64>,
 }
 
-/// The first response to a request, kept for its idempotency key.
+/// The first response to a request, cached for its idempotency key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct CachedResponse {
     /// Digest of the request. A different request with the same key is refused.
     pub digest: (u64, u64),
     pub outcome: Outcome,
@@ -353,7 +353,7 @@ impl State {
         }
     }
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Up => "up",
             Self::Draining => "draining",
@@ -425,7 +425,7 @@ pub enum Record {
     Kept {
         key: IdempotencyKey,
         part: u32,
-        value: Kept,
+        value: CachedResponse,
     },
     /// A published state hash: (log index, hash).
     HashMark {
@@ -572,7 +572,7 @@ pub(crate) mod kind {
     pub const APP: u8 = 2;
     pub const INSTANCE: u8 = 3;
     pub const OVERRIDE: u8 = 4;
-    pub const KEPT: u8 = 5;
+    pub const CACHED_RESPONSE: u8 = 5;
     pub const DOCUMENT: u8 = 6;
     pub const RING: u8 = 7;
     pub const SHARD_SET: u8 = 8;
@@ -678,7 +678,9 @@ impl StateHash {
             Record::EvictionOverride { scope, value } => {
                 self.add(kind::EVICTION_OVERRIDE, scope, value);
             }
-            Record::Kept { key, part, value } => self.add(kind::KEPT, &(key, part), value),
+            Record::Kept { key, part, value } => {
+                self.add(kind::CACHED_RESPONSE, &(key, part), value);
+            }
             Record::Token { name, value } => self.add(kind::TOKEN, name, value),
             Record::SessionKey(key) => self.add(kind::SESSION_KEY, &(), key),
             Record::Clock(_) | Record::HashMark { .. } => {}

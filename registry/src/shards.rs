@@ -1,7 +1,7 @@
 //! Shard sets: the assignment of shards to workers, and the handover from one worker to the next.
 //!
-//! A [`Group`] is the state of one shard set: its workers and a record per shard.
-//! [`Group::rebalance`] computes the *plan*, which says which worker should have each shard
+//! A [`ShardTable`] is the state of one shard set: its workers and a record per shard.
+//! [`ShardTable::rebalance`] computes the *plan*, which says which worker should have each shard
 //! ([`plan`]), and changes only the records that differ from it. An unassigned shard is assigned
 //! immediately. A shard that another worker holds gets a `next` worker, and is handed over when its
 //! holder releases it or dies. So no two workers ever hold the same shard at the same time, and
@@ -114,7 +114,7 @@ pub enum RebalanceReason {
 
 /// The state of one shard set. Clones are cheap: they share their data.
 #[derive(Clone, Debug)]
-pub struct Group {
+pub struct ShardTable {
     seed: u64,
     copies: u8,
     epoch: Revision,
@@ -134,7 +134,7 @@ pub struct Group {
 }
 
 /// Compares the replicated state only.
-impl PartialEq for Group {
+impl PartialEq for ShardTable {
     fn eq(&self, other: &Self) -> bool {
         self.seed == other.seed
             && self.copies == other.copies
@@ -144,15 +144,15 @@ impl PartialEq for Group {
     }
 }
 
-/// An empty group with seed 0 and without standbys.
-impl Default for Group {
+/// An empty table with seed 0 and without standbys.
+impl Default for ShardTable {
     fn default() -> Self {
         Self::new(0, 1)
     }
 }
 
-impl Group {
-    /// Creates an empty group. `seed` is below 2^53. `copies` is the number of workers per shard,
+impl ShardTable {
+    /// Creates an empty table. `seed` is below 2^53. `copies` is the number of workers per shard,
     /// holder and standbys, from 1 to [`SHARD_COPIES_MAX`](crate::limits::SHARD_COPIES_MAX).
     pub fn new(seed: u64, copies: u8) -> Self {
         Self {
@@ -168,10 +168,10 @@ impl Group {
         }
     }
 
-    // Operations on the group. A log entry may apply several of them, and must then call `finish`.
+    // Operations on the table. A log entry may apply several of them, and must then call `finish`.
 
     /// Adds a worker or updates its properties.
-    pub fn up(&mut self, id: &InstanceId, worker: Worker) {
+    pub fn put_worker(&mut self, id: &InstanceId, worker: Worker) {
         let available = worker.available;
         let before = self.workers.insert(id.clone(), worker);
         if self.workers.get(id) == before.as_ref() {
@@ -188,7 +188,7 @@ impl Group {
 
     /// Removes a worker that died or left. Each of its shards goes to its `next` worker, or becomes
     /// unassigned, and planned handovers to the worker are cancelled.
-    pub fn down(&mut self, at: Revision, id: &InstanceId) {
+    pub fn remove_worker(&mut self, at: Revision, id: &InstanceId) {
         let Some(worker) = self.workers.remove(id) else { return };
         if worker.available {
             self.available -= 1;
@@ -214,7 +214,7 @@ impl Group {
     }
 
     /// Deletes a shard. While it is held, its record is kept and marked as deleted.
-    pub fn del(&mut self, id: &ShardId) {
+    pub fn delete(&mut self, id: &ShardId) {
         let place = self.place(id);
         match self.shards.get(&place) {
             None => return,
@@ -314,7 +314,7 @@ impl Group {
             .collect()
     }
 
-    // Methods that restore a group from a snapshot.
+    // Methods that restore a table from a snapshot.
 
     /// Restores a record from a snapshot. Returns the previous one.
     pub fn insert_record(&mut self, id: ShardId, shard: Shard) -> Option<Shard> {
@@ -430,7 +430,7 @@ impl Group {
 
     /// Returns the standbys of a shard, best first: the workers that should prepare to take it
     /// over. There are `copies - 1` of them if enough workers are available, in as many zones as
-    /// possible. For many shards, [`Group::standby_ranking`] is faster.
+    /// possible. For many shards, [`ShardTable::standby_ranking`] is faster.
     pub fn standbys(&self, shard: &ShardId) -> Vec<InstanceId> {
         self.standby_ranking().standbys(shard)
     }
@@ -441,7 +441,7 @@ impl Group {
         let ranking = Ranking::new(self.available_workers().map(|(id, worker)| {
             (hash(self.seed, id.as_str()), worker.weight.max(1), worker.zone.as_str())
         }));
-        StandbyRanking { group: self, ids, ranking }
+        StandbyRanking { table: self, ids, ranking }
     }
 
     /// The reason why a rebalance is due, if this node knows one. Always `Some` after a snapshot
@@ -615,9 +615,9 @@ fn weight(worker: &Worker) -> u64 {
     u64::from(worker.weight.max(1))
 }
 
-/// The workers of a group, ranked to find the standbys of any number of shards.
+/// The workers of a table, ranked to find the standbys of any number of shards.
 pub struct StandbyRanking<'a> {
-    group: &'a Group,
+    table: &'a ShardTable,
     /// The ids of the ranked workers, in ascending order. The ranking refers to workers by their
     /// index here.
     ids: Vec<&'a InstanceId>,
@@ -625,14 +625,14 @@ pub struct StandbyRanking<'a> {
 }
 
 impl StandbyRanking<'_> {
-    /// Finds the standbys of a shard, see [`Group::standbys`].
+    /// Finds the standbys of a shard, see [`ShardTable::standbys`].
     pub fn standbys(&self, shard: &ShardId) -> Vec<InstanceId> {
-        let owner = self.group.shard(shard).and_then(Shard::planned);
-        let zone = owner.and_then(|id| self.group.worker(id)).map(|worker| worker.zone.as_str());
+        let owner = self.table.shard(shard).and_then(Shard::planned);
+        let zone = owner.and_then(|id| self.table.worker(id)).map(|worker| worker.zone.as_str());
         let owner = owner.and_then(|id| self.ids.binary_search(&id).ok());
-        let count = usize::from(self.group.copies).saturating_sub(1);
+        let count = usize::from(self.table.copies).saturating_sub(1);
         self.ranking
-            .best(hash(self.group.seed, shard.as_str()), owner, zone, count)
+            .best(hash(self.table.seed, shard.as_str()), owner, zone, count)
             .map(|worker| self.ids[worker].clone())
             .collect()
     }

@@ -30,7 +30,7 @@ type Effect = (Outcome, Vec<Event>);
 
 fn apply(catalog: &mut Catalog, step: &Step) -> Effect {
     let effect = catalog.apply(step.at, step.command.clone());
-    catalog.passed(step.at.revision.0);
+    catalog.mark_applied(step.at.revision.0);
     effect
 }
 
@@ -320,11 +320,11 @@ proptest! {
                     continue;
                 }
                 let had = before.shard_sets().filter(|(_, set)| {
-                    set.group.shard(&key.into()).is_some_and(|shard| !shard.deleted)
+                    set.table.shard(&key.into()).is_some_and(|shard| !shard.deleted)
                 });
                 let had: Vec<_> = had
                     .map(|(name, set)| {
-                        let shard = set.group.shard(&key.into()).cloned().unwrap_or_default();
+                        let shard = set.table.shard(&key.into()).cloned().unwrap_or_default();
                         (name, shard.holder)
                     })
                     .collect();
@@ -353,8 +353,8 @@ proptest! {
             else {
                 continue;
             };
-            let group = |catalog: &Catalog| catalog.shard_set(&release.set).expect("it is there").group.clone();
-            let (before, now) = (group(&before), group(&world.catalog));
+            let table = |catalog: &Catalog| catalog.shard_set(&release.set).expect("it is there").table.clone();
+            let (before, now) = (table(&before), table(&world.catalog));
             let mut freed = Vec::new();
             for ((shard, fencing_token), answer) in release.shards.iter().zip(each) {
                 let known = before.shard(shard);
@@ -397,7 +397,7 @@ proptest! {
                 };
                 let highest = policy.max.max(policy.min);
                 prop_assert!((policy.min..=highest).contains(&state.desired), "{}", name);
-                prop_assert!(policy.need(set.group.counts().shards as u64) <= state.desired);
+                prop_assert!(policy.need(set.table.counts().shards as u64) <= state.desired);
                 let Some(old) = before.shard_set(name) else { continue };
                 let Some(was) = old.record.scaling.filter(|_| old.record.config == *config) else {
                     continue;

@@ -334,7 +334,7 @@ fn the_bytes_of_a_changed_instance() {
         now: InstanceState { instance: Arc::new(instance), state: State::Draining },
         ttl_ms: 15_000,
         before: None,
-        said: "rack 7".into(),
+        override_reason: "rack 7".into(),
     };
     insta::assert_snapshot!(by_position(&put).escape_ascii().to_string(), @r"\x81\xabInstancePut\x95\x92\xa3pay\xa3a:1\x92\x95\x93\xa2\x00\x00\xa4\x00\x00\x00\x00\xc4\x00\x03\x07\t\x05\xa8Draining\xcd:\x98\xc0\xa6rack 7");
 }

@@ -3,8 +3,6 @@
 
 #[path = "shards/acts.rs"]
 mod acts;
-#[path = "shards/groups.rs"]
-mod groups;
 #[path = "shards/input.rs"]
 mod input;
 #[path = "shards/plans.rs"]
@@ -15,6 +13,8 @@ mod reference;
 mod scaling;
 #[path = "shards/scenarios.rs"]
 mod scenarios;
+#[path = "shards/tables.rs"]
+mod tables;
 #[path = "shards/vectors.rs"]
 mod vectors;
 #[path = "shards/workers.rs"]

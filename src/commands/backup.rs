@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use roster::node::backup::read_stopped_node;
 use roster_cli::connection::{Connection, ConnectionOptions};
 use roster_cli::event_lines::escaped;
-use roster_cli::nodes::{asking_once, find_followers};
+use roster_cli::nodes::{client_without_retries, find_followers};
 use roster_cli::output::{CommandError, note, print};
 use roster_storage::disk::{self, BackupError, Summary, fsync_dir, write_backup};
 use tempfile::NamedTempFile;
@@ -125,7 +125,7 @@ async fn fetch(connection: &Connection, file: &mut File) -> Result<(), CommandEr
 }
 
 async fn fetch_from(node: &Connection, file: &mut File) -> Result<(), CommandError> {
-    let mut pieces = asking_once(node)?.download("/v1/backup".into()).await?;
+    let mut pieces = client_without_retries(node)?.download("/v1/backup".into()).await?;
     let unwritable = |e| format!("cannot write the backup: {e}");
     file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
     while let Some(piece) = pieces.next().await? {

@@ -264,7 +264,7 @@ impl Settings {
                 watchers_max: self.max_watchers()? as usize,
                 queue_changes_max: self.watch_queue()? as usize,
                 queue_bytes_max: WATCH_QUEUE_BYTES_MAX,
-                log: WatchCacheLimits {
+                cache: WatchCacheLimits {
                     changes_max: self.watch_cache_size()? as usize,
                     bytes_max: self.watch_cache_mib()? << 20,
                 },

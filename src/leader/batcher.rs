@@ -28,7 +28,7 @@ const LARGE_BATCH: usize = 4;
 #[derive(Clone, Copy, Debug)]
 pub struct BatchLimits {
     /// Maximum number of batches processed at the same time.
-    pub at_once: usize,
+    pub max_in_flight: usize,
     /// Weight at which a batch is full, in bytes.
     pub bytes: usize,
     /// Time for which the next batch waits for more requests after a large batch: the callers that
@@ -94,13 +94,13 @@ impl From<BatchError> for Unavailable {
 impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
     /// Starts the task that processes batches. `run` gets the requests of a batch and the earliest
     /// of their deadlines. It must return one answer per request, in order, by that deadline.
-    pub fn start<F, R>(rounds: BatchLimits, run: F) -> Self
+    pub fn start<F, R>(limits: BatchLimits, run: F) -> Self
     where
         F: Fn(Vec<Q>, Instant) -> R + Send + Sync + 'static,
         R: Future<Output = Vec<A>> + Send,
     {
         let (queue, mut waiting) = mpsc::unbounded_channel();
-        let permits = Arc::new(Semaphore::new(rounds.at_once));
+        let permits = Arc::new(Semaphore::new(limits.max_in_flight));
         let run = Arc::new(run);
         tokio::spawn(async move {
             let mut busy = false;
@@ -108,10 +108,10 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
                 let Ok(permit) = permits.clone().acquire_owned().await else { return };
                 let Some(first) = waiting.recv().await else { return };
                 if busy {
-                    sleep(rounds.pause).await;
+                    sleep(limits.pause).await;
                 }
-                let batch = fill(first, &mut waiting, rounds.bytes);
-                busy = batch.len() >= LARGE_BATCH && !rounds.pause.is_zero();
+                let batch = fill(first, &mut waiting, limits.bytes);
+                busy = batch.len() >= LARGE_BATCH && !limits.pause.is_zero();
                 let run = run.clone();
                 tokio::spawn(async move {
                     answer(batch, &*run).await;
@@ -119,7 +119,7 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
                 });
             }
         });
-        let slots = rounds.waiting_max.min(Semaphore::MAX_PERMITS);
+        let slots = limits.waiting_max.min(Semaphore::MAX_PERMITS);
         Self {
             queue,
             room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
@@ -202,8 +202,12 @@ mod tests {
 
     use super::*;
 
-    const ONE_AT_ONCE: BatchLimits =
-        BatchLimits { at_once: 1, bytes: 1 << 20, pause: Duration::ZERO, waiting_max: usize::MAX };
+    const ONE_IN_FLIGHT: BatchLimits = BatchLimits {
+        max_in_flight: 1,
+        bytes: 1 << 20,
+        pause: Duration::ZERO,
+        waiting_max: usize::MAX,
+    };
 
     fn soon() -> Instant {
         Instant::now() + Duration::from_secs(60)
@@ -219,12 +223,12 @@ mod tests {
     }
 
     impl Doubling {
-        fn start(rounds: BatchLimits) -> Self {
+        fn start(limits: BatchLimits) -> Self {
             let (begun, begins) = mpsc::unbounded_channel();
             let go = Arc::new(Semaphore::new(0));
             let count = Arc::new(AtomicUsize::new(0));
             let (gate, counted) = (go.clone(), count.clone());
-            let batcher = Batcher::start(rounds, move |requests: Vec<u32>, _| {
+            let batcher = Batcher::start(limits, move |requests: Vec<u32>, _| {
                 counted.fetch_add(1, Ordering::Relaxed);
                 begun.send(requests.len()).expect("the test listens");
                 let gate = gate.clone();
@@ -255,7 +259,7 @@ mod tests {
 
     #[tokio::test]
     async fn requests_that_arrive_during_a_batch_are_answered_by_the_next_one() {
-        let mut doubling = Doubling::start(ONE_AT_ONCE);
+        let mut doubling = Doubling::start(ONE_IN_FLIGHT);
         let first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
         let others: Vec<_> = (2..12).map(|q| doubling.ask(q, soon())).collect();
@@ -271,7 +275,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_whose_deadline_passed_while_it_waited_is_not_processed() {
-        let mut doubling = Doubling::start(ONE_AT_ONCE);
+        let mut doubling = Doubling::start(ONE_IN_FLIGHT);
         let first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
         let late = doubling.ask(2, Instant::now());
@@ -286,7 +290,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_weight_of_waiting_requests_is_limited() {
-        let mut doubling = Doubling::start(ONE_AT_ONCE);
+        let mut doubling = Doubling::start(ONE_IN_FLIGHT);
         let first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
         let refused = doubling.batcher.ask(2, WAITING_BYTES_MAX, soon()).await;
@@ -297,7 +301,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_number_of_waiting_requests_is_limited() {
-        let mut doubling = Doubling::start(BatchLimits { waiting_max: 2, ..ONE_AT_ONCE });
+        let mut doubling = Doubling::start(BatchLimits { waiting_max: 2, ..ONE_IN_FLIGHT });
         let first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
         let second = doubling.ask(2, soon());
@@ -312,7 +316,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_fails_only_its_own_batch() {
-        let batcher = Batcher::start(ONE_AT_ONCE, |batch: Vec<u32>, _| async move {
+        let batcher = Batcher::start(ONE_IN_FLIGHT, |batch: Vec<u32>, _| async move {
             assert!(!batch.contains(&13), "a bug");
             batch
         });
@@ -323,8 +327,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_is_full_at_its_maximum_weight() {
-        let rounds = BatchLimits { bytes: 3 * REQUEST_BYTES, ..ONE_AT_ONCE };
-        let mut doubling = Doubling::start(rounds);
+        let limits = BatchLimits { bytes: 3 * REQUEST_BYTES, ..ONE_IN_FLIGHT };
+        let mut doubling = Doubling::start(limits);
         let first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
         let others: Vec<_> = (2..7).map(|q| doubling.ask(q, soon())).collect();

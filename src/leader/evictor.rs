@@ -26,14 +26,14 @@ use roster_storage::version::Version;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::Instant;
 
-use super::expired::{ExpiryIntake, PIECE, expected, missing};
+use super::expired::{ExpiryIntake, LEASES_PER_BATCH, describe_expired, describe_suspect};
 use super::{Leader, Submitted};
 use crate::leases::clock::Ticks;
 use crate::leases::eviction_policy::{EvictionPolicy, Loss, SelfPreservationSettings, Transition};
-use crate::leases::{Due, Ended, LateCount, LeaseState, LeaseTable, Leases};
+use crate::leases::{LateCount, LeaseState, LeaseTable, Leases, MarkOutcome, MarkedSession};
 
 /// Number of expired sessions checked for renewal per turn of the leader's loop.
-const LOOKS_PER_TURN: usize = 4_096;
+const RENEWAL_CHECKS_PER_TURN: usize = 4_096;
 
 /// Number of leases checked for missed heartbeats per turn of the leader's loop.
 const COUNTED_PER_TURN: usize = 100_000;
@@ -41,7 +41,7 @@ const COUNTED_PER_TURN: usize = 100_000;
 /// Interval between counts of missed heartbeats while a member is unreachable.
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 
-/// Number of sessions whose suspect marks one call of [`Evictor::compare_marks`] rechecks. The
+/// Number of sessions whose suspect marks one call of [`Evictor::reconcile_suspects`] rechecks. The
 /// limit applies separately to the suspects in the replicated state and to the expired sessions.
 const COMPARED_PER_TURN: usize = 1_024;
 
@@ -57,7 +57,7 @@ pub struct Evictor {
     leader: Arc<Leader>,
     table: Arc<LeaseTable>,
     self_preservation: EvictionPolicy,
-    taking: ExpiryIntake,
+    intake: ExpiryIntake,
     rng: Rng,
     answers: JoinSet<ProposalOutcome>,
     /// Numbers of sessions that missed a heartbeat, by node. They come from the last complete
@@ -70,13 +70,13 @@ pub struct Evictor {
     down: BTreeSet<NodeId>,
     /// Cursor of `check_renewals`: the last expired session that it checked.
     renewals_checked_to: Option<SessionId>,
-    /// Cursor of `compare_marks` in the suspects of the replicated state.
+    /// Cursor of `reconcile_suspects` in the suspects of the replicated state.
     suspects_checked_to: Option<SessionId>,
-    /// Cursor of `compare_marks` in the expired sessions.
-    marks_checked_to: Option<SessionId>,
+    /// Cursor of `reconcile_suspects` in the expired sessions.
+    pending_checked_to: Option<SessionId>,
     /// True while a command that marks sessions as suspect, or removes such marks, is in progress.
     /// The next such command waits for its end.
-    marking: bool,
+    updating_suspects: bool,
     /// Reasons why self-preservation ended, by scope: all instances, an app, or a node's clients.
     /// Each is kept until the replicated state shows the end.
     left: BTreeMap<Scope, SelfPreservationEnd>,
@@ -90,10 +90,10 @@ enum ProposalOutcome {
     /// eviction.
     Ended(Vec<SessionId>),
     /// The evictions were certainly not appended to the log.
-    NotAppended(Vec<Due>),
+    NotAppended(Vec<MarkedSession>),
     /// The command that marks sessions as suspect, or removes such marks, has ended. The state
     /// shows whether the command was applied.
-    Marked,
+    SuspectsUpdated,
 }
 
 impl Evictor {
@@ -108,14 +108,14 @@ impl Evictor {
         let version = leader.published.load();
         let mut self_preservation = EvictionPolicy::new(settings, now);
         for (scope, on) in version.catalog.preserved_scopes() {
-            let loss = Loss { missing: on.missing, peak: on.missing, of: on.of };
+            let loss = Loss { expired: on.missing, peak: on.missing, total: on.of };
             self_preservation.resume(scope.clone(), loss, now);
         }
         for (count, session) in version.catalog.suspects().enumerate() {
-            if let Some(missing) = expected(table, &version.catalog, session, now) {
-                self_preservation.expect(missing, now);
+            if let Some(suspect) = describe_suspect(table, &version.catalog, session, now) {
+                self_preservation.add_inherited_suspect(suspect, now);
             }
-            if count % PIECE == PIECE - 1 {
+            if count % LEASES_PER_BATCH == LEASES_PER_BATCH - 1 {
                 yield_now().await;
             }
         }
@@ -125,7 +125,7 @@ impl Evictor {
             leader: leader.clone(),
             table: table.clone(),
             self_preservation,
-            taking: ExpiryIntake::default(),
+            intake: ExpiryIntake::default(),
             rng: Rng::with_seed(seed),
             answers: JoinSet::new(),
             late: LateCount::default(),
@@ -134,8 +134,8 @@ impl Evictor {
             down: BTreeSet::new(),
             renewals_checked_to: None,
             suspects_checked_to: None,
-            marks_checked_to: None,
-            marking: false,
+            pending_checked_to: None,
+            updating_suspects: false,
             left: BTreeMap::new(),
             reported_at: Instant::now(),
             since: Instant::now(),
@@ -153,10 +153,10 @@ impl Evictor {
         self.update_unreachable(clock.tick());
         self.take_overdue(&version, clock);
         self.check_renewals(clock.tick());
-        let turns = self.self_preservation.judge(&version.catalog, clock.tick());
-        self.tell(&version, turns).await;
+        let transitions = self.self_preservation.update_scopes(&version.catalog, clock.tick());
+        self.report_status(&version, transitions).await;
         self.evict(&version, clock).await;
-        self.mark(&version).await;
+        self.update_suspects(&version).await;
         self.leader.leases.set_suspended_evictions(self.self_preservation.len());
     }
 
@@ -166,7 +166,7 @@ impl Evictor {
         self.answers.is_empty()
             && self.down.is_empty()
             && policy.len() == 0
-            && policy.are_marks_checked()
+            && policy.are_suspects_checked()
             && policy.scopes().next().is_none()
     }
 
@@ -174,15 +174,17 @@ impl Evictor {
         while let Some(answer) = self.answers.try_join_next() {
             match answer.unwrap_or_else(|e| resume_unwind(e.into_panic())) {
                 ProposalOutcome::Ended(sessions) => {
-                    sessions.into_iter().for_each(|session| self.self_preservation.gone(session));
+                    sessions
+                        .into_iter()
+                        .for_each(|session| self.self_preservation.on_ended(session));
                 }
-                ProposalOutcome::NotAppended(due) => {
-                    for due in &due {
-                        self.self_preservation.not_proposed(due.session);
+                ProposalOutcome::NotAppended(marked) => {
+                    for marked in &marked {
+                        self.self_preservation.on_not_proposed(marked.session);
                     }
-                    self.table.unmark(due, self.leader.leases.clock.now());
+                    self.table.unmark(marked, self.leader.leases.clock.now());
                 }
-                ProposalOutcome::Marked => self.marking = false,
+                ProposalOutcome::SuspectsUpdated => self.updating_suspects = false,
             }
         }
     }
@@ -203,19 +205,20 @@ impl Evictor {
             self.count_late(down != self.down, now);
         }
         let late = |node: &NodeId| self.late.by(*node);
-        self.self_preservation.reach(&down.iter().map(|node| (*node, late(node))).collect(), now);
+        self.self_preservation
+            .set_unreachable(&down.iter().map(|node| (*node, late(node))).collect(), now);
         self.down = down;
     }
 
     /// Returns the members that have not acknowledged the leader for the duration of its lease.
     fn unreachable_members(&self) -> BTreeSet<NodeId> {
-        let patience = self.leader.lease;
+        let lease = self.leader.lease;
         let own = *self.leader.raft.node_id();
         let metrics = self.leader.data.borrow_watched();
         let mut silent = BTreeSet::new();
         for (node, acked) in metrics.heartbeat.iter().flatten() {
             let for_long = acked.as_ref().map_or(self.since.elapsed(), |at| at.elapsed());
-            if *node != own && for_long > patience {
+            if *node != own && for_long > lease {
                 silent.insert(*node);
             }
         }
@@ -241,26 +244,26 @@ impl Evictor {
     // Methods for expired sessions.
 
     fn take_overdue(&mut self, version: &Version, clock: &mut Ticks<'_>) {
-        let Self { table, self_preservation, taking, .. } = self;
-        let missing = |overdue| missing(table, &version.catalog, overdue);
-        taking.take_expired(table, self_preservation, || clock.tick(), missing);
+        let Self { table, self_preservation, intake, .. } = self;
+        let describe = |overdue| describe_expired(table, &version.catalog, overdue);
+        intake.take_expired(table, self_preservation, || clock.tick(), describe);
     }
 
-    /// Checks whether expired sessions were renewed. Each call checks up to [`LOOKS_PER_TURN`]
-    /// sessions, continuing where the last call stopped.
+    /// Checks whether expired sessions were renewed. Each call checks up to
+    /// [`RENEWAL_CHECKS_PER_TURN`] sessions, continuing where the last call stopped.
     fn check_renewals(&mut self, now: u64) {
-        let held: Vec<_> = self
+        let pending: Vec<_> = self
             .self_preservation
-            .held_after(self.renewals_checked_to)
-            .take(LOOKS_PER_TURN)
+            .pending_after(self.renewals_checked_to)
+            .take(RENEWAL_CHECKS_PER_TURN)
             .collect();
         self.renewals_checked_to =
-            if held.len() == LOOKS_PER_TURN { held.last().copied() } else { None };
-        for session in held {
+            if pending.len() == RENEWAL_CHECKS_PER_TURN { pending.last().copied() } else { None };
+        for session in pending {
             let was_heard = match self.self_preservation.is_overdue(session) {
-                true => match self.table.look(session, now) {
+                true => match self.table.recheck(session, now) {
                     LeaseState::Expired(_) => Some(false),
-                    LeaseState::Lives => Some(true),
+                    LeaseState::Alive => Some(true),
                     LeaseState::Gone => None,
                 },
                 // An earlier leader marked the session as suspect, but this leader gave it a fresh
@@ -269,9 +272,9 @@ impl Evictor {
                 false => self.table.was_heard(session),
             };
             match was_heard {
-                Some(true) => self.self_preservation.heard(session),
+                Some(true) => self.self_preservation.on_renewed(session),
                 Some(false) => {}
-                None => self.self_preservation.gone(session),
+                None => self.self_preservation.on_ended(session),
             }
         }
     }
@@ -280,9 +283,9 @@ impl Evictor {
 
     /// Logs for which scopes (all instances, an app, or a node's clients) self-preservation began
     /// or ended, and updates their status in the replicated state.
-    async fn tell(&mut self, version: &Version, turns: Vec<Transition>) {
-        let changed = !turns.is_empty();
-        for turn in turns {
+    async fn report_status(&mut self, version: &Version, transitions: Vec<Transition>) {
+        let changed = !transitions.is_empty();
+        for turn in transitions {
             self.log(&turn, version.revision());
             if let Transition::Left(scope, reason) = turn {
                 self.left.insert(scope, reason);
@@ -290,7 +293,7 @@ impl Evictor {
         }
         if changed || self.reported_at.elapsed() >= REPORT_EVERY {
             self.reported_at = Instant::now();
-            self.compare_marks(&version.catalog);
+            self.reconcile_suspects(&version.catalog);
             for (scope, change) in self.outdated_status(&version.catalog) {
                 let command = Command::SetSelfPreservation(SetSelfPreservation {
                     term: self.table.term(),
@@ -307,29 +310,29 @@ impl Evictor {
     /// Queues the next few suspects of the replicated state, and the next few expired sessions, for
     /// a check of their suspect marks. A `Suspect` command may have been lost. Without this check,
     /// a live session could stay suspect forever, or an expired one could never be marked.
-    fn compare_marks(&mut self, catalog: &Catalog) {
-        let gate = &mut self.self_preservation;
-        if gate.are_marks_checked() {
+    fn reconcile_suspects(&mut self, catalog: &Catalog) {
+        let policy = &mut self.self_preservation;
+        if policy.are_suspects_checked() {
             let suspects = catalog.suspects_after(self.suspects_checked_to);
             let suspects: Vec<_> = suspects.take(COMPARED_PER_TURN).collect();
             self.suspects_checked_to = next_piece_start(&suspects);
-            let held = gate.held_after(self.marks_checked_to);
-            let held: Vec<_> = held.take(COMPARED_PER_TURN).collect();
-            self.marks_checked_to = next_piece_start(&held);
-            gate.check_marks(suspects.into_iter().chain(held));
+            let pending = policy.pending_after(self.pending_checked_to);
+            let pending: Vec<_> = pending.take(COMPARED_PER_TURN).collect();
+            self.pending_checked_to = next_piece_start(&pending);
+            policy.recheck_suspects(suspects.into_iter().chain(pending));
         }
     }
 
     /// Returns the scopes whose self-preservation status in the replicated state is outdated.
     fn outdated_status(&mut self, catalog: &Catalog) -> Vec<(Scope, SelfPreservationChange)> {
         let mut changes = Vec::new();
-        for scope in self.self_preservation.scopes().filter(|scope| is_there(catalog, scope)) {
+        for scope in self.self_preservation.scopes().filter(|scope| scope_exists(catalog, scope)) {
             let loss = self.self_preservation.loss(scope, catalog);
             let stored = catalog.self_preservation(scope).map(|on| on.missing);
             if stored.is_none_or(|stored| {
                 loss.peak * 100 >= stored * REPORT_GROWTH_PERCENT && loss.peak > stored
             }) {
-                let change = SelfPreservationChange::On { missing: loss.peak, of: loss.of };
+                let change = SelfPreservationChange::On { missing: loss.peak, of: loss.total };
                 changes.push((scope.clone(), change));
             }
         }
@@ -349,12 +352,12 @@ impl Evictor {
     fn log(&self, turn: &Transition, revision: Revision) {
         let term = self.table.term();
         match turn {
-            Transition::Entered(scope, Loss { missing, of, .. }) => tracing::warn!(
-                scope = scope.word(),
+            Transition::Entered(scope, Loss { expired, total, .. }) => tracing::warn!(
+                scope = scope.kind_name(),
                 app = scope.app().map(AppName::as_str),
                 by_node = scope.node(),
-                expired = missing,
-                of,
+                expired,
+                total,
                 term,
                 revision = revision.0,
                 "self-preservation started: many instances stopped sending heartbeats at once, \
@@ -364,10 +367,10 @@ impl Evictor {
                 scope.app().map(|app| format!(" --app {app}")).unwrap_or_default()
             ),
             Transition::Left(scope, reason) => tracing::info!(
-                scope = scope.word(),
+                scope = scope.kind_name(),
                 app = scope.app().map(AppName::as_str),
                 by_node = scope.node(),
-                reason = Reason::from(*reason).word(),
+                reason = Reason::from(*reason).code(),
                 term,
                 revision = revision.0,
                 "self-preservation ended; evictions continue at the ordinary rate"
@@ -380,79 +383,90 @@ impl Evictor {
         // Choose no sessions while expired ones are still being collected, since a mass loss could
         // look small. Choose none while full disks block writes either, since each choice would
         // have to be undone.
-        if !self.taking.is_complete(now) || !self.leader.may_propose() {
-            self.self_preservation.wait(now);
+        if !self.intake.is_complete(now) || !self.leader.may_propose() {
+            self.self_preservation.skip_refill(now);
             return;
         }
-        let released = self.self_preservation.release(&mut self.rng, now);
-        let things_of = |session| {
+        let chosen = self.self_preservation.choose_evictions(&mut self.rng, now);
+        let attachments_of = |session| {
             version.catalog.session(session).map_or(0, |known| known.attachments as usize)
         };
-        let mut ending = end(&self.table, released, clock.tick(), things_of);
-        let mut entries = std::mem::take(&mut ending.entries).into_iter();
+        let mut results = mark_for_eviction(&self.table, chosen, clock.tick(), attachments_of);
+        let mut entries = std::mem::take(&mut results.entries).into_iter();
         let mut not_proposed = Vec::new();
-        while let Some(due) = entries.next() {
-            if let Some(due) = self.propose(due, version).await {
+        while let Some(marked) = entries.next() {
+            if let Some(marked) = self.propose(marked, version).await {
                 // The other entries would fail for the same reason; the next turn tries again.
-                for due in std::iter::once(due).chain(entries) {
-                    not_proposed.extend(due.iter().map(|due| due.session));
-                    self.table.unmark(due, clock.tick());
+                for marked in std::iter::once(marked).chain(entries) {
+                    not_proposed.extend(marked.iter().map(|marked| marked.session));
+                    self.table.unmark(marked, clock.tick());
                 }
                 break;
             }
         }
-        ending.gone.into_iter().for_each(|session| self.self_preservation.gone(session));
-        ending.heard.into_iter().for_each(|session| self.self_preservation.heard_in_time(session));
-        not_proposed.into_iter().for_each(|session| self.self_preservation.not_proposed(session));
+        results.gone.into_iter().for_each(|session| self.self_preservation.on_ended(session));
+        results
+            .renewed
+            .into_iter()
+            .for_each(|session| self.self_preservation.on_renewed_before_proposal(session));
+        not_proposed
+            .into_iter()
+            .for_each(|session| self.self_preservation.on_not_proposed(session));
     }
 
-    /// Proposes one log entry that evicts the sessions `due`. Gives the sessions back if it is
+    /// Proposes one log entry that evicts the sessions `marked`. Gives the sessions back if it is
     /// known immediately that nothing was appended. Otherwise a task waits for the outcome.
-    async fn propose(&mut self, due: Vec<Due>, version: &Version) -> Option<Vec<Due>> {
-        let late_ms: Vec<_> = due.iter().map(|due| self.late_ms(due, version)).collect();
-        let sessions = due.iter().map(|due| (*due).into()).collect();
+    async fn propose(
+        &mut self,
+        marked: Vec<MarkedSession>,
+        version: &Version,
+    ) -> Option<Vec<MarkedSession>> {
+        let late_ms: Vec<_> = marked.iter().map(|marked| self.late_ms(marked, version)).collect();
+        let sessions = marked.iter().map(|marked| (*marked).into()).collect();
         let command = Command::Evict(Evict { term: self.table.term(), sessions });
         match self.submit(&command).await {
             Some(answer) => {
                 let removed = EvictionDelays { leases: self.leader.leases.clone(), late_ms };
-                self.answers.spawn(expired(answer, due, removed));
+                self.answers.spawn(await_eviction(answer, marked, removed));
                 None
             }
-            None => Some(due),
+            None => Some(marked),
         }
     }
 
     /// Returns the time since the deadline of a session, in milliseconds.
-    fn late_ms(&self, due: &Due, version: &Version) -> u64 {
-        let ttl_ms = version.catalog.session(due.session).map_or(0, |known| known.ttl_ms());
-        due.silent_ms.saturating_sub(self.table.counted(ttl_ms))
+    fn late_ms(&self, marked: &MarkedSession, version: &Version) -> u64 {
+        let ttl_ms = version.catalog.session(marked.session).map_or(0, |known| known.ttl_ms());
+        marked.silent_ms.saturating_sub(self.table.enforced_ttl(ttl_ms))
     }
 
     /// Proposes a `Suspect` command that sets or removes suspect marks in the replicated state.
     /// Only one such command is in flight at a time.
-    async fn mark(&mut self, version: &Version) {
-        if self.marking || !self.leader.may_propose() {
+    async fn update_suspects(&mut self, version: &Version) {
+        if self.updating_suspects || !self.leader.may_propose() {
             return;
         }
         let known = |session| version.catalog.session(session);
-        let mark_of = |session| known(session).map(|known| (known.touched, known.suspect));
-        let mut sessions = self.self_preservation.marks(SUSPECT_CHANGES_MAX, mark_of);
-        let things = sessions.iter().scan(0, |things, change| {
-            *things += known(change.session).map_or(0, |known| known.attachments as usize);
-            Some(*things)
+        let suspect_state = |session| known(session).map(|known| (known.touched, known.suspect));
+        let mut sessions =
+            self.self_preservation.suspect_changes(SUSPECT_CHANGES_MAX, suspect_state);
+        let attachments = sessions.iter().scan(0, |attachments, change| {
+            *attachments += known(change.session).map_or(0, |known| known.attachments as usize);
+            Some(*attachments)
         });
-        let fitting = things.take_while(|things| *things <= EVICTION_INSTANCES_MAX).count();
+        let fitting =
+            attachments.take_while(|attachments| *attachments <= EVICTION_INSTANCES_MAX).count();
         let others = sessions.split_off(fitting.max(1).min(sessions.len()));
-        self.self_preservation.check_marks(others.iter().map(|change| change.session));
+        self.self_preservation.recheck_suspects(others.iter().map(|change| change.session));
         if sessions.is_empty() {
             return;
         }
         let command = Command::Suspect(Suspect { term: self.table.term(), sessions });
         if let Some(answer) = self.submit(&command).await {
-            self.marking = true;
+            self.updating_suspects = true;
             self.answers.spawn(async move {
                 drop(answer.await);
-                ProposalOutcome::Marked
+                ProposalOutcome::SuspectsUpdated
             });
         }
     }
@@ -477,74 +491,80 @@ impl EvictionDelays {
     }
 }
 
-async fn expired(answer: Submitted, due: Vec<Due>, removed: EvictionDelays) -> ProposalOutcome {
+async fn await_eviction(
+    answer: Submitted,
+    marked: Vec<MarkedSession>,
+    removed: EvictionDelays,
+) -> ProposalOutcome {
     let since = Instant::now();
     let answered = answer.await;
     if let Ok(Ok(_)) = &answered {
         removed.count(since);
     }
     match answered {
-        Ok(Err(ClientWriteError::ForwardToLeader(_))) => ProposalOutcome::NotAppended(due),
+        Ok(Err(ClientWriteError::ForwardToLeader(_))) => ProposalOutcome::NotAppended(marked),
         Ok(Err(e)) => {
             tracing::warn!(error = %e, "it is unknown whether a proposed eviction was applied");
-            ProposalOutcome::Ended(due.iter().map(|due| due.session).collect())
+            ProposalOutcome::Ended(marked.iter().map(|marked| marked.session).collect())
         }
-        Ok(Ok(_)) | Err(_) => ProposalOutcome::Ended(due.iter().map(|due| due.session).collect()),
+        Ok(Ok(_)) | Err(_) => {
+            ProposalOutcome::Ended(marked.iter().map(|marked| marked.session).collect())
+        }
     }
 }
 
-/// Returns the cursor for the next call of [`Evictor::compare_marks`]: the last session of `piece`,
-/// or `None` to start over if `piece` reached the end of its list.
+/// Returns the cursor for the next call of [`Evictor::reconcile_suspects`]: the last session of
+/// `piece`, or `None` to start over if `piece` reached the end of its list.
 fn next_piece_start(piece: &[SessionId]) -> Option<SessionId> {
     piece.last().copied().filter(|_| piece.len() == COMPARED_PER_TURN)
 }
 
 /// Returns whether the scope still exists; the state accepts no status for a deleted app.
-fn is_there(catalog: &Catalog, scope: &Scope) -> bool {
+fn scope_exists(catalog: &Catalog, scope: &Scope) -> bool {
     scope.app().is_none_or(|app| catalog.app(app).is_some())
 }
 
 /// Outcome of marking the chosen sessions for eviction.
 #[derive(Debug, Default)]
-struct Ending {
+struct MarkResults {
     /// Marked sessions, in groups to propose together.
-    entries: Vec<Vec<Due>>,
+    entries: Vec<Vec<MarkedSession>>,
     /// Sessions that had ended already.
     gone: Vec<SessionId>,
     /// Sessions that were renewed in time, and are in the timer wheel again.
-    heard: Vec<SessionId>,
+    renewed: Vec<SessionId>,
 }
 
 /// Marks sessions for eviction, and groups them into log entries of limited size.
-fn end(
+fn mark_for_eviction(
     table: &LeaseTable,
     sessions: Vec<SessionId>,
     now: u64,
-    things_of: impl Fn(SessionId) -> usize,
-) -> Ending {
-    let mut ending = Ending::default();
-    let (mut entry, mut things) = (Vec::new(), 0);
+    attachments_of: impl Fn(SessionId) -> usize,
+) -> MarkResults {
+    let mut results = MarkResults::default();
+    let (mut entry, mut attachments) = (Vec::new(), 0);
     for session in sessions {
-        match table.end(session, now) {
-            Ended::Due(due) => {
-                let more = things_of(session);
-                let is_full =
-                    entry.len() == EVICTION_SESSIONS_MAX || things + more > EVICTION_INSTANCES_MAX;
+        match table.mark_for_eviction(session, now) {
+            MarkOutcome::Marked(marked) => {
+                let more = attachments_of(session);
+                let is_full = entry.len() == EVICTION_SESSIONS_MAX
+                    || attachments + more > EVICTION_INSTANCES_MAX;
                 if is_full && !entry.is_empty() {
-                    ending.entries.push(std::mem::take(&mut entry));
-                    things = 0;
+                    results.entries.push(std::mem::take(&mut entry));
+                    attachments = 0;
                 }
-                things += more;
-                entry.push(due);
+                attachments += more;
+                entry.push(marked);
             }
-            Ended::Lives => ending.heard.push(session),
-            Ended::Gone => ending.gone.push(session),
+            MarkOutcome::Alive => results.renewed.push(session),
+            MarkOutcome::Gone => results.gone.push(session),
         }
     }
     if !entry.is_empty() {
-        ending.entries.push(entry);
+        results.entries.push(entry);
     }
-    ending
+    results
 }
 
 #[cfg(test)]
@@ -558,7 +578,7 @@ mod tests {
         for session in 0..SESSIONS {
             table.touch(SessionId(session), 1_000, Revision(1), 0);
         }
-        let pieces = std::iter::from_fn(|| table.take_due(5_000, PIECE));
+        let pieces = std::iter::from_fn(|| table.take_due(5_000, LEASES_PER_BATCH));
         pieces.flatten().map(|overdue| overdue.session).collect()
     }
 
@@ -566,11 +586,11 @@ mod tests {
     fn evictions_are_proposed_in_entries_of_limited_size() {
         let table = LeaseTable::new(1);
         let overdue = overdue(&table);
-        let sizes = |things: usize| {
+        let sizes = |attachments: usize| {
             let table = LeaseTable::new(1);
-            let ending = end(&table, self::overdue(&table), 5_000, |_| things);
-            assert!(ending.heard.is_empty() && ending.gone.is_empty());
-            ending.entries.iter().map(Vec::len).collect::<Vec<_>>()
+            let results = mark_for_eviction(&table, self::overdue(&table), 5_000, |_| attachments);
+            assert!(results.renewed.is_empty() && results.gone.is_empty());
+            results.entries.iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(overdue.len() as u64, SESSIONS);
         assert_eq!(sizes(1), [EVICTION_SESSIONS_MAX, EVICTION_SESSIONS_MAX, 1]);
@@ -586,8 +606,8 @@ mod tests {
         let table = LeaseTable::new(1);
         let overdue = overdue(&table);
         table.renew(SessionId(7), None, 1, 4_999).expect("it can still be renewed");
-        let ending = end(&table, overdue, 5_000, |_| 1);
-        assert_eq!(ending.heard, [SessionId(7)]);
+        let results = mark_for_eviction(&table, overdue, 5_000, |_| 1);
+        assert_eq!(results.renewed, [SessionId(7)]);
         assert_eq!(table.renew(SessionId(7), None, 1, 5_001), Ok(1_000));
     }
 }

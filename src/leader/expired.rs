@@ -10,13 +10,14 @@ use crate::leases::eviction_policy::{
 };
 use crate::leases::{ExpiredLease, LeaseTable};
 
-/// Number of leases in a piece: the amount of work that is done with one reading of the clock. The
+/// Number of leases in a batch: the amount of work that is done with one reading of the clock. The
 /// limit keeps that reading from going stale.
-pub const PIECE: usize = 1_024;
+pub const LEASES_PER_BATCH: usize = 1_024;
 
-/// Maximum number of pieces of [`PIECE`] leases examined per turn of the leader's expiry loop. If
-/// more sessions expire together, they reach the eviction policy over several turns.
-const PIECES_PER_TURN: usize = 16;
+/// Maximum number of batches of [`LEASES_PER_BATCH`] leases examined per turn of the leader's
+/// expiry loop. If more sessions expire together, they reach the eviction policy over several
+/// turns.
+const BATCHES_PER_TURN: usize = 16;
 
 /// Maximum number of milliseconds that evictions are postponed while a backlog of expired sessions
 /// is passed to the eviction policy. A million sessions with the same deadline take 61 turns of the
@@ -34,7 +35,7 @@ pub struct ExpiryIntake {
 
 impl ExpiryIntake {
     /// Passes one turn's share of expired sessions to the eviction policy. `tick` returns the
-    /// current time, and is called before each piece. `missing` collects the details of a session,
+    /// current time, and is called before each batch. `describe` collects the details of a session,
     /// or returns `None` if the session has ended in the published state and the table does not
     /// know that yet.
     pub fn take_expired(
@@ -42,18 +43,18 @@ impl ExpiryIntake {
         table: &LeaseTable,
         self_preservation: &mut EvictionPolicy,
         mut tick: impl FnMut() -> u64,
-        missing: impl Fn(ExpiredLease) -> Option<ExpiredSession>,
+        describe: impl Fn(ExpiredLease) -> Option<ExpiredSession>,
     ) {
         let mut now = 0;
-        for _ in 0..PIECES_PER_TURN {
+        for _ in 0..BATCHES_PER_TURN {
             now = tick();
-            let Some(piece) = table.take_due(now, PIECE) else {
+            let Some(batch) = table.take_due(now, LEASES_PER_BATCH) else {
                 self.behind_since = None;
                 return;
             };
-            for overdue in piece {
-                if let Some(missing) = missing(overdue)
-                    && !self_preservation.take(missing, now)
+            for overdue in batch {
+                if let Some(expired) = describe(overdue)
+                    && !self_preservation.add_expired(expired, now)
                 {
                     table.put_back(overdue.session, now);
                 }
@@ -72,7 +73,7 @@ impl ExpiryIntake {
 
 /// Collects what the eviction policy needs to know of an expired session. Returns `None` if the
 /// session has ended.
-pub fn missing(
+pub fn describe_expired(
     table: &LeaseTable,
     catalog: &Catalog,
     overdue: ExpiredLease,
@@ -90,7 +91,7 @@ pub fn missing(
     Some(ExpiredSession {
         session: overdue.session,
         touched: overdue.touched,
-        ttl_ms: table.counted(session.ttl_ms()),
+        ttl_ms: table.enforced_ttl(session.ttl_ms()),
         heard: overdue.heard,
         by,
         instances_by_app: count_by_app(catalog, overdue.session),
@@ -99,15 +100,16 @@ pub fn missing(
 
 /// Describes a session that an earlier leader marked as suspect in the replicated state, and that
 /// this leader has not found expired yet.
-pub fn expected(
+pub fn describe_suspect(
     table: &LeaseTable,
     catalog: &Catalog,
     session: SessionId,
     now: u64,
 ) -> Option<ExpiredSession> {
     let touched = catalog.session(session)?.touched;
-    let missing = missing(table, catalog, ExpiredLease { session, touched, heard: now, via: None });
-    missing.map(|missing| ExpiredSession { by: LastSignOfLife::NoneYet, ..missing })
+    let expired =
+        describe_expired(table, catalog, ExpiredLease { session, touched, heard: now, via: None });
+    expired.map(|expired| ExpiredSession { by: LastSignOfLife::NoneYet, ..expired })
 }
 
 /// Returns the number of instances on a session by app, in the order of the apps.
@@ -147,7 +149,7 @@ mod tests {
     use roster_registry::names::{NodeId, Revision};
 
     use super::*;
-    use crate::leases::{Due, Ended, LeaseState, SLOT_MS};
+    use crate::leases::{LeaseState, MarkOutcome, MarkedSession, SLOT_MS};
 
     const TTL: u64 = 100;
     const S: SessionId = SessionId(1);
@@ -169,16 +171,16 @@ mod tests {
     struct World {
         table: LeaseTable,
         self_preservation: EvictionPolicy,
-        taking: ExpiryIntake,
+        intake: ExpiryIntake,
         rng: Rng,
         now: u64,
         revision: u64,
         /// Sessions in the state, with the revision of their last registration.
         live: BTreeMap<SessionId, Revision>,
         /// Proposed evictions without an outcome, in log order.
-        proposed: VecDeque<Due>,
+        proposed: VecDeque<MarkedSession>,
         /// Number of sessions chosen for eviction.
-        let_go: u64,
+        chosen: u64,
     }
 
     impl World {
@@ -193,13 +195,13 @@ mod tests {
                     },
                     0,
                 ),
-                taking: ExpiryIntake::default(),
+                intake: ExpiryIntake::default(),
                 rng: Rng::with_seed(7),
                 now: 0,
                 revision: 0,
                 live: BTreeMap::new(),
                 proposed: VecDeque::new(),
-                let_go: 0,
+                chosen: 0,
             }
         }
 
@@ -220,7 +222,7 @@ mod tests {
             self.now += SLOT_MS;
             let (now, live) = (self.now, &self.live);
             let app = AppName::new("pay").expect("a name");
-            self.taking.take_expired(
+            self.intake.take_expired(
                 &self.table,
                 &mut self.self_preservation,
                 || now,
@@ -235,27 +237,29 @@ mod tests {
                     })
                 },
             );
-            let held: Vec<_> = self.self_preservation.held_after(None).take(100).collect();
-            for session in held {
-                match self.table.look(session, now) {
+            let pending: Vec<_> = self.self_preservation.pending_after(None).take(100).collect();
+            for session in pending {
+                match self.table.recheck(session, now) {
                     LeaseState::Expired(_) => {}
-                    LeaseState::Lives => self.self_preservation.heard(session),
-                    LeaseState::Gone => self.self_preservation.gone(session),
+                    LeaseState::Alive => self.self_preservation.on_renewed(session),
+                    LeaseState::Gone => self.self_preservation.on_ended(session),
                 }
             }
-            self.self_preservation.judge(&Size(self.live.len() as u64), now);
-            if self.taking.is_complete(now) {
-                self.release();
+            self.self_preservation.update_scopes(&Size(self.live.len() as u64), now);
+            if self.intake.is_complete(now) {
+                self.evict();
             }
         }
 
-        fn release(&mut self) {
-            for session in self.self_preservation.release(&mut self.rng, self.now) {
-                self.let_go += 1;
-                match self.table.end(session, self.now) {
-                    Ended::Due(due) => self.proposed.push_back(due),
-                    Ended::Lives => self.self_preservation.heard_in_time(session),
-                    Ended::Gone => self.self_preservation.gone(session),
+        fn evict(&mut self) {
+            for session in self.self_preservation.choose_evictions(&mut self.rng, self.now) {
+                self.chosen += 1;
+                match self.table.mark_for_eviction(session, self.now) {
+                    MarkOutcome::Marked(marked) => self.proposed.push_back(marked),
+                    MarkOutcome::Alive => {
+                        self.self_preservation.on_renewed_before_proposal(session);
+                    }
+                    MarkOutcome::Gone => self.self_preservation.on_ended(session),
                 }
             }
         }
@@ -267,17 +271,17 @@ mod tests {
         /// Decides the outcome of the oldest proposed eviction: it is applied, or certainly not
         /// appended.
         fn answer(&mut self, appended: bool) {
-            let Some(due) = self.proposed.pop_front() else { return };
+            let Some(marked) = self.proposed.pop_front() else { return };
             if !appended {
-                self.self_preservation.not_proposed(due.session);
-                self.table.unmark([due], self.now);
+                self.self_preservation.on_not_proposed(marked.session);
+                self.table.unmark([marked], self.now);
                 return;
             }
-            if self.live.get(&due.session) == Some(&due.touched) {
-                self.live.remove(&due.session);
-                self.table.forget(due.session);
+            if self.live.get(&marked.session) == Some(&marked.touched) {
+                self.live.remove(&marked.session);
+                self.table.forget(marked.session);
             }
-            self.self_preservation.gone(due.session);
+            self.self_preservation.on_ended(marked.session);
         }
     }
 
@@ -304,12 +308,12 @@ mod tests {
         let at = At { revision: Revision(1), term: 1, stamp: Stamp::default() };
         let open = OpenSession { ttl_ms: None, name: "".into(), request: None };
         catalog.apply(at, Command::OpenSession(open));
-        let table = LeaseTable::opening(2, 500, Revision(1));
+        let table = LeaseTable::start_filling(2, 500, Revision(1));
         assert!(table.fill(S, TTL, Revision(1)));
-        table.opened();
+        table.finish_filling();
         let last_sign = |heard| {
             let overdue = ExpiredLease { session: S, touched: Revision(1), heard, via: None };
-            missing(&table, &catalog, overdue).expect("it is there").by
+            describe_expired(&table, &catalog, overdue).expect("it is there").by
         };
         assert_eq!(last_sign(500), LastSignOfLife::NoneYet);
         assert_eq!(table.renew_observed(S, 1_000), Ok(TTL));
@@ -326,41 +330,41 @@ mod tests {
             ..SelfPreservationSettings::default()
         };
         world.self_preservation = EvictionPolicy::new(settings, 0);
-        let in_one_turn = (PIECE * PIECES_PER_TURN) as u64;
+        let in_one_turn = (LEASES_PER_BATCH * BATCHES_PER_TURN) as u64;
         let all = 6 * in_one_turn;
         (0..all).for_each(|session| world.touch(SessionId(session)));
         while world.self_preservation.scopes().next().is_none() {
             world.turn();
-            let few = world.let_go + world.self_preservation.len() as u64 <= all / 4;
+            let few = world.chosen + world.self_preservation.len() as u64 <= all / 4;
             assert!(
                 few || world.self_preservation.scopes().next().is_some(),
                 "the loss was not seen"
             );
         }
-        assert_eq!(world.let_go, 0, "evicted before the whole loss was known");
+        assert_eq!(world.chosen, 0, "evicted before the whole loss was known");
     }
 
     #[test]
     fn evictions_do_not_wait_forever_while_sessions_keep_expiring() {
         let table = LeaseTable::new(1);
         let mut self_preservation = EvictionPolicy::new(SelfPreservationSettings::default(), 0);
-        let mut taking = ExpiryIntake::default();
-        let in_one_turn = (PIECE * PIECES_PER_TURN) as u64;
+        let mut intake = ExpiryIntake::default();
+        let in_one_turn = (LEASES_PER_BATCH * BATCHES_PER_TURN) as u64;
         (0..2 * in_one_turn).for_each(|s| table.touch(SessionId(s), TTL, Revision(1), 0));
         let begin = 2 * TTL;
-        taking.take_expired(&table, &mut self_preservation, || begin, |_| None);
-        assert!(!taking.is_complete(begin));
-        assert!(!taking.is_complete(begin + BEHIND_MS_MAX - 1));
-        assert!(taking.is_complete(begin + BEHIND_MS_MAX));
+        intake.take_expired(&table, &mut self_preservation, || begin, |_| None);
+        assert!(!intake.is_complete(begin));
+        assert!(!intake.is_complete(begin + BEHIND_MS_MAX - 1));
+        assert!(intake.is_complete(begin + BEHIND_MS_MAX));
         for turn in 1..=2 {
-            taking.take_expired(
+            intake.take_expired(
                 &table,
                 &mut self_preservation,
                 || begin + turn * SLOT_MS,
                 |_| None,
             );
         }
-        assert!(taking.is_complete(begin + 2 * SLOT_MS));
+        assert!(intake.is_complete(begin + 2 * SLOT_MS));
     }
 
     /// Returns a lease table and a state with this TTL scale, and the advertised TTL of their
@@ -393,7 +397,7 @@ mod tests {
     #[test]
     fn sessions_of_a_node_that_is_back_get_their_whole_advertised_ttl() {
         const NODE: NodeId = 2;
-        for is_expected in [false, true] {
+        for is_inherited in [false, true] {
             let (table, catalog, told_ttl) = paced(800);
             let mut self_preservation = EvictionPolicy::new(SelfPreservationSettings::default(), 0);
             let down = [(NODE, 100)].into();
@@ -401,36 +405,36 @@ mod tests {
                 table.renew(session, None, NODE, 0).expect("it lives");
             }
             let mut now = 2 * told_ttl;
-            self_preservation.reach(&down, now);
-            if is_expected {
+            self_preservation.set_unreachable(&down, now);
+            if is_inherited {
                 for (session, _) in catalog.sessions() {
-                    self_preservation.expect(
-                        expected(&table, &catalog, session, now).expect("it is there"),
+                    self_preservation.add_inherited_suspect(
+                        describe_suspect(&table, &catalog, session, now).expect("it is there"),
                         now,
                     );
                 }
             } else {
                 let tick = now;
-                let missing = |overdue| missing(&table, &catalog, overdue);
+                let describe = |overdue| describe_expired(&table, &catalog, overdue);
                 ExpiryIntake::default().take_expired(
                     &table,
                     &mut self_preservation,
                     || tick,
-                    missing,
+                    describe,
                 );
             }
-            self_preservation.judge(&catalog, now);
+            self_preservation.update_scopes(&catalog, now);
             let back = now + 1;
             while now < back + told_ttl - SLOT_MS {
                 now += SLOT_MS;
-                self_preservation.reach(&BTreeMap::new(), now);
-                self_preservation.judge(&catalog, now);
+                self_preservation.set_unreachable(&BTreeMap::new(), now);
+                self_preservation.update_scopes(&catalog, now);
                 let is_its_fault =
                     self_preservation.scopes().any(|scope| scope.node() == Some(NODE));
                 assert!(is_its_fault, "no longer blamed {} ms after its return", now - back);
             }
-            self_preservation.reach(&BTreeMap::new(), back + told_ttl + SLOT_MS);
-            self_preservation.judge(&catalog, back + told_ttl + 1_000);
+            self_preservation.set_unreachable(&BTreeMap::new(), back + told_ttl + SLOT_MS);
+            self_preservation.update_scopes(&catalog, back + told_ttl + 1_000);
             assert!(
                 self_preservation.scopes().all(|scope| scope.node().is_none()),
                 "the node stays blamed"
@@ -450,10 +454,10 @@ mod tests {
         catalog.apply(at, Command::Suspect(Suspect { term: 1, sessions }));
         let (mut walked, mut after) = (Vec::new(), None);
         loop {
-            let piece: Vec<_> = catalog.suspects_after(after).take(7).collect();
-            let Some(last) = piece.last() else { break };
+            let batch: Vec<_> = catalog.suspects_after(after).take(7).collect();
+            let Some(last) = batch.last() else { break };
             after = Some(*last);
-            walked.extend(piece);
+            walked.extend(batch);
         }
         assert_eq!(walked, all);
     }

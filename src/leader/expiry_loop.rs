@@ -74,7 +74,7 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
             continue;
         }
         evictor.turn(&mut clock).await;
-        let_time_pass(leader, term).await;
+        propose_tick(leader, term).await;
         let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());
         // Confirming the leadership before the next tick takes one or two round trips, which is
         // long if the other nodes are far away. Allow twice the duration of the last confirmation,
@@ -115,7 +115,7 @@ async fn first_read_index_applied(leader: &Leader, term: u64) -> bool {
 
 /// Proposes a `Tick` command if a timer of the replicated state is due. Timers run on cluster time,
 /// which advances only when an entry is applied. So without writes, they need a `Tick` to fire.
-async fn let_time_pass(leader: &Leader, term: u64) {
+async fn propose_tick(leader: &Leader, term: u64) {
     let Some(stamp) = leader.stamp() else { return };
     let next_due_ms = leader.published.load().catalog.next_due_ms();
     if next_due_ms.is_some_and(|due| due <= stamp.cluster_ms) {

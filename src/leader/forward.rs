@@ -34,7 +34,7 @@ use crate::raft::{Raft, known_leader, leader_becomes};
 /// moment for more writes. With 64 writers over three nodes, a write costs a sixth less CPU than
 /// with two concurrent batches and no pause, at the same throughput.
 const WRITES: BatchLimits = BatchLimits {
-    at_once: 1,
+    max_in_flight: 1,
     bytes: 8 << 20,
     pause: Duration::from_millis(1),
     waiting_max: usize::MAX,
@@ -47,15 +47,19 @@ const WRITES: BatchLimits = BatchLimits {
 ///
 /// Calls beyond `waiting_max` are refused immediately, which costs little. If queued, they would
 /// not be answered before their clients give up and call again, which would add to the load.
-pub const HEARTBEATS: BatchLimits =
-    BatchLimits { at_once: 1, bytes: 1 << 20, pause: Duration::from_millis(1), waiting_max: 8_192 };
+pub const HEARTBEATS: BatchLimits = BatchLimits {
+    max_in_flight: 1,
+    bytes: 1 << 20,
+    pause: Duration::from_millis(1),
+    waiting_max: 8_192,
+};
 
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index,
 /// and after a large batch the next one waits a moment for more reads. With 64 clients over three
 /// nodes, the pause makes a batch serve 18 reads instead of 8, and listing 100 instances costs a
 /// fifth less CPU.
 const READS: BatchLimits = BatchLimits {
-    at_once: 2,
+    max_in_flight: 2,
     bytes: 8 << 20,
     pause: Duration::from_millis(1),
     waiting_max: usize::MAX,
@@ -192,7 +196,7 @@ impl Forward {
         let is_batch = !matches!(asked, ForwardedHeartbeats::One(_));
         let call = self.heartbeat_calls.begin(is_batch);
         if let ForwardedHeartbeats::One(heartbeat) = &asked
-            && let Some(results) = self.router.leader.heartbeat_at_once(heartbeat, self.router.id)
+            && let Some(results) = self.router.leader.try_heartbeat_now(heartbeat, self.router.id)
         {
             return Ok(results);
         }
@@ -409,7 +413,7 @@ impl LeaderRouter {
             match self.propose_at(leader, batch, left).await {
                 Ok(proposed) => {
                     for (at, proposed) in std::mem::take(&mut open).into_iter().zip(proposed) {
-                        match settle(leader, proposed) {
+                        match classify(leader, proposed) {
                             Ok(answer) => answers[at] = Some(answer),
                             Err(why) => {
                                 open.push(at);
@@ -528,7 +532,7 @@ pub fn encode(asked: &[ForwardedHeartbeats]) -> Bytes {
 
 /// Returns the answer to a proposal, or an error with the reason if nothing was appended and it
 /// should be sent again. `asked` is the node that got the proposal.
-fn settle(asked: NodeId, proposed: Proposed) -> Result<Result<Outcome, Unavailable>, String> {
+fn classify(asked: NodeId, proposed: Proposed) -> Result<Result<Outcome, Unavailable>, String> {
     match proposed {
         Proposed::Decided(outcome) => Ok(Ok(outcome)),
         Proposed::Unknown(why) => Ok(Err(Unavailable::Unknown(why))),
@@ -538,7 +542,7 @@ fn settle(asked: NodeId, proposed: Proposed) -> Result<Result<Outcome, Unavailab
                 format!("node {leader} leads, but a majority of the nodes does not acknowledge it")
             }
             Some(leader) => format!("node {leader} may be the leader now"),
-            None => "the asked node is no longer the leader".into(),
+            None => format!("node {asked} is no longer the leader"),
         }),
     }
 }
@@ -558,8 +562,8 @@ mod tests {
             let acked_epochs = vec![(key.app.clone(), Revision(u64::MAX)); 3];
             let target = HeartbeatTarget::Instance { key, incarnation: None };
             let sender = Sender { process: name.clone().into(), address: name.into() };
-            let (mark, sender) = (Some(i64::MAX), Some(Box::new(sender)));
-            Heartbeat { mark, acked_epochs, sender, ..Heartbeat::of(target) }
+            let (heartbeat_version, sender) = (Some(i64::MAX), Some(Box::new(sender)));
+            Heartbeat { heartbeat_version, acked_epochs, sender, ..Heartbeat::of(target) }
         };
         let session = Heartbeat::of(HeartbeatTarget::Session("7".parse().expect("an id")));
         for heartbeat in [session, named(1), named(40), named(1_024)] {

@@ -24,7 +24,7 @@ use crate::leader::forward::{
     ForwardedOutcome, HEARTBEAT_TIMEOUT_MAX, HEARTBEATS, encode, split_answer, weight,
 };
 use crate::node::identity::Identity;
-use crate::raft::link::PeerIdentity;
+use crate::raft::link::LinkContext;
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{ForwardedAnswer, ForwardedHeartbeats, Probe, ProbeAnswer, path};
 
@@ -47,12 +47,12 @@ impl StartupForwarding {
         config: &Config,
         list: ClusterList,
         identity: Identity,
-        peer_identity: PeerIdentity,
+        link_context: LinkContext,
     ) -> Self {
         let leader = Arc::new(LeaderFinder {
             question: Probe { node: config.node_id, disk_id: identity.disk_id, list, member: true },
             cluster: identity.cluster.map(|cluster| cluster.id),
-            peers: Peers::new(Arc::new(peer_identity), Handle::current()),
+            peers: Peers::new(Arc::new(link_context), Handle::current()),
             known: Mutex::default(),
         });
         Self {
@@ -181,7 +181,7 @@ mod tests {
 
     /// Returns the finder of node 1 in cluster "c".
     fn finder() -> LeaderFinder {
-        let peer_identity = PeerIdentity::of_new_disk(Arc::default());
+        let link_context = LinkContext::of_new_disk(Arc::default());
         LeaderFinder {
             question: Probe {
                 node: 1,
@@ -190,7 +190,7 @@ mod tests {
                 member: true,
             },
             cluster: Some("c".into()),
-            peers: Peers::new(Arc::new(peer_identity), Handle::current()),
+            peers: Peers::new(Arc::new(link_context), Handle::current()),
             known: Mutex::default(),
         }
     }

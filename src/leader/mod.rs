@@ -51,8 +51,12 @@ use crate::wall_ms;
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index.
 /// Two batches may run concurrently, so that a read that arrives during a batch need not wait for
 /// its end.
-const READS: BatchLimits =
-    BatchLimits { at_once: 2, bytes: 8 << 20, pause: Duration::ZERO, waiting_max: usize::MAX };
+const READS: BatchLimits = BatchLimits {
+    max_in_flight: 2,
+    bytes: 8 << 20,
+    pause: Duration::ZERO,
+    waiting_max: usize::MAX,
+};
 
 /// Receiver for the outcome of a command that the leader proposed itself with [`Leader::submit`].
 pub type Submitted =
@@ -386,12 +390,12 @@ impl Leader {
 
     /// Renews a single heartbeat without waiting, if the leader lease already proves that this node
     /// leads. Otherwise returns `None`, and the caller must use [`Leader::heartbeats`].
-    pub fn heartbeat_at_once(
+    pub fn try_heartbeat_now(
         &self,
         heartbeat: &Heartbeat,
         via: NodeId,
     ) -> Option<(Revision, ForwardedResults)> {
-        let (revision, renewer) = self.renewer_at_once(via)?;
+        let (revision, renewer) = self.try_renewer_now(via)?;
         self.leases.count_heartbeats(1);
         Some((revision, ForwardedResults::One(renewer.renew(heartbeat))))
     }
@@ -400,12 +404,12 @@ impl Leader {
     /// Returns the revision for their answers and a [`Renewer`], or the reason why this node may
     /// not renew them.
     async fn confirmed_renewer(&self, via: NodeId) -> Result<(Revision, Renewer<'_>), NotLeader> {
-        if let Some(renewer) = self.renewer_at_once(via) {
+        if let Some(renewer) = self.try_renewer_now(via) {
             return Ok(renewer);
         }
         let confirmed = self.confirm().await?;
         // The client gets this revision, so no later answer may have a lower one (invariant S2).
-        // Record it for `renewer_at_once`, which answers without asking Raft.
+        // Record it for `try_renewer_now`, which answers without asking Raft.
         self.reported_commit.record(confirmed.revision);
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
         let table = table.ok_or("the new leader is not ready yet")?;
@@ -424,7 +428,7 @@ impl Leader {
     /// (invariant S2). Other nodes only answer with revisions that this node reported to them as
     /// committed, and this node with revisions that it has applied or has returned for other
     /// heartbeats. `reported_commit` and the published version together cover all of these.
-    fn renewer_at_once(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
+    fn try_renewer_now(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
         let term = self.lease_status().confirmed_within(self.confirm_within)?;
         let table = self.leases.table().filter(|table| table.term() == term)?;
         let version = self.published.load();
@@ -466,7 +470,7 @@ impl Leader {
             Some(LastHeartbeat {
                 wall_ms: wall_ms.saturating_sub(heard.ago_ms),
                 ago_ms: heard.ago_ms,
-                mark: heard.mark,
+                mark: heard.heartbeat_version,
                 is_observed: heard.is_observed,
             })
         };
@@ -608,15 +612,16 @@ fn not_confirmed(
     error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>,
     lease: Duration,
 ) -> String {
+    let node = raft.node_id();
     match error {
         RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
             QuorumStatus::of(raft, lease).to_string()
         }
         RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => match to.leader_id {
-            Some(leader) => format!("the asked node is not the leader; node {leader} may be"),
-            None => "the asked node is not the leader and knows none".into(),
+            Some(leader) => format!("node {node} is not the leader; node {leader} may be"),
+            None => format!("node {node} is not the leader and knows of no leader"),
         },
-        RaftError::Fatal(fatal) => format!("Raft stopped on the asked node: {fatal}"),
+        RaftError::Fatal(fatal) => format!("Raft stopped on node {node}: {fatal}"),
     }
 }
 
@@ -778,7 +783,7 @@ mod tests {
         let leader = Leader::new(raft, published.clone(), leases, guard, told, lease, true);
         drop(leader.first_read_index().await.expect("it leads"));
         let term = leader.term().expect("it leads");
-        held.leases.begin_table(term, &published, 0).0.opened();
+        held.leases.begin_table(term, &published, 0).0.finish_filling();
         leader
     }
 
@@ -816,7 +821,7 @@ mod tests {
         assert_eq!(by_raft, committed);
         leader.transfers_ended.fetch_add(1, Ordering::AcqRel);
         let (at_once, told) =
-            leader.heartbeat_at_once(&heartbeat, 1).expect("the leadership is confirmed");
+            leader.try_heartbeat_now(&heartbeat, 1).expect("the leadership is confirmed");
         assert!(matches!(told, ForwardedResults::One(Ok(_))), "{told:?}");
         assert_eq!(at_once, committed);
         assert!(leader.published.load().revision() < at_once, "it was applied");

@@ -40,7 +40,7 @@ async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
         let rebalance_due = version
             .catalog
             .shard_sets()
-            .filter_map(|(name, set)| Some((name, set.group.rebalance_due()?)));
+            .filter_map(|(name, set)| Some((name, set.table.rebalance_due()?)));
         let sets = waiting.due(Instant::now(), delays, rebalance_due);
         if !sets.is_empty() {
             leader.submit_and_wait(term, &Command::Rebalance(Rebalance { sets })).await;

@@ -39,7 +39,7 @@ impl Renewer<'_> {
     pub fn renew(&self, heartbeat: &Heartbeat) -> Result<Renewed, HeartbeatError> {
         let (session, ttl_ms) = match &heartbeat.target {
             HeartbeatTarget::Session(session) => {
-                (*session, self.renew_session(*session, heartbeat.mark)?)
+                (*session, self.renew_session(*session, heartbeat.heartbeat_version)?)
             }
             HeartbeatTarget::Observed { key, incarnation } => {
                 let session = self.session_of(key.app.as_str(), key.id.as_str(), *incarnation)?;
@@ -48,7 +48,7 @@ impl Renewer<'_> {
             }
             HeartbeatTarget::Instance { key, incarnation } => {
                 let name = (key.app.as_str(), key.id.as_str());
-                let renewed = self.renew_named(name, *incarnation, heartbeat.mark)?;
+                let renewed = self.renew_named(name, *incarnation, heartbeat.heartbeat_version)?;
                 (renewed.session, renewed.ttl_ms)
             }
         };
@@ -81,7 +81,7 @@ impl Renewer<'_> {
         &self,
         (app, id): (&str, &str),
         incarnation: Option<Incarnation>,
-        mark: Option<i64>,
+        heartbeat_version: Option<i64>,
     ) -> Result<RenewedByName, HeartbeatError> {
         let Self { table, version, via, now, .. } = self;
         // The lease table may be ahead of `version`. A session that `version` does not contain yet
@@ -89,13 +89,14 @@ impl Renewer<'_> {
         let is_there =
             |found: &RenewedByName| found.session.0 <= version.catalog.clock().last_session;
         if self.is_table_current()
-            && let Some(found) = table.renew_named((app, id), incarnation, mark, *via, *now)
+            && let Some(found) =
+                table.renew_named((app, id), incarnation, heartbeat_version, *via, *now)
             && is_there(&found)
         {
             return Ok(RenewedByName { ttl_ms: self.leases.advertised_ttl(found.ttl_ms), ..found });
         }
         let session = self.session_of(app, id, incarnation)?;
-        let ttl_ms = self.renew_session(session, mark)?;
+        let ttl_ms = self.renew_session(session, heartbeat_version)?;
         incarnation.inspect(|life| table.record_incarnation((app, id), session, *life));
         Ok(RenewedByName { session, ttl_ms, position: None })
     }
@@ -255,12 +256,16 @@ impl Renewer<'_> {
     /// publishes a version before it updates the table, so the table may still have leases of
     /// sessions that ended.
     fn is_table_current(&self) -> bool {
-        self.table.knows(self.version.revision())
+        self.table.has_applied(self.version.revision())
     }
 
     /// Renews a session. Returns the advertised TTL.
-    fn renew_session(&self, session: SessionId, mark: Option<i64>) -> Result<u64, HeartbeatError> {
-        self.renew_by(session, || self.table.renew(session, mark, self.via, self.now))
+    fn renew_session(
+        &self,
+        session: SessionId,
+        heartbeat_version: Option<i64>,
+    ) -> Result<u64, HeartbeatError> {
+        self.renew_by(session, || self.table.renew(session, heartbeat_version, self.via, self.now))
     }
 
     /// Renews a session with `renew`, which calls the lease table. Returns the advertised TTL.
@@ -389,7 +394,7 @@ mod tests {
         fn new() -> Self {
             let leases = Leases::new();
             let (table, _) = leases.begin_table(1, &Published::default(), 0);
-            table.opened();
+            table.finish_filling();
             Self { catalog: Catalog::default(), revision: 0, leases, table }
         }
 
@@ -538,7 +543,7 @@ mod tests {
         ids().for_each(|id| leader.register(&id, None));
         let body = body_of(ids());
         assert_eq!((leader.heartbeat(&body, 100).1, leader.heartbeat(&body, 200).1), (true, true));
-        leader.table.opened();
+        leader.table.finish_filling();
         assert_eq!((leader.heartbeat(&body, 300).1, leader.heartbeat(&body, 400).1), (true, false));
     }
 
@@ -601,7 +606,7 @@ mod tests {
         leader.leases = Leases::new();
         leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
         fill(&leader.table, leader.catalog.sessions());
-        leader.table.opened();
+        leader.table.finish_filling();
         leader.table.set_revision(leader.version().revision());
         assert_eq!(found(&leader, "a", None), Some(live.session));
         assert_eq!(found(&leader, "a", Some(live.incarnation)), None);
@@ -779,7 +784,7 @@ mod tests {
                         let some: Vec<_> = some.collect();
                         fill(&leader.table, some.iter().map(|(id, known)| (*id, known)));
                         if to_fill.is_empty() {
-                            leader.table.opened();
+                            leader.table.finish_filling();
                         }
                         continue;
                     }

@@ -141,12 +141,12 @@ impl ExpiredSession {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
     /// Number of expired instances.
-    pub missing: u64,
+    pub expired: u64,
     /// Highest number of instances that were expired or already evicted since self-preservation
     /// began. It determines the eviction rate.
     pub peak: u64,
     /// Number of instances in the scope before the loss.
-    pub of: u64,
+    pub total: u64,
 }
 
 /// Reports that a scope entered or left self-preservation.
@@ -160,7 +160,7 @@ pub enum Transition {
 #[derive(Clone, Debug)]
 struct ScopeInSelfPreservation {
     peak: u64,
-    of: u64,
+    total: u64,
     removed: u64,
     recovered: u64,
     /// Time since which the scope's loss has been at most half of the threshold. The scope leaves
@@ -204,18 +204,18 @@ impl Losses {
 /// Expired session that waits for its eviction.
 #[derive(Debug)]
 struct PendingEviction {
-    missing: ExpiredSession,
+    expired: ExpiredSession,
     fault_of: Option<NodeId>,
     /// True for a session that an earlier leader marked as suspect, and that this leader has not
     /// found expired yet.
-    expected: bool,
+    inherited: bool,
 }
 
 /// Expired sessions of one leadership, and the scopes in self-preservation.
 #[derive(Debug)]
 pub struct EvictionPolicy {
     settings: SelfPreservationSettings,
-    held: BTreeMap<SessionId, PendingEviction>,
+    pending: BTreeMap<SessionId, PendingEviction>,
     waiting: EvictionQueue,
     /// Sessions chosen for eviction that still exist as far as is known.
     under_way: BTreeMap<SessionId, ProposedEviction>,
@@ -237,7 +237,7 @@ pub struct EvictionPolicy {
     /// some in each iteration. The value is the last session examined.
     returned_nodes: BTreeMap<NodeId, Option<SessionId>>,
     /// Sessions whose suspect mark in the state may be outdated.
-    marks_to_check: VecDeque<SessionId>,
+    suspects_to_check: VecDeque<SessionId>,
     ordinary: Bucket,
     exit_checked_at: u64,
 }
@@ -245,7 +245,7 @@ pub struct EvictionPolicy {
 /// Session chosen for eviction.
 #[derive(Debug)]
 struct ProposedEviction {
-    missing: ExpiredSession,
+    expired: ExpiredSession,
     /// Rate limits that were charged for the eviction, kept to refund them if it is cancelled.
     gate: Gate,
 }
@@ -254,7 +254,7 @@ impl EvictionPolicy {
     pub fn new(settings: SelfPreservationSettings, now: u64) -> Self {
         Self {
             settings,
-            held: BTreeMap::new(),
+            pending: BTreeMap::new(),
             waiting: EvictionQueue::default(),
             under_way: BTreeMap::new(),
             of_all: Losses::new(settings.window_ms),
@@ -266,27 +266,28 @@ impl EvictionPolicy {
             faults: BTreeMap::new(),
             fault_ends: BTreeSet::new(),
             returned_nodes: BTreeMap::new(),
-            marks_to_check: VecDeque::new(),
+            suspects_to_check: VecDeque::new(),
             ordinary: Bucket::new(now),
             exit_checked_at: now,
         }
     }
 
     /// Puts a scope back into the self-preservation that an earlier leader began, with the same
-    /// eviction rate. Call before [`Self::expect`].
+    /// eviction rate. Call before [`Self::add_inherited_suspect`].
     pub fn resume(&mut self, scope: Scope, loss: Loss, now: u64) {
         if let Scope::Node(node) = scope {
             // The node counts as unreachable until this leader learns otherwise.
             self.faults.entry(node).or_default();
         }
-        self.preserved_scopes.insert(scope, ScopeInSelfPreservation::new(loss.peak, loss.of, now));
+        self.preserved_scopes
+            .insert(scope, ScopeInSelfPreservation::new(loss.peak, loss.total, now));
     }
 
     /// Adds a session that an earlier leader marked as suspect. It counts as lost, and is not
     /// evicted before this leader finds it expired itself.
-    pub fn expect(&mut self, missing: ExpiredSession, now: u64) {
-        let fault_of = self.fault_in(&missing, now);
-        self.hold(PendingEviction { missing, fault_of, expected: true });
+    pub fn add_inherited_suspect(&mut self, expired: ExpiredSession, now: u64) {
+        let fault_of = self.fault_in(&expired, now);
+        self.add_pending(PendingEviction { expired, fault_of, inherited: true });
     }
 
     // Methods for expired sessions.
@@ -295,57 +296,57 @@ impl EvictionPolicy {
     /// session has no outcome yet. Apply ignores that eviction if the session has registered again
     /// since, so the caller must add the session again later.
     #[must_use]
-    pub fn take(&mut self, missing: ExpiredSession, now: u64) -> bool {
-        if self.under_way.contains_key(&missing.session) {
+    pub fn add_expired(&mut self, expired: ExpiredSession, now: u64) -> bool {
+        if self.under_way.contains_key(&expired.session) {
             return false;
         }
-        let before = self.drop_held(missing.session);
+        let before = self.remove_pending(expired.session);
         if before.is_none() {
-            self.marks_to_check.push_back(missing.session);
+            self.suspects_to_check.push_back(expired.session);
         }
         let fault_of = match before {
             // An earlier leader marked the session as suspect, so it expired before any node that
             // became unreachable since then could be the cause. Keep its attribution.
-            Some(before) if before.expected => before.fault_of,
-            Some(_) | None => self.fault_in(&missing, now),
+            Some(before) if before.inherited => before.fault_of,
+            Some(_) | None => self.fault_in(&expired, now),
         };
         if let Some(node) = fault_of
             && let Some(back) = self.faults.get(&node).and_then(|fault| fault.back)
         {
-            self.fault_ends.insert((back + missing.ttl_ms, missing.session));
+            self.fault_ends.insert((back + expired.ttl_ms, expired.session));
         }
-        self.hold(PendingEviction { missing, fault_of, expected: false });
+        self.add_pending(PendingEviction { expired, fault_of, inherited: false });
         true
     }
 
     /// Removes a session that was renewed.
-    pub fn heard(&mut self, session: SessionId) {
-        let Some(held) = self.drop_held(session) else { return };
-        for scope in scopes_of(&held) {
+    pub fn on_renewed(&mut self, session: SessionId) {
+        let Some(pending) = self.remove_pending(session) else { return };
+        for scope in scopes_of(&pending) {
             if let Some(preserved) = self.preserved_scopes.get_mut(&scope) {
-                preserved.recovered += held.missing.weight();
+                preserved.recovered += pending.expired.weight();
             }
         }
-        self.marks_to_check.push_back(session);
+        self.suspects_to_check.push_back(session);
     }
 
     /// Removes a session that no longer exists, whether evicted or ended otherwise.
-    pub fn gone(&mut self, session: SessionId) {
-        self.drop_held(session);
-        if let Some(ProposedEviction { missing, .. }) = self.under_way.remove(&session) {
-            self.update_losses(&missing, |losses, count| losses.under_way -= count);
+    pub fn on_ended(&mut self, session: SessionId) {
+        self.remove_pending(session);
+        if let Some(ProposedEviction { expired, .. }) = self.under_way.remove(&session) {
+            self.update_losses(&expired, |losses, count| losses.under_way -= count);
         }
     }
 
     /// Cancels an eviction because the session was renewed before the proposal.
-    pub fn heard_in_time(&mut self, session: SessionId) {
+    pub fn on_renewed_before_proposal(&mut self, session: SessionId) {
         self.revert_eviction(session);
-        self.marks_to_check.push_back(session);
+        self.suspects_to_check.push_back(session);
     }
 
     /// Cancels an eviction that was certainly not proposed. The lease table will report the session
     /// as expired again.
-    pub fn not_proposed(&mut self, session: SessionId) {
+    pub fn on_not_proposed(&mut self, session: SessionId) {
         self.revert_eviction(session);
     }
 
@@ -353,10 +354,10 @@ impl EvictionPolicy {
     /// repeatedly but never evicted would count many times, and speed up the evictions of its
     /// scope.
     fn revert_eviction(&mut self, session: SessionId) {
-        let Some(ProposedEviction { missing, gate }) = self.under_way.remove(&session) else {
+        let Some(ProposedEviction { expired, gate }) = self.under_way.remove(&session) else {
             return;
         };
-        let weight = missing.weight();
+        let weight = expired.weight();
         self.ordinary.give_back(weight);
         for (scope, weight) in &gate.scopes {
             if let Some(preserved) = self.preserved_scopes.get_mut(scope) {
@@ -369,7 +370,7 @@ impl EvictionPolicy {
         if gate.single {
             self.small_losses.take_back(weight);
         }
-        self.update_losses(&missing, |losses, count| {
+        self.update_losses(&expired, |losses, count| {
             losses.under_way -= count;
             if gate.counted {
                 losses.removed.take_back(count);
@@ -378,74 +379,75 @@ impl EvictionPolicy {
     }
 
     /// Iterates over the sessions that wait for eviction, in order, starting after the given one.
-    pub fn held_after(&self, after: Option<SessionId>) -> impl Iterator<Item = SessionId> + '_ {
+    pub fn pending_after(&self, after: Option<SessionId>) -> impl Iterator<Item = SessionId> + '_ {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = after.map_or(Unbounded, Excluded);
-        self.held.range((from, Unbounded)).map(|(session, _)| *session)
+        self.pending.range((from, Unbounded)).map(|(session, _)| *session)
     }
 
     /// Returns whether this leader itself found the session expired.
     pub fn is_overdue(&self, session: SessionId) -> bool {
-        self.held.get(&session).is_some_and(|held| !held.expected)
+        self.pending.get(&session).is_some_and(|pending| !pending.inherited)
     }
 
-    fn hold(&mut self, held: PendingEviction) {
-        let session = held.missing.session;
-        match held.fault_of.and_then(|node| self.faults.get_mut(&node)) {
+    fn add_pending(&mut self, pending: PendingEviction) {
+        let session = pending.expired.session;
+        match pending.fault_of.and_then(|node| self.faults.get_mut(&node)) {
             Some(fault) => {
                 fault.sessions += 1;
-                fault.instances += held.missing.instances();
+                fault.instances += pending.expired.instances();
             }
-            None => self.update_losses(&held.missing, |losses, count| losses.overdue += count),
+            None => self.update_losses(&pending.expired, |losses, count| losses.overdue += count),
         }
-        if !held.expected {
-            self.waiting.add(session, group_of(&held));
+        if !pending.inherited {
+            self.waiting.add(session, group_of(&pending));
         }
-        self.apps_to_check.extend(held.missing.instances_by_app.iter().map(|(app, _)| app.clone()));
-        self.held.insert(session, held);
+        self.apps_to_check
+            .extend(pending.expired.instances_by_app.iter().map(|(app, _)| app.clone()));
+        self.pending.insert(session, pending);
     }
 
-    fn drop_held(&mut self, session: SessionId) -> Option<PendingEviction> {
-        let held = self.held.remove(&session)?;
+    fn remove_pending(&mut self, session: SessionId) -> Option<PendingEviction> {
+        let pending = self.pending.remove(&session)?;
         self.waiting.remove(session);
-        match held.fault_of.and_then(|node| self.faults.get_mut(&node)) {
+        match pending.fault_of.and_then(|node| self.faults.get_mut(&node)) {
             Some(fault) => {
                 fault.sessions -= 1;
-                fault.instances -= held.missing.instances();
+                fault.instances -= pending.expired.instances();
             }
-            None => self.update_losses(&held.missing, |losses, count| losses.overdue -= count),
+            None => self.update_losses(&pending.expired, |losses, count| losses.overdue -= count),
         }
-        Some(held)
+        Some(pending)
     }
 
     /// Updates the losses of the registry and of each app of a session.
-    fn update_losses(&mut self, missing: &ExpiredSession, count: impl Fn(&mut Losses, u64)) {
-        count(&mut self.of_all, missing.instances());
+    fn update_losses(&mut self, expired: &ExpiredSession, count: impl Fn(&mut Losses, u64)) {
+        count(&mut self.of_all, expired.instances());
         let window_ms = self.settings.window_ms;
-        let mut of = |app: Option<&AppName>, instances| {
+        let mut update = |app: Option<&AppName>, instances| {
             let losses = self.of_apps.entry(app.cloned()).or_insert_with(|| Losses::new(window_ms));
             count(losses, instances);
         };
-        if missing.instances_by_app.is_empty() {
-            of(None, 1);
+        if expired.instances_by_app.is_empty() {
+            update(None, 1);
         }
-        for (app, instances) in &missing.instances_by_app {
-            of(Some(app), *instances);
+        for (app, instances) in &expired.instances_by_app {
+            update(Some(app), *instances);
         }
     }
 
     // Methods for scopes in self-preservation.
 
     /// Returns the scopes that enter or leave self-preservation now.
-    pub fn judge(&mut self, sizes: &impl InstanceCounts, now: u64) -> Vec<Transition> {
+    pub fn update_scopes(&mut self, sizes: &impl InstanceCounts, now: u64) -> Vec<Transition> {
         self.of_all.removed.pass(now);
-        let mut turns = self.enter(sizes, now);
+        let mut transitions = self.enter(sizes, now);
         if now >= self.exit_checked_at + EXIT_CHECK_EVERY_MS {
             self.exit_checked_at = now;
             self.pass(now);
-            turns.extend(self.leave(sizes, now));
+            transitions.extend(self.leave(sizes, now));
         }
-        turns
+        transitions
     }
 
     /// Drops losses that are older than the window.
@@ -462,20 +464,23 @@ impl EvictionPolicy {
         let apps = apps_to_check.into_iter().map(Scope::App);
         let nodes: Vec<_> = self.faults.keys().map(|node| Scope::Node(*node)).collect();
         let scopes = [Scope::All].into_iter().chain(apps).chain(nodes);
-        let mut turns = Vec::new();
+        let mut transitions = Vec::new();
         for scope in scopes {
-            if !self.preserved_scopes.contains_key(&scope) && self.is_too_much(&scope, sizes) {
+            if !self.preserved_scopes.contains_key(&scope) && self.exceeds_threshold(&scope, sizes)
+            {
                 let loss = Loss { peak: self.weight(&scope), ..self.loss(&scope, sizes) };
-                self.preserved_scopes
-                    .insert(scope.clone(), ScopeInSelfPreservation::new(loss.peak, loss.of, now));
-                turns.push(Transition::Entered(scope, loss));
+                self.preserved_scopes.insert(
+                    scope.clone(),
+                    ScopeInSelfPreservation::new(loss.peak, loss.total, now),
+                );
+                transitions.push(Transition::Entered(scope, loss));
             }
         }
-        turns
+        transitions
     }
 
-    fn is_too_much(&self, scope: &Scope, sizes: &impl InstanceCounts) -> bool {
-        if self.is_released(scope) {
+    fn exceeds_threshold(&self, scope: &Scope, sizes: &impl InstanceCounts) -> bool {
+        if self.is_eviction_allowed(scope) {
             return false;
         }
         let (lost, min_instances) = (self.lost(scope), self.min_instances(scope));
@@ -483,24 +488,26 @@ impl EvictionPolicy {
             // While the whole registry is in self-preservation, an app need not enter it
             // separately.
             Some(_) if self.preserved_scopes.contains_key(&Scope::All) => false,
-            Some(percent) => lost > min_instances && lost * 100 > percent * self.of(scope, sizes),
+            Some(percent) => {
+                lost > min_instances && lost * 100 > percent * self.total(scope, sizes)
+            }
             None => lost > min_instances,
         }
     }
 
     fn leave(&mut self, sizes: &impl InstanceCounts, now: u64) -> Vec<Transition> {
         let scopes: Vec<_> = self.preserved_scopes.keys().cloned().collect();
-        let mut turns = Vec::new();
+        let mut transitions = Vec::new();
         for scope in scopes {
             if let Some(reason) = self.exit_reason(&scope, sizes, now) {
                 self.preserved_scopes.remove(&scope);
-                turns.push(Transition::Left(scope, reason));
+                transitions.push(Transition::Left(scope, reason));
             }
         }
-        if turns.iter().any(|turn| matches!(turn, Transition::Left(Scope::All, _))) {
+        if transitions.iter().any(|change| matches!(change, Transition::Left(Scope::All, _))) {
             self.apps_to_check.extend(self.of_apps.keys().flatten().cloned());
         }
-        turns
+        transitions
     }
 
     fn exit_reason(
@@ -509,17 +516,17 @@ impl EvictionPolicy {
         sizes: &impl InstanceCounts,
         now: u64,
     ) -> Option<SelfPreservationEnd> {
-        if self.is_released(scope) {
+        if self.is_eviction_allowed(scope) {
             return Some(SelfPreservationEnd::Released);
         }
         let (lost, weight) = (self.lost(scope), self.weight(scope));
-        let (of, half_exempt) = (self.of(scope, sizes), self.min_instances(scope) / 2);
+        let (total, half_exempt) = (self.total(scope, sizes), self.min_instances(scope) / 2);
         let percent = self.threshold_percent(scope).unwrap_or(0);
         let back_and_empty = self.is_back_and_empty(scope);
         let preserved = self.preserved_scopes.get_mut(scope)?;
         preserved.peak = preserved.peak.max(preserved.removed + weight);
-        preserved.of = preserved.of.max(of);
-        if lost > half_exempt && lost * 200 > percent * preserved.of {
+        preserved.total = preserved.total.max(total);
+        if lost > half_exempt && lost * 200 > percent * preserved.total {
             preserved.quiet_since = None;
             return None;
         }
@@ -576,7 +583,7 @@ impl EvictionPolicy {
         }
     }
 
-    fn of(&self, scope: &Scope, sizes: &impl InstanceCounts) -> u64 {
+    fn total(&self, scope: &Scope, sizes: &impl InstanceCounts) -> u64 {
         match scope {
             Scope::All | Scope::Node(_) => self.of_all.out_of(sizes.instances()),
             Scope::App(app) => {
@@ -594,9 +601,9 @@ impl EvictionPolicy {
     pub fn loss(&self, scope: &Scope, sizes: &impl InstanceCounts) -> Loss {
         let preserved = self.preserved_scopes.get(scope);
         Loss {
-            missing: self.weight(scope),
+            expired: self.weight(scope),
             peak: preserved.map_or(0, |preserved| preserved.peak),
-            of: self.of(scope, sizes).max(preserved.map_or(0, |preserved| preserved.of)),
+            total: self.total(scope, sizes).max(preserved.map_or(0, |preserved| preserved.total)),
         }
     }
 
@@ -609,17 +616,18 @@ impl EvictionPolicy {
 
     /// Chooses as many sessions to evict as the rate limits allow, round-robin from the [`Group`]s
     /// so that a large app cannot delay a small one. The caller reports the outcome of each
-    /// eviction with [`Self::gone`], [`Self::heard_in_time`] or [`Self::not_proposed`].
-    pub fn release(&mut self, rng: &mut Rng, now: u64) -> Vec<SessionId> {
+    /// eviction with [`Self::on_ended`], [`Self::on_renewed_before_proposal`] or
+    /// [`Self::on_not_proposed`].
+    pub fn choose_evictions(&mut self, rng: &mut Rng, now: u64) -> Vec<SessionId> {
         self.fill(now);
-        let may_go = |group: &Group| self.may_go(group);
-        let mut groups = self.waiting.random_groups(rng, GROUPS_PER_TURN, may_go);
-        let (mut released, mut turn) = (Vec::new(), 0);
-        while !groups.is_empty() && released.len() < SESSIONS_PER_TURN && self.ordinary.holds(1) {
+        let may_evict = |group: &Group| self.may_evict(group);
+        let mut groups = self.waiting.random_groups(rng, GROUPS_PER_TURN, may_evict);
+        let (mut chosen, mut turn) = (Vec::new(), 0);
+        while !groups.is_empty() && chosen.len() < SESSIONS_PER_TURN && self.ordinary.holds(1) {
             turn %= groups.len();
             match self.waiting.random_session(&groups[turn], rng) {
                 Some(session) if self.try_evict(session, now) => {
-                    released.push(session);
+                    chosen.push(session);
                     turn += 1;
                 }
                 Some(_) | None => {
@@ -627,12 +635,12 @@ impl EvictionPolicy {
                 }
             }
         }
-        released
+        chosen
     }
 
     /// Returns false if the rates certainly allow no eviction from this group now. This saves
     /// examining its sessions, which may be many.
-    fn may_go(&self, group: &Group) -> bool {
+    fn may_evict(&self, group: &Group) -> bool {
         let holds_one = |scope: &Scope| {
             self.preserved_scopes.get(scope).is_none_or(|preserved| preserved.bucket.holds(1))
         };
@@ -652,9 +660,9 @@ impl EvictionPolicy {
 
     /// Advances the rate limits to `now` without adding tokens. Call while evictions are
     /// impossible; otherwise the tokens would accumulate, and a burst of evictions would follow.
-    pub fn wait(&mut self, now: u64) {
-        self.ordinary.wait(now);
-        self.preserved_scopes.values_mut().for_each(|preserved| preserved.bucket.wait(now));
+    pub fn skip_refill(&mut self, now: u64) {
+        self.ordinary.skip_refill(now);
+        self.preserved_scopes.values_mut().for_each(|preserved| preserved.bucket.skip_refill(now));
     }
 
     fn fill(&mut self, now: u64) {
@@ -671,21 +679,21 @@ impl EvictionPolicy {
 
     /// Chooses a session for eviction if the rates of all its scopes allow that.
     fn try_evict(&mut self, session: SessionId, now: u64) -> bool {
-        let Some(held) = self.held.get(&session) else { return false };
-        let Some(gate) = self.gate(held) else { return false };
+        let Some(pending) = self.pending.get(&session) else { return false };
+        let Some(gate) = self.gate(pending) else { return false };
         let allows = |(scope, weight): &(Scope, u64)| {
             self.preserved_scopes.get(scope).is_none_or(|preserved| preserved.bucket.holds(*weight))
         };
         if !gate.scopes.iter().all(allows) {
             return false;
         }
-        let Some(held) = self.drop_held(session) else { return false };
-        self.pay(gate, held.missing, now);
+        let Some(pending) = self.remove_pending(session) else { return false };
+        self.pay(gate, pending.expired, now);
         true
     }
 
-    fn pay(&mut self, gate: Gate, missing: ExpiredSession, now: u64) {
-        let weight = missing.weight();
+    fn pay(&mut self, gate: Gate, expired: ExpiredSession, now: u64) {
+        let weight = expired.weight();
         self.ordinary.take(weight);
         for (scope, weight) in &gate.scopes {
             if let Some(preserved) = self.preserved_scopes.get_mut(scope) {
@@ -696,18 +704,18 @@ impl EvictionPolicy {
         if gate.single {
             self.small_losses.add(now, weight);
         }
-        self.update_losses(&missing, |losses, count| {
+        self.update_losses(&expired, |losses, count| {
             losses.under_way += count;
             if gate.counted {
                 losses.removed.add(now, count);
             }
         });
-        self.under_way.insert(missing.session, ProposedEviction { missing, gate });
+        self.under_way.insert(expired.session, ProposedEviction { expired, gate });
     }
 
     /// Returns the limits on the eviction of a session, or `None` if an operator suspended it.
-    fn gate(&self, held: &PendingEviction) -> Option<Gate> {
-        let modes = || held.missing.apps().map(|app| self.override_mode(app));
+    fn gate(&self, pending: &PendingEviction) -> Option<Gate> {
+        let modes = || pending.expired.apps().map(|app| self.override_mode(app));
         if modes().any(|override_mode| override_mode == Some(EvictionMode::Suspend)) {
             return None;
         }
@@ -715,18 +723,18 @@ impl EvictionPolicy {
             return Some(Gate::default());
         }
         let mut scopes = Vec::new();
-        for (app, count) in &held.missing.instances_by_app {
+        for (app, count) in &pending.expired.instances_by_app {
             scopes.push((Scope::App(app.clone()), *count));
         }
-        if let Some(node) = held.fault_of {
-            scopes.push((Scope::Node(node), held.missing.weight()));
+        if let Some(node) = pending.fault_of {
+            scopes.push((Scope::Node(node), pending.expired.weight()));
         }
         scopes.retain(|(scope, _)| self.preserved_scopes.contains_key(scope));
         let all_self_preservation =
-            self.preserved_scopes.contains_key(&Scope::All) && held.fault_of.is_none();
-        let single = all_self_preservation && self.is_single(held);
+            self.preserved_scopes.contains_key(&Scope::All) && pending.fault_of.is_none();
+        let single = all_self_preservation && self.is_single(pending);
         if all_self_preservation && !single {
-            scopes.push((Scope::All, held.missing.weight()));
+            scopes.push((Scope::All, pending.expired.weight()));
         }
         Some(Gate { scopes, single, counted: true })
     }
@@ -734,13 +742,13 @@ impl EvictionPolicy {
     /// Returns whether a session may bypass the self-preservation of the whole registry. It may if
     /// each of its apps has lost only a few instances, and the limit on such evictions per window
     /// is not reached.
-    fn is_single(&self, held: &PendingEviction) -> bool {
+    fn is_single(&self, pending: &PendingEviction) -> bool {
         let is_small = |app: Option<&AppName>| {
             let lost = self.of_apps.get(&app.cloned()).map_or(0, Losses::lost);
             lost <= self.settings.min_instances
         };
-        held.missing.apps().all(is_small)
-            && self.small_losses.sum() + held.missing.weight()
+        pending.expired.apps().all(is_small)
+            && self.small_losses.sum() + pending.expired.weight()
                 <= self.settings.min_instances_of_all()
     }
 
@@ -748,56 +756,58 @@ impl EvictionPolicy {
     /// session should be marked as suspect if its eviction is slowed down or suspended; no other
     /// session should be. `known` looks a session up in the state, and returns the revision of its
     /// last registration or update, and whether it is marked.
-    pub fn marks(
+    pub fn suspect_changes(
         &mut self,
         limit: usize,
         known: impl Fn(SessionId) -> Option<(Revision, bool)>,
     ) -> Vec<SuspectChange> {
-        let mut marks = BTreeMap::new();
-        for _ in 0..self.marks_to_check.len().min(EXAMINED_PER_TURN) {
-            if marks.len() >= limit {
+        let mut changes = BTreeMap::new();
+        for _ in 0..self.suspects_to_check.len().min(EXAMINED_PER_TURN) {
+            if changes.len() >= limit {
                 break;
             }
-            let Some(session) = self.marks_to_check.pop_front() else { break };
+            let Some(session) = self.suspects_to_check.pop_front() else { break };
             let Some((touched, marked)) = known(session) else { continue };
-            let change = match self.held.get(&session) {
+            let change = match self.pending.get(&session) {
                 Some(_) if marked => continue,
-                Some(held) if self.gate(held).is_some_and(|gate| gate.scopes.is_empty()) => {
-                    self.marks_to_check.push_back(session);
+                Some(pending) if self.gate(pending).is_some_and(|gate| gate.scopes.is_empty()) => {
+                    self.suspects_to_check.push_back(session);
                     continue;
                 }
-                Some(held) => {
-                    SuspectChange { session, touched: held.missing.touched, suspect: true }
+                Some(pending) => {
+                    SuspectChange { session, touched: pending.expired.touched, suspect: true }
                 }
                 None if !marked || self.under_way.contains_key(&session) => continue,
                 None => SuspectChange { session, touched, suspect: false },
             };
-            marks.insert(session, change);
+            changes.insert(session, change);
         }
-        marks.into_values().collect()
+        changes.into_values().collect()
     }
 
-    /// Queues sessions so that the next calls of [`Self::marks`] check their suspect marks.
-    pub fn check_marks(&mut self, sessions: impl IntoIterator<Item = SessionId>) {
-        self.marks_to_check.extend(sessions);
+    /// Queues sessions so that the next calls of [`Self::suspect_changes`] check their suspect
+    /// marks.
+    pub fn recheck_suspects(&mut self, sessions: impl IntoIterator<Item = SessionId>) {
+        self.suspects_to_check.extend(sessions);
     }
 
-    /// Returns whether no session is waiting for [`Self::marks`] to check its suspect mark.
-    pub fn are_marks_checked(&self) -> bool {
-        self.marks_to_check.is_empty()
+    /// Returns whether no session is waiting for [`Self::suspect_changes`] to check its suspect
+    /// mark.
+    pub fn are_suspects_checked(&self) -> bool {
+        self.suspects_to_check.is_empty()
     }
 
     /// Returns the number of sessions that wait for eviction, including those that earlier leaders
     /// marked as suspect.
     pub fn len(&self) -> usize {
-        self.held.len()
+        self.pending.len()
     }
 }
 
 impl ScopeInSelfPreservation {
-    fn new(peak: u64, of: u64, now: u64) -> Self {
+    fn new(peak: u64, total: u64, now: u64) -> Self {
         let bucket = Bucket::new(now);
-        Self { peak, of, removed: 0, recovered: 0, quiet_since: None, bucket }
+        Self { peak, total, removed: 0, recovered: 0, quiet_since: None, bucket }
     }
 }
 
@@ -814,15 +824,15 @@ struct Gate {
     counted: bool,
 }
 
-fn group_of(held: &PendingEviction) -> Group {
-    Group { app: held.missing.first_app(), fault_of: held.fault_of }
+fn group_of(pending: &PendingEviction) -> Group {
+    Group { app: pending.expired.first_app(), fault_of: pending.fault_of }
 }
 
 /// Iterates over all scopes that a session belongs to.
-fn scopes_of(held: &PendingEviction) -> impl Iterator<Item = Scope> {
-    let apps = held.missing.instances_by_app.iter().map(|(app, _)| Scope::App(app.clone()));
-    let node = held.fault_of.map(Scope::Node);
-    let all = held.fault_of.is_none().then_some(Scope::All);
+fn scopes_of(pending: &PendingEviction) -> impl Iterator<Item = Scope> {
+    let apps = pending.expired.instances_by_app.iter().map(|(app, _)| Scope::App(app.clone()));
+    let node = pending.fault_of.map(Scope::Node);
+    let all = pending.fault_of.is_none().then_some(Scope::All);
     apps.chain(node).chain(all)
 }
 

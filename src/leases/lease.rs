@@ -39,10 +39,10 @@ const VIA_SHIFT: u32 = 56;
 const HEARD: u64 = (1 << VIA_SHIFT) - 1;
 
 /// Value of `Lease::scheduled` while the lease is not in the timer wheel.
-pub const NOWHERE: u64 = u64::MAX;
+pub const UNSCHEDULED: u64 = u64::MAX;
 
-/// Value of `Lease::mark` until the client sends a version number with a heartbeat.
-const NO_MARK: i64 = i64::MIN;
+/// Value of `Lease::heartbeat_version` until the client sends a version number with a heartbeat.
+const NO_HEARTBEAT_VERSION: i64 = i64::MIN;
 
 /// Node that received a heartbeat, as a small number assigned by the lease table; 0 is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,9 +124,9 @@ pub struct Lease {
     /// checked and while an eviction mark is removed, so that neither races with a registration.
     touched: Mutex<Touched>,
     /// The last number that the client sent with a heartbeat (Sentinel's `heartbeatVersion`), or
-    /// [`NO_MARK`].
-    mark: AtomicI64,
-    /// Wheel slot in which the lease is examined next, or [`NOWHERE`].
+    /// [`NO_HEARTBEAT_VERSION`].
+    heartbeat_version: AtomicI64,
+    /// Wheel slot in which the lease is examined next, or [`UNSCHEDULED`].
     scheduled: AtomicU64,
 }
 
@@ -157,53 +157,53 @@ fn short(ttl_ms: u64) -> u32 {
 
 /// Result of comparing a lease's deadline with the current time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judgement {
-    Lives {
+pub enum DeadlineCheck {
+    Alive {
         deadline: u64,
     },
     /// The deadline of the lease passed.
-    Late {
+    Expired {
         touched: Revision,
         heard: u64,
         via: Via,
     },
     /// The session is marked for eviction.
-    Ending,
+    Marked,
 }
 
 /// Outcome of marking a lease for eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Marked {
+pub enum LeaseMarkOutcome {
     /// This call has marked the session.
-    Due(Due),
+    Marked(MarkedSession),
     /// The session was not marked, because a heartbeat, registration or update moved its deadline.
-    Lives { deadline: u64 },
+    Alive { deadline: u64 },
     /// An earlier call has marked the session.
-    Before,
+    AlreadyMarked,
 }
 
 /// Session marked for eviction, with the values that go into the `Evict` command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Due {
+pub struct MarkedSession {
     pub session: SessionId,
     pub touched: Revision,
     pub silent_ms: u64,
     /// Value of the lease's word before it was marked. [`Lease::unmark`] restores this value if the
     /// eviction was certainly not appended to the log.
-    judged: Word,
+    unmarked: Word,
 }
 
-impl Due {
+impl MarkedSession {
     /// Returns the time of the last heartbeat.
     #[cfg(test)]
     pub fn heard(&self) -> u64 {
-        self.judged.heard()
+        self.unmarked.heard()
     }
 }
 
-impl From<Due> for Eviction {
-    fn from(due: Due) -> Self {
-        Self { session: due.session, touched: due.touched, silent_ms: due.silent_ms }
+impl From<MarkedSession> for Eviction {
+    fn from(marked: MarkedSession) -> Self {
+        Self { session: marked.session, touched: marked.touched, silent_ms: marked.silent_ms }
     }
 }
 
@@ -215,8 +215,8 @@ impl Lease {
             word: AtomicU64::new(Word(0).heard_at(heard).0),
             ttl_ms: AtomicU32::new(short(ttl_ms)),
             touched: Mutex::new(Touched::at(touched)),
-            mark: AtomicI64::new(NO_MARK),
-            scheduled: AtomicU64::new(NOWHERE),
+            heartbeat_version: AtomicI64::new(NO_HEARTBEAT_VERSION),
+            scheduled: AtomicU64::new(UNSCHEDULED),
         }
     }
 
@@ -238,14 +238,14 @@ impl Lease {
     }
 
     /// Renews the lease unless it is marked for eviction. Returns the registered TTL.
-    pub fn renew(&self, mark: Option<i64>, via: Via, now: u64) -> Option<u64> {
+    pub fn renew(&self, heartbeat_version: Option<i64>, via: Via, now: u64) -> Option<u64> {
         let heartbeat = |word| {
             let word = Word(word);
             (!word.is_ending()).then(|| word.heard_at(now).by(via).0)
         };
         self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, heartbeat).ok()?;
-        if let Some(mark) = mark {
-            self.mark.store(mark, Ordering::Relaxed);
+        if let Some(heartbeat_version) = heartbeat_version {
+            self.heartbeat_version.store(heartbeat_version, Ordering::Relaxed);
         }
         Some(self.ttl_ms.load(Ordering::Relaxed).into())
     }
@@ -298,66 +298,80 @@ impl Lease {
     }
 
     /// Compares the deadline with `now`. An expired lease can still be renewed.
-    pub fn look(&self, now: u64, scale: ScalePercent) -> Judgement {
+    pub fn check_deadline(&self, now: u64, scale: ScalePercent) -> DeadlineCheck {
         let touched = self.touched.lock();
         let word = self.word();
         let deadline = self.deadline_of(word, scale);
         if word.is_ending() {
-            Judgement::Ending
+            DeadlineCheck::Marked
         } else if deadline <= now {
-            Judgement::Late { touched: touched.revision(), heard: word.heard(), via: word.via() }
+            DeadlineCheck::Expired {
+                touched: touched.revision(),
+                heard: word.heard(),
+                via: word.via(),
+            }
         } else {
-            Judgement::Lives { deadline }
+            DeadlineCheck::Alive { deadline }
         }
     }
 
     /// Marks the lease for eviction if its deadline passed.
-    pub fn end(&self, now: u64, scale: ScalePercent) -> Marked {
+    pub fn mark_for_eviction(&self, now: u64, scale: ScalePercent) -> LeaseMarkOutcome {
         let touched = self.touched.lock();
-        let judged = self.word();
-        if judged.is_ending() {
-            return Marked::Before;
+        let unmarked = self.word();
+        if unmarked.is_ending() {
+            return LeaseMarkOutcome::AlreadyMarked;
         }
-        let deadline = self.deadline_of(judged, scale);
+        let deadline = self.deadline_of(unmarked, scale);
         if now < deadline {
-            return Marked::Lives { deadline };
+            return LeaseMarkOutcome::Alive { deadline };
         }
         let marked = self.word.compare_exchange(
-            judged.0,
-            judged.ending().0,
+            unmarked.0,
+            unmarked.ending().0,
             Ordering::AcqRel,
             Ordering::Acquire,
         );
         match marked {
             Ok(_) => {
-                let silent_ms = now.saturating_sub(judged.heard());
+                let silent_ms = now.saturating_sub(unmarked.heard());
                 let touched = touched.revision();
-                Marked::Due(Due { session: self.session, touched, silent_ms, judged })
+                LeaseMarkOutcome::Marked(MarkedSession {
+                    session: self.session,
+                    touched,
+                    silent_ms,
+                    unmarked,
+                })
             }
             // Only a heartbeat can have changed the word, because all other changes wait for the
             // lock that this function holds.
-            Err(renewed) => Marked::Lives { deadline: self.deadline_of(Word(renewed), scale) },
+            Err(renewed) => {
+                LeaseMarkOutcome::Alive { deadline: self.deadline_of(Word(renewed), scale) }
+            }
         }
     }
 
-    /// Removes the eviction mark that was set with `due`. Returns the deadline, or `None` if the
+    /// Removes the eviction mark that was set with `marked`. Returns the deadline, or `None` if the
     /// lease has a later mark or none.
-    pub fn unmark(&self, due: &Due, scale: ScalePercent) -> Option<u64> {
+    pub fn unmark(&self, marked: &MarkedSession, scale: ScalePercent) -> Option<u64> {
         let touched = self.touched.lock();
-        if touched.revision() != due.touched {
+        if touched.revision() != marked.touched {
             return None;
         }
-        let marked = due.judged.ending().0;
+        let marked_word = marked.unmarked.ending().0;
         self.word
-            .compare_exchange(marked, due.judged.0, Ordering::AcqRel, Ordering::Acquire)
+            .compare_exchange(marked_word, marked.unmarked.0, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
-            .then(|| self.deadline_of(due.judged, scale))
+            .then(|| self.deadline_of(marked.unmarked, scale))
     }
 
     /// Returns the time of the last heartbeat, and the last number that the client sent with one.
     pub fn last_heard(&self) -> (u64, Option<i64>) {
-        let mark = self.mark.load(Ordering::Relaxed);
-        (self.word().heard(), (mark != NO_MARK).then_some(mark))
+        let heartbeat_version = self.heartbeat_version.load(Ordering::Relaxed);
+        (
+            self.word().heard(),
+            (heartbeat_version != NO_HEARTBEAT_VERSION).then_some(heartbeat_version),
+        )
     }
 
     /// Returns the node that received the last heartbeat.
@@ -383,10 +397,12 @@ impl Lease {
 
     /// Takes the lease out of `slot`. Returns false if it is scheduled for another one.
     pub fn take_out(&self, slot: u64) -> bool {
-        self.scheduled.compare_exchange(slot, NOWHERE, Ordering::AcqRel, Ordering::Acquire).is_ok()
+        self.scheduled
+            .compare_exchange(slot, UNSCHEDULED, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
     }
 
-    /// Returns the wheel slot in which the lease is examined next, or [`NOWHERE`].
+    /// Returns the wheel slot in which the lease is examined next, or [`UNSCHEDULED`].
     pub fn scheduled(&self) -> u64 {
         self.scheduled.load(Ordering::Acquire)
     }
@@ -394,7 +410,7 @@ impl Lease {
     /// Retires the lease of a session that ended: its entry in the wheel no longer counts, and no
     /// heartbeat can renew it by its cached position.
     pub fn withdraw(&self) {
-        self.scheduled.store(NOWHERE, Ordering::Release);
+        self.scheduled.store(UNSCHEDULED, Ordering::Release);
         self.word.fetch_or(ENDING, Ordering::AcqRel);
     }
 }

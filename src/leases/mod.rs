@@ -46,8 +46,8 @@ use shared_ids::SharedIds;
 #[cfg(test)]
 pub(crate) use table::PARTS;
 pub use table::{
-    Due, Ended, ExpiredLease, LateCount, LeasePosition, LeaseState, LeaseTable, NotRenewed,
-    RenewedByName, SLOT_MS,
+    ExpiredLease, LateCount, LeasePosition, LeaseState, LeaseTable, MarkOutcome, MarkedSession,
+    NotRenewed, RenewedByName, SLOT_MS,
 };
 
 /// Number of sessions that are added to a new lease table before other tasks may run. Adding them
@@ -133,7 +133,7 @@ impl Leases {
         let mut sessions = version.catalog.sessions();
         while still_leads() {
             if fill(&table, sessions.by_ref().take(SESSIONS_PER_FILL)) < SESSIONS_PER_FILL {
-                table.opened();
+                table.finish_filling();
                 return Some(table);
             }
             yield_now().await;
@@ -152,7 +152,7 @@ impl Leases {
         let _no_apply_meanwhile = self.opening.lock();
         let version = published.load();
         let heard = self.clock.now() + lease_ms;
-        let table = Arc::new(LeaseTable::opening(term, heard, version.revision()));
+        let table = Arc::new(LeaseTable::start_filling(term, heard, version.revision()));
         *self.ring_epochs.lock() = Some(RingEpochs::open(&version.catalog));
         self.take_ttl_scale(&table, &version.catalog);
         self.table.store(Some(table.clone()));
@@ -236,7 +236,7 @@ pub(crate) fn fill<'a>(
 ) -> usize {
     let fill = |(id, session): (SessionId, &Session)| {
         if table.fill(id, session.ttl_ms(), session.touched) {
-            table.name(id, session, None);
+            table.index_by_name(id, session, None);
         }
     };
     sessions.map(fill).count()
@@ -267,7 +267,11 @@ impl Observer for Leases {
                             // The catalogue lacks the session if a later change in this batch ended
                             // it.
                             if let Some(session) = version.catalog.session(began.session) {
-                                table.name(began.session, session, Some(began.incarnation));
+                                table.index_by_name(
+                                    began.session,
+                                    session,
+                                    Some(began.incarnation),
+                                );
                             }
                         }
                         Event::InstanceDeleted { key, last, .. } => {

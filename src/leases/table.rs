@@ -11,8 +11,8 @@
 //! Deadlines are kept in a lazy timer wheel: a heartbeat does not move its lease. A lease is
 //! examined when the slot of its last known deadline comes due, or after [`SCHEDULED_AHEAD_MS`] if
 //! that is earlier. If it was renewed, it is scheduled again. An expired lease leaves the wheel as
-//! [`ExpiredLease`]: it can still be renewed, and the caller decides when to [`LeaseTable::end`]
-//! it, which checks the deadline once more.
+//! [`ExpiredLease`]: it can still be renewed, and the caller decides when to
+//! [`LeaseTable::mark_for_eviction`] it, which checks the deadline once more.
 //!
 //! The table of a new leader is filled step by step while apply and heartbeats already use it.
 //! Until the table is complete, each part remembers the sessions that ended, so that filling does
@@ -28,8 +28,8 @@ use roster_registry::catalog::Session;
 use roster_registry::names::{Incarnation, InstanceKey, NodeId, Revision, SessionId};
 
 use super::batch_cache::BatchCache;
-pub use super::lease::Due;
-use super::lease::{Judgement, Lease, Marked, NOWHERE, ScalePercent, Via};
+pub use super::lease::MarkedSession;
+use super::lease::{DeadlineCheck, Lease, LeaseMarkOutcome, ScalePercent, UNSCHEDULED, Via};
 use super::name_index::NameIndex;
 use super::stable_vec::StableVec;
 
@@ -55,9 +55,9 @@ const LEASES_PER_CHUNK: usize = 64;
 
 /// Session whose deadline has passed, but which can still be renewed. The table has taken its lease
 /// out of the timer wheel. The lease returns to the wheel after [`LeaseTable::put_back`], after a
-/// registration or update, or when [`LeaseTable::end`] or [`LeaseTable::look`] finds that it was
-/// renewed. After that, the table may report the session as expired again, even while the caller
-/// still holds the first report.
+/// registration or update, or when [`LeaseTable::mark_for_eviction`] or [`LeaseTable::recheck`]
+/// finds that it was renewed. After that, the table may report the session as expired again, even
+/// while the caller still holds the first report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiredLease {
     pub session: SessionId,
@@ -71,12 +71,12 @@ pub struct ExpiredLease {
 
 /// Outcome of marking a session for eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum MarkOutcome {
     /// The session is marked now, and no heartbeat renews it any more. The caller must propose its
     /// eviction.
-    Due(Due),
+    Marked(MarkedSession),
     /// The session was renewed or touched, and is in the timer wheel again.
-    Lives,
+    Alive,
     /// The session is unknown, or was marked before.
     Gone,
 }
@@ -87,7 +87,7 @@ pub enum LeaseState {
     /// The session is still expired.
     Expired(ExpiredLease),
     /// The session was renewed or touched, and is in the timer wheel again.
-    Lives,
+    Alive,
     /// The session is unknown, or marked for eviction.
     Gone,
 }
@@ -105,7 +105,7 @@ pub struct LastHeard {
     /// Time since that heartbeat, in milliseconds; since the table was opened if this leader has
     /// received none.
     pub ago_ms: u64,
-    pub mark: Option<i64>,
+    pub heartbeat_version: Option<i64>,
     /// True if the session is alive only because other processes send heartbeats on its behalf: its
     /// own last heartbeat is older than its TTL, or unknown to this leader.
     pub is_observed: bool,
@@ -175,7 +175,7 @@ impl LateCount {
 pub struct LeaseTable {
     term: u64,
     /// Sessions that existed when the table was opened get this time as their last heartbeat; see
-    /// [`LeaseTable::opening`]. No session gets an earlier one.
+    /// [`LeaseTable::start_filling`]. No session gets an earlier one.
     heard_at_least: u64,
     /// Revision of the state that the table reflects: at first the one that it is filled from, then
     /// the last one that apply reported.
@@ -373,8 +373,8 @@ impl LeaseTable {
     }
 
     /// Returns a table to be filled with the sessions that exist at `revision`, each with its last
-    /// heartbeat at `heard`. Filling ends with [`LeaseTable::opened`].
-    pub fn opening(term: u64, heard: u64, revision: Revision) -> Self {
+    /// heartbeat at `heard`. Filling ends with [`LeaseTable::finish_filling`].
+    pub fn start_filling(term: u64, heard: u64, revision: Revision) -> Self {
         let parts = (0..PARTS)
             .map(|_| RwLock::new(Part { ended: Some(HashSet::new()), ..Part::default() }));
         let (parts, revision) = (parts.collect(), AtomicU64::new(revision.0));
@@ -403,12 +403,13 @@ impl LeaseTable {
 
     /// Returns the TTL that is enforced for a session registered with `ttl_ms`, by applying the
     /// current TTL scale.
-    pub fn counted(&self, ttl_ms: u64) -> u64 {
+    pub fn enforced_ttl(&self, ttl_ms: u64) -> u64 {
         self.scale().of(ttl_ms)
     }
 
     /// Adds a session that existed when the leadership began, unless it is known already or has
-    /// ended. Returns whether it is in the table now. Adds nothing after [`LeaseTable::opened`].
+    /// ended. Returns whether it is in the table now. Adds nothing after
+    /// [`LeaseTable::finish_filling`].
     pub fn fill(&self, session: SessionId, ttl_ms: u64, touched: Revision) -> bool {
         let mut part = self.part(session).write();
         if part.number(session).is_some() {
@@ -422,7 +423,7 @@ impl LeaseTable {
     }
 
     /// Completes the filling: every session that existed was added or has ended since.
-    pub fn opened(&self) {
+    pub fn finish_filling(&self) {
         self.parts.iter().for_each(|part| part.write().ended = None);
     }
 
@@ -467,7 +468,7 @@ impl LeaseTable {
 
     /// Adds a session to the index of instance names if it is private, which means that it belongs
     /// to one instance. `began` is the incarnation that registered just now, if any.
-    pub fn name(&self, id: SessionId, session: &Session, began: Option<Incarnation>) {
+    pub fn index_by_name(&self, id: SessionId, session: &Session, began: Option<Incarnation>) {
         let Some((app, instance)) = session.instance() else { return };
         let number = {
             let part = self.part(id).read();
@@ -508,7 +509,7 @@ impl LeaseTable {
 
     /// Returns whether apply reported all changes up to this revision. If not, the table may still
     /// have leases of sessions that ended by then.
-    pub fn knows(&self, revision: Revision) -> bool {
+    pub fn has_applied(&self, revision: Revision) -> bool {
         self.revision.load(Ordering::Acquire) >= revision.0
     }
 
@@ -522,14 +523,14 @@ impl LeaseTable {
     pub fn renew(
         &self,
         session: SessionId,
-        mark: Option<i64>,
+        heartbeat_version: Option<i64>,
         via: NodeId,
         now: u64,
     ) -> Result<u64, NotRenewed> {
         let via = self.receiving_nodes.number(via);
         let part = self.part(session).read();
         let (_, lease) = part.find(session).ok_or(NotRenewed::Unknown)?;
-        lease.renew(mark, via, now).ok_or(NotRenewed::Ending)
+        lease.renew(heartbeat_version, via, now).ok_or(NotRenewed::Ending)
     }
 
     /// Renews a session as [`LeaseTable::renew`] does, for a heartbeat that another process sent on
@@ -557,7 +558,7 @@ impl LeaseTable {
         &self,
         (app, id): (&str, &str),
         incarnation: Option<Incarnation>,
-        mark: Option<i64>,
+        heartbeat_version: Option<i64>,
         via: NodeId,
         now: u64,
     ) -> Option<RenewedByName> {
@@ -567,7 +568,7 @@ impl LeaseTable {
         let lease = part.leases.get(known.position.number() as usize)?;
         let is_its = known.is_of(lease.session)
             && incarnation.is_none_or(|life| lease.is_known_to_have_begun(Revision(life.0)));
-        let ttl_ms = is_its.then(|| lease.renew(mark, via, now)).flatten()?;
+        let ttl_ms = is_its.then(|| lease.renew(heartbeat_version, via, now)).flatten()?;
         let position = part.ended.is_none().then_some(known.position);
         Some(RenewedByName { session: lease.session, ttl_ms, position })
     }
@@ -601,14 +602,14 @@ impl LeaseTable {
     pub fn last_heard(&self, session: SessionId, now: u64) -> Option<LastHeard> {
         let part = self.part(session).read();
         let (_, lease) = part.find(session)?;
-        let (heard, mark) = lease.last_heard();
+        let (heard, heartbeat_version) = lease.last_heard();
         let observed = part.observed.lock().get(&session).copied();
         let observed = observed.filter(|last| last.is_last(heard, lease.via()));
         let own = observed.map_or(heard, |last| last.own.unwrap_or(self.heard_at_least));
         let is_observed = observed.is_some_and(|last| {
             last.own.is_none_or(|own| lease.deadline_after(own, self.scale()) <= now)
         });
-        Some(LastHeard { ago_ms: now.saturating_sub(own), mark, is_observed })
+        Some(LastHeard { ago_ms: now.saturating_sub(own), heartbeat_version, is_observed })
     }
 
     /// Takes up to `limit` leases out of the slots that are due at `now`, and reschedules the
@@ -626,17 +627,17 @@ impl LeaseTable {
             if !lease.take_out(slot) {
                 continue;
             }
-            match lease.look(now, scale) {
-                Judgement::Lives { deadline } => {
+            match lease.check_deadline(now, scale) {
+                DeadlineCheck::Alive { deadline } => {
                     let slot = slot_of(deadline, now);
                     if lease.schedule(slot) {
                         renewed.push((slot, position));
                     }
                 }
-                Judgement::Late { touched, heard, via } => {
+                DeadlineCheck::Expired { touched, heard, via } => {
                     overdue.push(self.overdue(lease, touched, heard, via));
                 }
-                Judgement::Ending => {}
+                DeadlineCheck::Marked => {}
             }
         }
         let mut wheel = self.wheel.lock();
@@ -669,7 +670,7 @@ impl LeaseTable {
         for position in (begin..end).map(LeasePosition) {
             let part = self.parts[position.part()].read();
             if let Some(lease) = part.leases.get(position.number() as usize)
-                && lease.scheduled() != NOWHERE
+                && lease.scheduled() != UNSCHEDULED
             {
                 self.schedule(position.number(), lease, lease.deadline(scale), now);
             }
@@ -678,32 +679,32 @@ impl LeaseTable {
     }
 
     /// Examines a session that was returned as expired, and reschedules it if it was renewed.
-    pub fn look(&self, session: SessionId, now: u64) -> LeaseState {
+    pub fn recheck(&self, session: SessionId, now: u64) -> LeaseState {
         let part = self.part(session).read();
         let Some((number, lease)) = part.find(session) else { return LeaseState::Gone };
-        match lease.look(now, self.scale()) {
-            Judgement::Lives { deadline } => {
+        match lease.check_deadline(now, self.scale()) {
+            DeadlineCheck::Alive { deadline } => {
                 self.schedule(number, lease, deadline, now);
-                LeaseState::Lives
+                LeaseState::Alive
             }
-            Judgement::Late { touched, heard, via } => {
+            DeadlineCheck::Expired { touched, heard, via } => {
                 LeaseState::Expired(self.overdue(lease, touched, heard, via))
             }
-            Judgement::Ending => LeaseState::Gone,
+            DeadlineCheck::Marked => LeaseState::Gone,
         }
     }
 
     /// Marks a session that was returned as expired for eviction, unless it was renewed.
-    pub fn end(&self, session: SessionId, now: u64) -> Ended {
+    pub fn mark_for_eviction(&self, session: SessionId, now: u64) -> MarkOutcome {
         let part = self.part(session).read();
-        let Some((number, lease)) = part.find(session) else { return Ended::Gone };
-        match lease.end(now, self.scale()) {
-            Marked::Due(due) => Ended::Due(due),
-            Marked::Lives { deadline } => {
+        let Some((number, lease)) = part.find(session) else { return MarkOutcome::Gone };
+        match lease.mark_for_eviction(now, self.scale()) {
+            LeaseMarkOutcome::Marked(marked) => MarkOutcome::Marked(marked),
+            LeaseMarkOutcome::Alive { deadline } => {
                 self.schedule(number, lease, deadline, now);
-                Ended::Lives
+                MarkOutcome::Alive
             }
-            Marked::Before => Ended::Gone,
+            LeaseMarkOutcome::AlreadyMarked => MarkOutcome::Gone,
         }
     }
 
@@ -769,11 +770,11 @@ impl LeaseTable {
 
     /// Allows heartbeats again for sessions whose eviction was certainly not appended to the log.
     /// They are examined again in the next slot, not in one that is already due.
-    pub fn unmark(&self, due: impl IntoIterator<Item = Due>, now: u64) {
-        for due in due {
-            let part = self.part(due.session).read();
-            let Some((number, lease)) = part.find(due.session) else { continue };
-            if let Some(deadline) = lease.unmark(&due, self.scale()) {
+    pub fn unmark(&self, sessions: impl IntoIterator<Item = MarkedSession>, now: u64) {
+        for marked in sessions {
+            let part = self.part(marked.session).read();
+            let Some((number, lease)) = part.find(marked.session) else { continue };
+            if let Some(deadline) = lease.unmark(&marked, self.scale()) {
                 self.schedule(number, lease, deadline, now);
             }
         }
@@ -805,11 +806,11 @@ mod tests {
     /// Node that receives the heartbeats.
     const VIA: NodeId = 3;
 
-    fn all_due(table: &LeaseTable, now: u64) -> Vec<Due> {
+    fn mark_expired(table: &LeaseTable, now: u64) -> Vec<MarkedSession> {
         let overdue = std::iter::from_fn(|| table.take_due(now, 3)).flatten();
-        let end = |overdue: ExpiredLease| match table.end(overdue.session, now) {
-            Ended::Due(due) => Some(due),
-            Ended::Lives | Ended::Gone => None,
+        let end = |overdue: ExpiredLease| match table.mark_for_eviction(overdue.session, now) {
+            MarkOutcome::Marked(marked) => Some(marked),
+            MarkOutcome::Alive | MarkOutcome::Gone => None,
         };
         overdue.filter_map(end).collect()
     }
@@ -835,8 +836,9 @@ mod tests {
     }
 
     fn heard(table: &LeaseTable, now: u64) -> (u64, Option<i64>, bool) {
-        let LastHeard { ago_ms, mark, is_observed } = table.last_heard(S, now).expect("a lease");
-        (now - ago_ms, mark, is_observed)
+        let LastHeard { ago_ms, heartbeat_version, is_observed } =
+            table.last_heard(S, now).expect("a lease");
+        (now - ago_ms, heartbeat_version, is_observed)
     }
 
     #[test]
@@ -852,13 +854,13 @@ mod tests {
                 "it may send another one in time"
             );
         }
-        assert_eq!(all_due(&table, 2_000), []);
+        assert_eq!(mark_expired(&table, 2_000), []);
         assert_eq!(heard(&table, 2_000), (100, Some(7), true));
         assert_eq!(table.renew(S, None, VIA, 2_010), Ok(1_000));
         assert_eq!(heard(&table, 2_020), (2_010, Some(7), false));
         assert_eq!(table.renew_observed(S, 2_500), Ok(1_000));
         assert_eq!(heard(&table, 2_600), (2_010, Some(7), false));
-        assert_eq!(all_due(&table, 3_600).len(), 1);
+        assert_eq!(mark_expired(&table, 3_600).len(), 1);
         assert_eq!(table.renew_observed(S, 3_601), Err(NotRenewed::Ending));
         table.forget(S);
         assert!(table.part(S).read().observed.lock().is_empty());
@@ -866,9 +868,9 @@ mod tests {
 
     #[test]
     fn a_new_leader_tells_heartbeats_by_others_apart_at_once() {
-        let table = LeaseTable::opening(2, 500, Revision(1));
+        let table = LeaseTable::start_filling(2, 500, Revision(1));
         assert!(table.fill(S, 1_000, Revision(1)));
-        table.opened();
+        table.finish_filling();
         assert_eq!(heard(&table, 550), (500, None, false));
         for now in [600, 700] {
             assert_eq!(table.renew_observed(S, now), Ok(1_000));
@@ -882,7 +884,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_knows_a_sessions_own_heartbeat_before_the_end_of_its_first_lease() {
-        let table = LeaseTable::opening(2, 500, Revision(1));
+        let table = LeaseTable::start_filling(2, 500, Revision(1));
         assert!(table.fill(S, 1_000, Revision(1)));
         let is_observed = |now| heard(&table, now).2;
         assert_eq!(table.renew_observed(S, 100), Ok(1_000));
@@ -904,35 +906,35 @@ mod tests {
     fn a_session_lives_for_a_full_ttl_after_its_last_heartbeat() {
         let table = LeaseTable::new(1);
         table.touch(S, 1_000, Revision(1), 0);
-        assert_eq!(all_due(&table, 999), []);
+        assert_eq!(mark_expired(&table, 999), []);
         assert_eq!(table.renew(S, None, VIA, 990), Ok(1_000));
-        assert_eq!(all_due(&table, 1_989), []);
-        let due = all_due(&table, 1_990 + 2 * SLOT_MS);
-        assert_eq!(due.len(), 1);
-        assert_eq!(due[0].session, S);
+        assert_eq!(mark_expired(&table, 1_989), []);
+        let marked = mark_expired(&table, 1_990 + 2 * SLOT_MS);
+        assert_eq!(marked.len(), 1);
+        assert_eq!(marked[0].session, S);
     }
 
     #[test]
     fn a_heartbeat_is_not_acknowledged_once_the_eviction_may_have_been_proposed() {
         let table = LeaseTable::new(1);
         table.touch(S, 1_000, Revision(1), 0);
-        let due = all_due(&table, 2_000);
+        let marked = mark_expired(&table, 2_000);
         assert_eq!(table.renew(S, None, VIA, 2_000), Err(NotRenewed::Ending));
-        table.unmark(due, 2_000);
+        table.unmark(marked, 2_000);
         assert_eq!(table.renew(S, None, VIA, 2_001), Ok(1_000));
-        assert_eq!(all_due(&table, 3_000), []);
+        assert_eq!(mark_expired(&table, 3_000), []);
     }
 
     #[test]
     fn a_registration_saves_a_session_whose_eviction_names_an_older_touch() {
         let table = LeaseTable::new(1);
         table.touch(S, 1_000, Revision(1), 0);
-        let due = all_due(&table, 2_000);
-        assert_eq!(due[0].touched, Revision(1));
+        let marked = mark_expired(&table, 2_000);
+        assert_eq!(marked[0].touched, Revision(1));
         table.touch(S, 1_000, Revision(7), 2_000);
         assert_eq!(table.renew(S, None, VIA, 2_001), Ok(1_000));
-        assert_eq!(all_due(&table, 2_990), []);
-        let again = all_due(&table, 4_000);
+        assert_eq!(mark_expired(&table, 2_990), []);
+        let again = mark_expired(&table, 4_000);
         assert_eq!(again[0].touched, Revision(7));
     }
 
@@ -940,22 +942,22 @@ mod tests {
     fn an_unmarked_session_is_examined_again_in_the_next_slot_and_not_before() {
         let table = LeaseTable::new(1);
         table.touch(S, 1_000, Revision(1), 0);
-        let due = all_due(&table, 2_000);
-        assert_eq!(due.len(), 1);
-        table.unmark(due, 2_000);
+        let marked = mark_expired(&table, 2_000);
+        assert_eq!(marked.len(), 1);
+        table.unmark(marked, 2_000);
         assert_eq!(table.take_due(2_000, 1), None);
-        assert_eq!(all_due(&table, 2_000 + SLOT_MS).len(), 1);
+        assert_eq!(mark_expired(&table, 2_000 + SLOT_MS).len(), 1);
     }
 
     #[test]
     fn unmarking_a_dropped_eviction_keeps_the_mark_of_a_later_one() {
         let table = LeaseTable::new(1);
         table.touch(S, 1_000, Revision(1), 0);
-        let dropped = all_due(&table, 2_000);
+        let dropped = mark_expired(&table, 2_000);
         // The touch has the same time as the first one, so the two eviction marks differ only in
         // their revision.
         table.touch(S, 1_000, Revision(2), 0);
-        assert_eq!(all_due(&table, 2_000 + SLOT_MS)[0].touched, Revision(2));
+        assert_eq!(mark_expired(&table, 2_000 + SLOT_MS)[0].touched, Revision(2));
         table.unmark(dropped, 2_100);
         assert_eq!(table.renew(S, None, VIA, 2_100), Err(NotRenewed::Ending));
     }
@@ -966,7 +968,7 @@ mod tests {
         table.touch(S, 1_000, Revision(1), 0);
         assert_eq!(table.renew(S, None, VIA, 900), Ok(1_000));
         table.touch(S, 1_000, Revision(2), 500);
-        assert_eq!(all_due(&table, 1_899), []);
+        assert_eq!(mark_expired(&table, 1_899), []);
     }
 
     #[test]
@@ -1001,10 +1003,10 @@ mod tests {
             table.forget(SessionId(id));
         }
         table.touch(S, day, Revision(2), 0);
-        assert_eq!(all_due(&table, SCHEDULED_AHEAD_MS + SLOT_MS), []);
+        assert_eq!(mark_expired(&table, SCHEDULED_AHEAD_MS + SLOT_MS), []);
         assert_eq!(scheduled(&table), 1);
-        assert_eq!(all_due(&table, day - 1), []);
-        assert_eq!(all_due(&table, day + SLOT_MS).len(), 1);
+        assert_eq!(mark_expired(&table, day - 1), []);
+        assert_eq!(mark_expired(&table, day + SLOT_MS).len(), 1);
     }
 
     #[test]
@@ -1015,11 +1017,11 @@ mod tests {
             let ttl = if revision % 2 == 0 { 50_000 } else { 1_000 };
             table.touch(S, ttl, Revision(revision), now);
             now += 900;
-            assert_eq!(all_due(&table, now), []);
+            assert_eq!(mark_expired(&table, now), []);
             assert!(scheduled(&table) <= 60, "{} copies", scheduled(&table));
         }
         table.touch(S, 50_000, Revision(1_000), now);
-        assert_eq!(all_due(&table, now + 50_000 - 1), []);
+        assert_eq!(mark_expired(&table, now + 50_000 - 1), []);
         assert_eq!(scheduled(&table), 1);
     }
 
@@ -1033,14 +1035,19 @@ mod tests {
         table.touch(S, 1_000, Revision(7), 0);
         let overdue = ExpiredLease { session: S, touched: Revision(7), heard: 0, via: None };
         assert_eq!(taken(&table, 2_000), [overdue]);
-        assert_eq!(table.look(S, 2_000), LeaseState::Expired(overdue));
+        assert_eq!(table.recheck(S, 2_000), LeaseState::Expired(overdue));
         assert_eq!(table.renew(S, None, VIA, 2_000), Ok(1_000));
-        assert_eq!(table.end(S, 2_010), Ended::Lives);
+        assert_eq!(table.mark_for_eviction(S, 2_010), MarkOutcome::Alive);
         let again = taken(&table, 3_000 + 2 * SLOT_MS);
         assert_eq!(again, [ExpiredLease { heard: 2_000, via: Some(VIA), ..overdue }]);
-        assert!(matches!(table.end(S, 3_100), Ended::Due(due) if due.silent_ms == 1_100));
+        assert!(
+            matches!(table.mark_for_eviction(S, 3_100), MarkOutcome::Marked(marked) if marked.silent_ms == 1_100)
+        );
         assert_eq!(table.renew(S, None, VIA, 3_100), Err(NotRenewed::Ending));
-        assert_eq!((table.look(S, 3_100), table.end(S, 3_100)), (LeaseState::Gone, Ended::Gone));
+        assert_eq!(
+            (table.recheck(S, 3_100), table.mark_for_eviction(S, 3_100)),
+            (LeaseState::Gone, MarkOutcome::Gone)
+        );
     }
 
     #[test]
@@ -1051,7 +1058,7 @@ mod tests {
             |table| table.touch(S, 1_000, Revision(2), 2_100),
             |table| {
                 assert!(table.renew(S, None, VIA, 2_100).is_ok());
-                assert_eq!(table.look(S, 2_100), LeaseState::Lives);
+                assert_eq!(table.recheck(S, 2_100), LeaseState::Alive);
             },
         ];
         for give_back in gives_back {
@@ -1108,7 +1115,7 @@ mod tests {
     #[test]
     fn a_table_takes_heartbeats_and_changes_while_it_is_being_filled() {
         let (begun, lease) = (10_000, 500);
-        let table = LeaseTable::opening(1, begun + lease, Revision(0));
+        let table = LeaseTable::start_filling(1, begun + lease, Revision(0));
         let [quiet, touched, ended, fresh] = [1, 2, 3, 4].map(SessionId);
         assert_eq!(table.renew(quiet, None, VIA, begun), Err(NotRenewed::Unknown));
         table.touch(touched, 2_000, Revision(9), begun);
@@ -1117,7 +1124,7 @@ mod tests {
         for session in [quiet, touched, ended] {
             assert_eq!(table.fill(session, 1_000, Revision(1)), session != ended);
         }
-        table.opened();
+        table.finish_filling();
         assert_eq!(table.renew(quiet, None, VIA, begun), Ok(1_000));
         assert_eq!(table.renew(touched, None, VIA, begun), Ok(2_000), "the TTL of the update");
         assert_eq!(table.renew(ended, None, VIA, begun), Err(NotRenewed::Unknown));
@@ -1141,7 +1148,7 @@ mod tests {
         }
         let positions: usize = table.parts.iter().map(|part| part.read().leases.len()).sum();
         assert!(positions <= 1_100, "{positions} positions");
-        assert_eq!(all_due(&table, 90_000), []);
+        assert_eq!(mark_expired(&table, 90_000), []);
     }
 
     fn scheduled(table: &LeaseTable) -> usize {
@@ -1154,7 +1161,7 @@ mod tests {
         table.touch(S, 1_000, Revision(1), 0);
         table.forget(S);
         assert_eq!(table.renew(S, None, VIA, 1), Err(NotRenewed::Unknown));
-        assert_eq!(all_due(&table, 10_000), []);
+        assert_eq!(mark_expired(&table, 10_000), []);
     }
 
     #[test]
@@ -1162,7 +1169,7 @@ mod tests {
         let table = LeaseTable::new(1);
         table.touch(S, 60_000, Revision(1), 0);
         table.touch(S, 1_000, Revision(2), 100);
-        assert_eq!(all_due(&table, 1_100 + 2 * SLOT_MS).len(), 1);
+        assert_eq!(mark_expired(&table, 1_100 + 2 * SLOT_MS).len(), 1);
     }
 
     /// State shared by three threads that concurrently update, renew and evict the same session.
@@ -1177,10 +1184,10 @@ mod tests {
     impl Race {
         const TTL: u64 = 20;
 
-        fn judge(&self, proposals: &mpsc::Sender<Due>) {
+        fn judge(&self, proposals: &mpsc::Sender<MarkedSession>) {
             while !self.over.load(Ordering::Acquire) {
-                for due in all_due(&self.table, self.now.load(Ordering::Acquire)) {
-                    proposals.send(due).expect("apply takes them");
+                for marked in mark_expired(&self.table, self.now.load(Ordering::Acquire)) {
+                    proposals.send(marked).expect("apply takes them");
                 }
             }
         }
@@ -1196,14 +1203,14 @@ mod tests {
         }
 
         /// Applies an eviction. Returns whether that removed the session.
-        fn expire(&self, due: Due, touched: Revision, registered: u64) -> bool {
-            if due.touched != touched {
+        fn expire(&self, marked: MarkedSession, touched: Revision, registered: u64) -> bool {
+            if marked.touched != touched {
                 return false;
             }
-            assert!(due.heard() >= registered, "evicted, and its registration was not judged");
+            assert!(marked.heard() >= registered, "evicted, and its registration was not judged");
             let acknowledged = self.acknowledged.load(Ordering::Acquire);
             assert!(
-                due.heard() >= acknowledged,
+                marked.heard() >= acknowledged,
                 "evicted, and a heartbeat at {acknowledged} was not judged"
             );
             self.table.forget(S);
@@ -1212,15 +1219,15 @@ mod tests {
 
         /// Runs apply for some rounds: each one applies the proposed evictions and touches the
         /// session. Returns the revision and the time of the last touch.
-        fn apply(&self, rounds: u64, proposals: &mpsc::Receiver<Due>) -> (Revision, u64) {
+        fn apply(&self, rounds: u64, proposals: &mpsc::Receiver<MarkedSession>) -> (Revision, u64) {
             let (mut touched, mut registered) = (Revision(0), 0);
             for round in 1..=rounds {
                 let stale = self.now.load(Ordering::Acquire);
                 let due_now = Self::TTL + SLOT_MS + round % SLOT_MS;
                 let now = self.now.fetch_add(due_now, Ordering::AcqRel) + due_now;
                 (0..round % 256).for_each(|_| std::hint::spin_loop());
-                for due in proposals.try_iter() {
-                    self.expire(due, touched, registered);
+                for marked in proposals.try_iter() {
+                    self.expire(marked, touched, registered);
                 }
                 (touched, registered) =
                     (Revision(round), if round.is_multiple_of(3) { stale } else { now });
@@ -1259,9 +1266,9 @@ mod tests {
             });
             // All threads have stopped: the session now expires in time, whatever happened before.
             let end = race.now.load(Ordering::Acquire) + Race::TTL + 2 * SLOT_MS;
-            let mut expire = |due| race.expire(due, touched, registered);
+            let mut expire = |marked| race.expire(marked, touched, registered);
             let gone = proposed.try_iter().any(&mut expire)
-                || all_due(&race.table, end).into_iter().any(expire);
+                || mark_expired(&race.table, end).into_iter().any(expire);
             assert!(gone, "the session is in no slot, or still marked for a dropped eviction");
         }
     }
@@ -1315,7 +1322,7 @@ mod tests {
         },
         /// The table has returned the session as expired, and it was not put back.
         Held,
-        Ending(Due),
+        Ending(MarkedSession),
     }
 
     #[derive(Debug, Default)]
@@ -1366,32 +1373,37 @@ mod tests {
                     table.forget(SessionId(s));
                     self.sessions.remove(&s);
                 }
-                Act::End(s) => match (table.end(SessionId(s), now), self.is_late(s)) {
-                    (Ended::Due(due), Some(true)) => {
-                        let known = self.sessions.get_mut(&s).expect("it is late");
-                        assert_eq!((due.touched, due.heard()), (known.touched, known.heard));
-                        known.stands = Stands::Ending(due);
+                Act::End(s) => {
+                    match (table.mark_for_eviction(SessionId(s), now), self.is_late(s)) {
+                        (MarkOutcome::Marked(marked), Some(true)) => {
+                            let known = self.sessions.get_mut(&s).expect("it is late");
+                            assert_eq!(
+                                (marked.touched, marked.heard()),
+                                (known.touched, known.heard)
+                            );
+                            known.stands = Stands::Ending(marked);
+                        }
+                        (MarkOutcome::Alive, Some(false)) => self.schedule(s, 0),
+                        (MarkOutcome::Gone, None) => {}
+                        other => panic!("{other:?}"),
                     }
-                    (Ended::Lives, Some(false)) => self.schedule(s, 0),
-                    (Ended::Gone, None) => {}
-                    other => panic!("{other:?}"),
-                },
+                }
                 Act::Keep(s) => {
                     table.put_back(SessionId(s), now);
                     if self.is_late(s).is_some() {
                         self.schedule(s, now);
                     }
                 }
-                Act::Look(s) => match (table.look(SessionId(s), now), self.is_late(s)) {
-                    (LeaseState::Lives, Some(false)) => self.schedule(s, 0),
+                Act::Look(s) => match (table.recheck(SessionId(s), now), self.is_late(s)) {
+                    (LeaseState::Alive, Some(false)) => self.schedule(s, 0),
                     (LeaseState::Expired(_), Some(true)) | (LeaseState::Gone, None) => {}
                     other => panic!("{other:?}"),
                 },
                 Act::Spare(s) => {
-                    if let Some(Modelled { stands: Stands::Ending(due), .. }) =
+                    if let Some(Modelled { stands: Stands::Ending(marked), .. }) =
                         self.sessions.get(&s)
                     {
-                        table.unmark([*due], now);
+                        table.unmark([*marked], now);
                         self.schedule(s, now);
                     }
                 }
@@ -1462,9 +1474,9 @@ mod tests {
             let spent = cpu() - std::mem::replace(&mut last, cpu());
             println!("{what}: {} ns of CPU each", spent.as_nanos() / u128::from(SESSIONS));
         };
-        let table = LeaseTable::opening(1, 500, Revision(0));
+        let table = LeaseTable::start_filling(1, 500, Revision(0));
         (0..SESSIONS).for_each(|s| assert!(table.fill(SessionId(s), 15_000, Revision(s))));
-        table.opened();
+        table.finish_filling();
         tell("filled in");
         (0..SESSIONS).for_each(|s| assert!(table.renew(SessionId(s), None, VIA, s / 100).is_ok()));
         tell("renewed in order");

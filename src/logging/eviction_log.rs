@@ -27,7 +27,7 @@ macro_rules! removed {
             revision = $at.0,
             instance = %$key,
             incarnation = %$incarnation,
-            reason = $reason.word(),
+            reason = $reason.code(),
             detail = %$reason.detail(),
             "instance removed"
         )
@@ -70,7 +70,7 @@ impl EvictionLog {
                 revision = at.0,
                 count,
                 %first,
-                reason = reason.word(),
+                reason = reason.code(),
                 "instances removed; `roster events --kind instance` lists them"
             );
         }

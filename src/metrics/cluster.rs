@@ -30,7 +30,7 @@ pub fn write(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
     raft(running, version, to)?;
     followers(running, to)?;
     disk(running, to)?;
-    applying(running, to)?;
+    apply_batches(running, to)?;
     state_hash(version, to)?;
     state(version.map(|version| &version.catalog), to)?;
     heartbeats(running, version, to)?;
@@ -47,11 +47,11 @@ fn raft(
     let number = |of: fn(&RaftNode) -> f64| running.map(of);
     to.gauge(
         family("raft_is_leader", "1 if this node is the leader, else 0."),
-        number(|r| flag(r.leaders.is_self())),
+        number(|r| flag(r.leader_status.is_self())),
     )?;
     to.gauge(
         family("raft_has_leader", "1 if this node knows a leader, else 0."),
-        number(|r| flag(r.leaders.leader().is_some())),
+        number(|r| flag(r.leader_status.leader().is_some())),
     )?;
     to.gauge(family("raft_term", "Current Raft term of this node."), number(|r| r.term() as f64))?;
     to.counter(
@@ -59,7 +59,7 @@ fn raft(
             "raft_leader_changes",
             "Leader changes that this node has seen, including the first leader.",
         ),
-        number(|r| r.leaders.changes() as f64),
+        number(|r| r.leader_status.changes() as f64),
     )?;
     to.gauge(
         family("raft_last_log_index", "Index of the last entry in this node's Raft log."),
@@ -182,7 +182,7 @@ fn snapshots(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
     )
 }
 
-fn applying(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
+fn apply_batches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
     to.histogram(
         family(
             "raft_apply_duration",
@@ -190,7 +190,7 @@ fn applying(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Err
         )
         .seconds(),
         NANOSECONDS,
-        running.map(|r| r.applying.times.read()),
+        running.map(|r| r.apply_measures.times.read()),
     )?;
     to.histogram(
         family(
@@ -198,7 +198,7 @@ fn applying(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Err
             "Log entries per applied batch; the sum counts all entries.",
         ),
         NO_CONVERSION,
-        running.map(|r| r.applying.entries.read()),
+        running.map(|r| r.apply_measures.entries.read()),
     )
 }
 
@@ -282,7 +282,7 @@ fn by_state(counts: Counts) -> [(&'static str, u64); 4] {
 
 /// Sums up the counts of all shard sets, of which there are few.
 fn shard_counts(catalog: &Catalog) -> shards::Counts {
-    let all = catalog.shard_sets().map(|(_, set)| set.group.counts());
+    let all = catalog.shard_sets().map(|(_, set)| set.table.counts());
     all.fold(shards::Counts::default(), |sum, of| shards::Counts {
         shards: sum.shards + of.shards,
         assigned: sum.assigned + of.assigned,
@@ -358,7 +358,7 @@ fn expiry(
     )?;
     let mut preserved_scopes = BTreeMap::from([("all", 0.0), ("app", 0.0), ("node", 0.0)]);
     for (scope, _) in version.into_iter().flat_map(|version| version.catalog.preserved_scopes()) {
-        *preserved_scopes.entry(scope.word()).or_default() += 1.0;
+        *preserved_scopes.entry(scope.kind_name()).or_default() += 1.0;
     }
     to.gauges(
         family(
@@ -443,11 +443,11 @@ fn watches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Erro
     )?;
     to.gauge(
         family("watch_cache_changes", "Changes in the watch cache."),
-        load.map(|load| load.log_changes as f64),
+        load.map(|load| load.cache_changes as f64),
     )?;
     to.gauge(
         family("watch_cache", "Estimated memory of the watch cache.").bytes(),
-        load.map(|load| load.log_bytes as f64),
+        load.map(|load| load.cache_bytes as f64),
     )?;
     let history = running.map(|running| running.watches.history_now());
     to.gauge(

@@ -36,7 +36,7 @@ pub struct MetricsSource {
     pub running: Option<Arc<RaftNode>>,
     pub checks: Vec<Check>,
     pub traffic: Traffic,
-    pub aside: BackgroundLoad,
+    pub background: BackgroundLoad,
     /// Open client connections.
     pub connections: usize,
     /// Limit for `connections`.

@@ -61,7 +61,7 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     let counted = requests.iter().flat_map(|of| {
         of.answered.iter().map(|(answered, count)| {
             let labels =
-                vec![("route", &*of.route), ("method", of.method), ("status", answered.word())];
+                vec![("route", &*of.route), ("method", of.method), ("status", answered.as_str())];
             (labels, *count as f64)
         })
     });
@@ -92,18 +92,22 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
             "Heartbeats of Sentinel's transports with invalid values, by reason. The log names the \
              machines.",
         ),
-        source.traffic.refused_machines().map(|(why, n)| (vec![("reason", why.word())], n as f64)),
+        source
+            .traffic
+            .refused_machines()
+            .map(|(why, n)| (vec![("reason", why.as_str())], n as f64)),
     )?;
     let issues = |is_served| {
         let issues =
             source.traffic.access_issues().filter(move |(it, _)| it.is_served() == is_served);
-        issues.map(|(issue, n)| (vec![("reason", issue.word())], n as f64))
+        issues.map(|(issue, n)| (vec![("reason", issue.as_str())], n as f64))
     };
     to.counters(
         family(
             "http_requests_unsecured",
             "Requests without TLS (plain) or without a token that were served because of \
-             --allow-unauthenticated beside --certs. Remove that flag once they have stopped.",
+             --allow-unauthenticated on a node with --certs. Remove --allow-unauthenticated once \
+             this counter stops growing.",
         ),
         issues(true),
     )?;
@@ -130,7 +134,7 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
 }
 
 fn background(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
-    let load = source.aside;
+    let load = source.background;
     to.gauge(
         family(
             "background_running",

@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener as StdListener, UnixStream as StdStream};
 use std::path::{Path, PathBuf};
 
-use roster_api::Arrival;
+use roster_api::{ClientConnection, ConnectionKind};
 use rustix::process::geteuid;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
@@ -32,10 +32,10 @@ pub struct AdminSocket {
 }
 
 impl AdminSocket {
-    /// Binds the socket on the runtime `threads`, which will serve its connections. Replaces a
+    /// Binds the socket on `runtime`, which will serve its connections. Replaces a
     /// stale socket left by an earlier process. The error names the setting.
-    pub fn bind(path: PathBuf, threads: &Handle) -> Result<Self, ConfigError> {
-        let _runtime_guard = threads.enter();
+    pub fn bind(path: PathBuf, runtime: &Handle) -> Result<Self, ConfigError> {
+        let _runtime_guard = runtime.enter();
         match listen(&path).and_then(UnixListener::from_std) {
             Ok(listener) => Ok(Self { path, listener }),
             Err(e) => Err(ConfigError {
@@ -66,8 +66,9 @@ impl AdminSocket {
                     let (handler, stop) = (handler.clone(), stop.clone());
                     connections.spawn(async move {
                         let address = Ipv4Addr::LOCALHOST.into();
-                        let caller =
-                            Caller { address, arrival: Arrival::AdminSocket, of_node: false };
+                        let connection =
+                            ClientConnection { address, kind: ConnectionKind::AdminSocket };
+                        let caller = Caller { connection, is_peer: false };
                         serve_http(stream, false, caller, &handler, &stop, stop.clone()).await;
                     });
                 }

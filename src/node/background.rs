@@ -32,7 +32,7 @@ const WAITING_MAX: usize = 64;
 /// Background threads with their slots.
 #[derive(Debug)]
 pub struct BackgroundPool {
-    threads: Handle,
+    runtime: Handle,
     slots: Semaphore,
     /// Slots for parts of streaming responses, which are never refused and wait as long as needed.
     response_slots: Semaphore,
@@ -58,10 +58,10 @@ pub struct BackgroundLoad {
 }
 
 impl BackgroundPool {
-    /// Creates a pool on the runtime `threads`, which has `count` worker threads.
-    pub fn new(threads: Handle, count: usize, wait_max: Duration) -> Self {
+    /// Creates a pool on `runtime`, which has `count` worker threads.
+    pub fn new(runtime: Handle, count: usize, wait_max: Duration) -> Self {
         Self {
-            threads,
+            runtime,
             slots: Semaphore::new(count * TASKS_PER_THREAD),
             response_slots: Semaphore::new(count * RESPONSE_PARTS_PER_THREAD),
             waiting: Semaphore::new(WAITING_MAX),
@@ -94,7 +94,7 @@ impl BackgroundPool {
             })?,
             IfBusy::Wait => acquire_slot(&self.response_slots).await?,
         };
-        let ended = AbortOnDropHandle::new(self.threads.spawn(work)).await;
+        let ended = AbortOnDropHandle::new(self.runtime.spawn(work)).await;
         ended.map_err(|e| Unavailable::Unknown(format!("this node failed to answer: {e}")))
     }
 

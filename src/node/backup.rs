@@ -74,7 +74,7 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, StartError> {
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.
-pub fn begin_with(backup: &Backup, restore: Restore) -> Result<Catalog, ConfigError> {
+pub fn restore_catalog(backup: &Backup, restore: Restore) -> Result<Catalog, ConfigError> {
     let catalog = backup
         .restore(restore)
         .map_err(|e| refused(format!("{e}, after emptying the data folders of all nodes")))?;

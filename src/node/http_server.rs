@@ -20,7 +20,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulConnection;
 use parking_lot::Mutex;
-use roster_api::{ApiService, Arrival, ClientConnection};
+use roster_api::{ApiService, ClientConnection, ConnectionKind};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
@@ -35,7 +35,7 @@ use crate::config::ConfigError;
 use crate::logging::repeated_problem::RepeatedProblem;
 use crate::node::runtimes::EARLY_TIMER;
 use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT, keep_alive};
-use crate::raft::rejections::Refusals;
+use crate::raft::refusals::Refusals;
 use crate::tls::{self, Certificates, Encryption};
 
 /// Time limit for a client to send the head of a request.
@@ -97,15 +97,15 @@ const BACKLOG: u32 = 4096;
 /// would only spin.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Binds a port on the runtime `threads`, which will serve its connections. The error names
+/// Binds a port on `runtime`, which will serve its connections. The error names
 /// `setting`.
 pub fn bind(
     setting: &str,
     address: SocketAddr,
-    threads: &Handle,
+    runtime: &Handle,
 ) -> Result<TcpListener, ConfigError> {
     // A socket belongs to the runtime that is entered while the socket is created.
-    let _runtime_guard = threads.enter();
+    let _runtime_guard = runtime.enter();
     let listen = |socket: TcpSocket| {
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
@@ -328,8 +328,8 @@ async fn detect(stream: &TcpStream) -> std::io::Result<Protocol> {
 }
 
 async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpService>>) {
-    let of_node = matches!(port.callers, Callers::Nodes(_));
-    let kept = if of_node { keep_alive(&stream) } else { Ok(()) };
+    let is_peer = matches!(port.callers, Callers::Nodes(_));
+    let kept = if is_peer { keep_alive(&stream) } else { Ok(()) };
     if let Err(e) = stream.set_nodelay(true).and(kept) {
         return tracing::debug!("connection closed at once: {e}");
     }
@@ -350,11 +350,11 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
     // An error is ignored: some systems do not support this option, and `serve_http` has a write
     // timeout, too.
     let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, STALLED_MS);
-    let arrival = match port.encryption {
-        Encryption::Off => Arrival::PlainPort,
-        Encryption::Optional(_) | Encryption::Required(_) => Arrival::Plain,
+    let kind = match port.encryption {
+        Encryption::Off => ConnectionKind::Plaintext,
+        Encryption::Optional(_) | Encryption::Required(_) => ConnectionKind::PlaintextOnTlsPort,
     };
-    let caller = Caller { address: from, arrival, of_node };
+    let caller = Caller { connection: ClientConnection { address: from, kind }, is_peer };
     match (&port.encryption, protocol) {
         (
             Encryption::Optional(certificates) | Encryption::Required(certificates),
@@ -366,7 +366,9 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
         }
         (Encryption::Required(_), Protocol::Http1 | Protocol::Http2) => match &port.callers {
             Callers::Clients(_) => refuse(stream, NEEDS_HTTPS.into()).await,
-            Callers::Nodes(refusals) => refusals.note(refused_caller(from, "it does not use TLS")),
+            Callers::Nodes(refusals) => {
+                refusals.record(refused_caller(from, "it does not use TLS"));
+            }
         },
         (Encryption::Off | Encryption::Optional(_), protocol) => {
             let http2 = protocol == Protocol::Http2;
@@ -378,12 +380,12 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
 async fn serve_tls(
     stream: TcpStream,
     certificates: &Certificates,
-    caller: Caller,
+    mut caller: Caller,
     port: &Port<impl HttpService>,
     closed: CancellationToken,
 ) {
     let accepted = tokio::select! {
-        accepted = timeout(HANDSHAKE_TIMEOUT, certificates.accept(stream, caller.of_node)) => {
+        accepted = timeout(HANDSHAKE_TIMEOUT, certificates.accept(stream, caller.is_peer)) => {
             accepted.unwrap_or_else(|_| Err("it has not finished the TLS handshake in time".into()))
         }
         () = closed.cancelled() => return,
@@ -391,12 +393,14 @@ async fn serve_tls(
     match (accepted, &port.callers) {
         (Ok(stream), _) => {
             let http2 = stream.get_ref().1.alpn_protocol() == Some(tls::HTTP2);
-            let caller = Caller { arrival: Arrival::Tls, ..caller };
+            caller.connection.kind = ConnectionKind::Tls;
             serve_http(stream, http2, caller, &port.handler, &port.stop, closed).await;
         }
-        (Err(why), Callers::Nodes(refusals)) => refusals.note(refused_caller(caller.address, &why)),
+        (Err(why), Callers::Nodes(refusals)) => {
+            refusals.record(refused_caller(caller.connection.address, &why));
+        }
         (Err(why), Callers::Clients(_)) => {
-            tracing::debug!(client = %caller.address, "TLS connection refused: {why}");
+            tracing::debug!(client = %caller.connection.address, "TLS connection refused: {why}");
         }
     }
 }
@@ -408,9 +412,9 @@ fn refused_caller(from: IpAddr, why: &str) -> String {
 /// The other end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    pub address: IpAddr,
-    pub arrival: Arrival,
-    pub of_node: bool,
+    pub connection: ClientConnection,
+    /// True for another node, false for a client.
+    pub is_peer: bool,
 }
 
 /// Serves a connection until it ends. After `stop`, answers only the unfinished request. Closes the
@@ -427,9 +431,9 @@ pub async fn serve_http(
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(Duration::from_millis(STALLED_MS.into())));
     let stream = TokioIo::new(Box::pin(stream));
-    let Caller { address, arrival, of_node } = caller;
-    let handler = RefCell::new(handler.for_connection(ClientConnection { address, arrival }));
-    let has_begun = &AtomicBool::new(of_node);
+    let Caller { connection, is_peer } = caller;
+    let handler = RefCell::new(handler.for_connection(connection));
+    let has_begun = &AtomicBool::new(is_peer);
     let service = service_fn(move |request| {
         has_begun.store(true, Ordering::Relaxed);
         handler.borrow_mut().call(request)
@@ -461,7 +465,7 @@ pub async fn serve_http(
         let served = pin!(
             http1::Builder::new()
                 .timer(TokioTimer::new())
-                .header_read_timeout((!of_node).then_some(HEAD_TIMEOUT))
+                .header_read_timeout((!is_peer).then_some(HEAD_TIMEOUT))
                 .max_buf_size(CLIENT_BUFFER_BYTES)
                 .serve_connection(stream, service)
         );

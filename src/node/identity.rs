@@ -139,19 +139,19 @@ impl DataDir {
                 wanted: node_id,
             });
         }
-        self.close_to_others();
+        self.restrict_to_owner();
         Ok(identity)
     }
 
     /// Restricts the folder to its owner (mode 0700), because it holds secrets. A failure is
     /// ignored: the folder may be the root of a volume that another user owns, and the files inside
     /// are private anyway.
-    fn close_to_others(&self) {
+    fn restrict_to_owner(&self) {
         let is_open = |folder: &fs::Metadata| folder.permissions().mode() & 0o077 != 0;
         if fs::metadata(&self.path).is_ok_and(|folder| is_open(&folder))
             && fs::set_permissions(&self.path, Permissions::from_mode(0o700)).is_ok()
         {
-            tracing::info!("closed {} to other users (mode 0700)", self.path.display());
+            tracing::info!("restricted {} to its owner (mode 0700)", self.path.display());
         }
     }
 
@@ -175,7 +175,7 @@ impl DataDir {
             log_begun: false,
         };
         self.save(&identity).map_err(unusable)?;
-        self.close_to_others();
+        self.restrict_to_owner();
         Ok(identity)
     }
 
@@ -186,12 +186,12 @@ impl DataDir {
     /// Replaces a file atomically: temporary file, fsync, rename, fsync of the folder. Only the
     /// node's own user can read it.
     pub fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let aside = self.path.join(format!("{name}.tmp"));
+        let temporary = self.path.join(format!("{name}.tmp"));
         let mut file =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&aside)?;
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&aside, self.path.join(name))?;
+        fs::rename(&temporary, self.path.join(name))?;
         File::open(&self.path)?.sync_all()
     }
 }

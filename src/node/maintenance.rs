@@ -237,7 +237,7 @@ pub async fn check_leader(running: Arc<RaftNode>) {
             let running = running.clone();
             tokio::spawn(async move { running.ask_all().await });
         }
-        running.leaders.note(answered);
+        running.leader_status.record_check(answered);
         running.disk.set_majority(full_majority);
     }
 }

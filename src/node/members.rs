@@ -148,7 +148,7 @@ impl RaftNode {
             return Err(format!("this node belongs to cluster {own}, not {cluster_id}"));
         }
         if !self.leader.has_newest_state() {
-            return Err("this node is not the leader, or has only just become it".into());
+            return Err("this node is not the leader, or was just elected and is not ready".into());
         }
         let needed = self.published.load().catalog.clock().level;
         if level < needed {
@@ -222,6 +222,7 @@ impl RaftNode {
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
         let question = ChangeNode { node, change };
         let deadline = Instant::now() + self.config.request_timeout;
+        let was_member = self.membership().membership().get_node(&node).is_some();
         let mut may_be_removed = false;
         loop {
             let why = match self.ask_leader_to_change(&question).await {
@@ -233,7 +234,7 @@ impl RaftNode {
             if Instant::now() >= deadline {
                 return Err(Unavailable::Unknown(why));
             }
-            may_be_removed = matches!(question.change, NodeChange::Remove { .. });
+            may_be_removed = was_member && matches!(question.change, NodeChange::Remove { .. });
             sleep(RETRY).await;
         }
     }
@@ -258,7 +259,7 @@ impl RaftNode {
         &ChangeNode { node: id, change }: &ChangeNode,
     ) -> Result<Result<(), NodeRefusal>, NotLeader> {
         if self.leader.term().is_none() {
-            return Err("the asked node is no longer the leader".into());
+            return Err(format!("node {} is no longer the leader", self.config.node_id));
         }
         let own = self.config.node_id;
         let answers = self.ask_all().await;
@@ -464,7 +465,7 @@ impl RaftNode {
     /// Returns the next change of the voters, if there is one.
     fn next_change(&self, seen: &Seen) -> Option<ChangeMembers<NodeId, PeerNode>> {
         // While this leader has no majority, Raft refuses changes and logs each one as an error.
-        if !seen.is_committed || !self.leaders.is_self() {
+        if !seen.is_committed || !self.leader_status.is_self() {
             return None;
         }
         if seen.is_joint {

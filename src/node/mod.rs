@@ -43,8 +43,8 @@ use crate::node::raft_node::RaftNode;
 use crate::node::startup_progress::StartupProgress;
 use crate::raft::dns::Lookups;
 use crate::raft::known_leader;
-use crate::raft::link::PeerIdentity;
-use crate::raft::rejections::Refusals;
+use crate::raft::link::LinkContext;
+use crate::raft::refusals::Refusals;
 use crate::raft::removal::Removal;
 use crate::raft::rpc::{FormCluster, Probe, ProbeAnswer};
 use crate::tls::Encryption;
@@ -73,7 +73,7 @@ pub struct Node {
     pub removal: Arc<Removal>,
     pub encryption: Encryption,
     lookups: Arc<Lookups>,
-    aside: BackgroundPool,
+    background: BackgroundPool,
     /// Open client connections.
     pub connections: TaskTracker,
     /// Counters of client requests.
@@ -96,7 +96,7 @@ impl Node {
     ) -> Self {
         let count = config.threads.background;
         Self {
-            aside: BackgroundPool::new(background, count, config.request_timeout),
+            background: BackgroundPool::new(background, count, config.request_timeout),
             stored_access: stored_access::load(&data),
             config,
             data,
@@ -122,9 +122,9 @@ impl Node {
         self.identity.borrow().clone()
     }
 
-    /// Returns the identity that this node presents in its calls to peers.
-    pub fn peer_identity(&self) -> PeerIdentity {
-        PeerIdentity::new(
+    /// Returns the state that all of this node's links to peers share.
+    pub fn link_context(&self) -> LinkContext {
+        LinkContext::new(
             self.identity.subscribe(),
             self.encryption.clone(),
             self.refusals.clone(),
@@ -160,7 +160,7 @@ impl Node {
             &self.config,
             self.cluster_list(),
             self.identity(),
-            self.peer_identity(),
+            self.link_context(),
         )));
     }
 

@@ -52,8 +52,8 @@ pub struct RaftNode {
     pub raft: Raft,
     pub log: LogStore,
     pub snapshots: SnapshotStore,
-    pub applying: Arc<ApplyMeasures>,
-    pub leaders: Arc<LeaderStatus>,
+    pub apply_measures: Arc<ApplyMeasures>,
+    pub leader_status: Arc<LeaderStatus>,
     pub candidacy: Arc<Candidacy>,
     pub published: Published,
     pub leases: Arc<Leases>,
@@ -106,7 +106,7 @@ impl RaftNode {
             disk_full,
             majority_full,
             heartbeats_per_second: self
-                .leaders
+                .leader_status
                 .is_self()
                 .then(|| self.leases.heartbeats_per_second()),
             heartbeat_calls: self.forward.heartbeat_calls(),
@@ -131,7 +131,7 @@ impl RaftNode {
     fn own_answer(&self) -> ClusterNodeAnswer {
         let version = self.published.load();
         ClusterNodeAnswer {
-            role: self.leaders.role(),
+            role: self.leader_status.role(),
             commit: self.commit(),
             applied: version.revision().0,
             state_hash: version.catalog.state_hash(),
@@ -199,7 +199,7 @@ impl RaftNode {
         }
         let answers = self.ask_all().await;
         for (id, _, answer) in &answers {
-            self.round_trips.note_answer(*id, answer.is_some());
+            self.round_trips.record_answer(*id, answer.is_some());
         }
         let answers = answers.into_iter();
         let full = self.disk.find_full_nodes(
@@ -215,7 +215,7 @@ impl RaftNode {
         if !self.samples.is_due(wall_ms()) {
             return;
         }
-        let heartbeats = match self.leaders.leader() {
+        let heartbeats = match self.leader_status.leader() {
             Some(leader) => self.ask_status(leader).await,
             None => None,
         };

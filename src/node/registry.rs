@@ -8,9 +8,9 @@ use futures::future::BoxFuture;
 use roster_api::heartbeat_batch::{BodyAnswer, HeartbeatBatchBody};
 use roster_api::registry::{
     Alarm, Check, ClusterNode, ClusterStatus, Consistency, DesiredWorkers, Exposition, Feed,
-    Heartbeat, HeartbeatError, HistoryPage, IfBusy, LastHeartbeat, NodeChange, NodeRefusal,
-    NodeStatus, Past, Registry, Renewed, ResponseHeader, Role, Sample, SelfPreservationSettings,
-    SubscribeError, Unavailable,
+    Heartbeat, HeartbeatError, HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, NodeChange,
+    NodeRefusal, NodeStatus, Registry, Renewed, ResponseHeader, Role, Sample,
+    SelfPreservationSettings, SubscribeError, Unavailable,
 };
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::command::{Command, EncodedCommand, Outcome, RaiseLevel};
@@ -69,7 +69,7 @@ impl Node {
             Err(why) => return vec![Check { name: "cluster", result: Err(why) }],
         };
         let leader = match known_leader(&running.raft) {
-            Some(_) => running.leaders.answered(),
+            Some(_) => running.leader_status.answered(),
             None => Err("no leader is known".into()),
         };
         let cluster = match self.refusals.recent() {
@@ -191,14 +191,14 @@ impl Registry for Node {
         &self,
         interest: EventFilter,
         after: Revision,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<Box<dyn Feed>, SubscribeError> {
         let running = self.serving()?;
         // A node that cannot apply the newest committed entries has no new changes to send.
         running.can_apply(running.commit()).map_err(Unavailable::NotReady)?;
         let slot = running.watches.slot()?;
         let current = || Revision(*running.leases.applied().borrow());
-        match running.wait_seen(after, patience).await {
+        match running.wait_seen(after, max_wait).await {
             Ok(true) => {}
             Ok(false) => return Err(SubscribeError::Compacted { restart_from: current() }),
             Err(Unavailable::Timeout(_)) => {
@@ -213,8 +213,8 @@ impl Registry for Node {
         slot.follow(interest, after).await
     }
 
-    async fn past(&self, past: Past) -> Result<HistoryPage, Unavailable> {
-        Ok(self.serving()?.watches.past(past).await)
+    async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable> {
+        Ok(self.serving()?.watches.query_history(query).await)
     }
 
     async fn heartbeat(
@@ -242,23 +242,23 @@ impl roster_api::registry::Node for Node {
         applied.or_else(|| self.stored_access.clone())
     }
 
-    async fn covered(&self) -> Vec<(Revision, Revision)> {
+    async fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
         match self.running.get() {
-            Some(running) => running.watches.covered().await,
+            Some(running) => running.watches.covered_ranges().await,
             None => Vec::new(),
         }
     }
 
-    async fn revision_since(&self, wall_ms: u64) -> Revision {
+    async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
         match self.running.get() {
-            Some(running) => running.watches.revision_since(wall_ms).await,
+            Some(running) => running.watches.start_revision_for_time(wall_ms).await,
             None => Revision(0),
         }
     }
 
-    async fn revision_at(&self, wall_ms: u64) -> Revision {
+    async fn last_revision_before(&self, wall_ms: u64) -> Revision {
         match self.running.get() {
-            Some(running) => running.watches.revision_at(wall_ms).await,
+            Some(running) => running.watches.last_revision_before(wall_ms).await,
             None => Revision(0),
         }
     }
@@ -281,7 +281,7 @@ impl roster_api::registry::Node for Node {
         work: BoxFuture<'static, ()>,
         if_busy: IfBusy,
     ) -> Result<(), Unavailable> {
-        self.aside.run(work, if_busy).await
+        self.background.run(work, if_busy).await
     }
 
     fn response_header(&self) -> ResponseHeader {
@@ -291,7 +291,7 @@ impl roster_api::registry::Node for Node {
     }
 
     fn leader(&self) -> Option<NodeId> {
-        self.running.get()?.leaders.leader()
+        self.running.get()?.leader_status.leader()
     }
 
     fn is_ready(&self) -> bool {
@@ -319,8 +319,8 @@ impl roster_api::registry::Node for Node {
         match self.running() {
             Ok(running) => {
                 let version = running.published.load();
-                status.role = running.leaders.role();
-                status.leader = running.leaders.leader();
+                status.role = running.leader_status.role();
+                status.leader = running.leader_status.leader();
                 status.term = running.term();
                 status.commit = running.commit();
                 status.applied = version.revision().0;
@@ -337,7 +337,7 @@ impl roster_api::registry::Node for Node {
             running: self.running.get().cloned(),
             checks: self.checks(),
             traffic: self.traffic.clone(),
-            aside: self.aside.load(),
+            background: self.background.load(),
             connections: self.connections.len(),
             connections_max: self.config.connections_max,
             certificate_expires_at: self.encryption.certificates().map(|of| of.expires_at()),
@@ -387,14 +387,14 @@ impl roster_api::registry::Node for Node {
         let voters = || nodes.iter().filter(|node| node.votes);
         let answered = voters().filter(|node| node.answer.is_some()).count();
         let answers: Vec<_> = answers.into_iter().filter_map(|(.., answer)| answer).collect();
-        let mut alarms = Vec::from_iter(running.leaders.alarm(answered, voters().count()));
+        let mut alarms = Vec::from_iter(running.leader_status.alarm(answered, voters().count()));
         alarms.extend(running.disk.full().majority.map(|full| full.alarm("read-only")));
         alarms.extend(reported_alarms(&answers));
         ClusterStatus {
             cluster_id,
             voters: running.wanted_voters(nodes.len()),
             level: running.published.load().catalog.clock().level,
-            leader: running.leaders.leader(),
+            leader: running.leader_status.leader(),
             term: running.term(),
             nodes,
             alarms,

@@ -85,7 +85,7 @@ impl RoundTrips {
 
     /// Records whether a node answered the leader's periodic status request. Logs when the node
     /// becomes unreachable and when it is back.
-    pub fn note_answer(&self, node: NodeId, answered: bool) {
+    pub fn record_answer(&self, node: NodeId, answered: bool) {
         let mut state = self.state.lock();
         let missed = state.missed.entry(node).or_default();
         if answered {

@@ -284,14 +284,14 @@ async fn join_cluster(
     tasks.spawn(ttl_scaling::run(leader.clone(), limits, calls_of_all));
     tasks.spawn(rebalance::run(leader.clone(), config.rebalance));
     let candidacy = running.candidacy.clone();
-    tasks.spawn(candidacy.clone().follow());
-    tasks.spawn(candidacy.clone().follow_patience(config.election_timeout));
+    tasks.spawn(candidacy.clone().follow_membership());
+    tasks.spawn(candidacy.clone().control_election_timer(config.election_timeout));
     tasks.spawn(watch_leader(raft.clone(), peers.clone(), candidacy, config.election_timeout));
     tasks.spawn(run_maintenance(running.clone()));
     tasks.spawn(stored_access::keep(running.clone(), node.data.clone()));
     tasks.spawn(adjust_voters(running.clone()));
     tasks.spawn(check_leader(running.clone()));
-    tasks.spawn(running.leaders.clone().follow());
+    tasks.spawn(running.leader_status.clone().follow());
     tasks.spawn(slow_disk::report(log.clone(), config.data_dir.clone(), election_min));
     if is_creator {
         // The node that created the cluster starts an election immediately instead of waiting for a
@@ -329,7 +329,7 @@ async fn create_state_if_new(
             None => Catalog::of_new_cluster(began_after, level, session_key),
             Some(backup) => {
                 node.report_waiting("restoring the backup".into());
-                backup::begin_with(backup, restore)?
+                backup::restore_catalog(backup, restore)?
             }
         };
         let version = Version::of_new_cluster(catalog, members);
@@ -483,8 +483,8 @@ async fn start_raft(
     let OpenedDisk { disk, leases, watches } = opened;
     let published = disk.state_machine.published();
     let (log, snapshots) = (disk.log.clone(), disk.state_machine.snapshots());
-    let applying = disk.state_machine.applying();
-    let peers = Arc::new(Peers::new(Arc::new(node.peer_identity()), runtimes.clients.clone()));
+    let apply_measures = disk.state_machine.applying();
+    let peers = Arc::new(Peers::new(Arc::new(node.link_context()), runtimes.clients.clone()));
     let members = published.load().membership.membership().nodes().count();
     let raft_config = raft_config(&config, members.max(node.cluster_list().0.len()))?;
     let reported_commit = ReportedCommit::default();
@@ -530,11 +530,11 @@ async fn start_raft(
         config,
         identity,
         certificates: node.encryption.certificates().cloned(),
-        leaders: Arc::new(LeaderStatus::new(raft.clone(), leader.clone())),
+        leader_status: Arc::new(LeaderStatus::new(raft.clone(), leader.clone())),
         raft,
         log,
         snapshots,
-        applying,
+        apply_measures,
         published,
         leases,
         watches,

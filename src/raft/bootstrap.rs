@@ -204,7 +204,7 @@ fn ensure_lists_agree(node: &Arc<Node>) -> Result<(), BootstrapError> {
 
 fn link_to(node: &Arc<Node>, id: NodeId, address: &str) -> Link {
     let member = PeerNode { peer: address.into(), ..PeerNode::default() };
-    Link::new(id, member, Arc::new(node.peer_identity()), Protocol::Http2)
+    Link::new(id, member, Arc::new(node.link_context()), Protocol::Http2)
 }
 
 fn check_answer(
@@ -296,8 +296,8 @@ pub async fn form_cluster(node: &Arc<Node>, backup: Summary) -> Result<NewCluste
         let outdated = answers.iter().find(|(_, answer)| answer.level < backup_level);
         if let Some((id, answer)) = outdated {
             node.report_refused(format!(
-                "the backup is of level {backup_level}, and node {id} reads up to level {}; start a newer \
-                 version of Roster there",
+                "the backup requires cluster level {backup_level}, but node {id} supports only up \
+                 to level {}; start a newer version of Roster there",
                 answer.level
             ));
         } else if all_answered(node, &answers) {
@@ -410,7 +410,7 @@ async fn request_membership(node: &Arc<Node>, cluster_id: &str, answers: &Answer
              its nodes must run and reach each other"
         ));
     };
-    let link = Link::new(leader, member.clone(), Arc::new(node.peer_identity()), Protocol::Http2);
+    let link = Link::new(leader, member.clone(), Arc::new(node.link_context()), Protocol::Http2);
     let question =
         AddMember { cluster_id: cluster_id.into(), node: own, member: node.member(), level: LEVEL };
     node.report_waiting(match link.call::<_, ()>(path::ADD, &question, ADD_TIMEOUT).await {

@@ -33,14 +33,14 @@ pub struct Candidacy {
     disk_id: String,
     is_drained: AtomicBool,
     /// True while the election timer must stay off because this node leads, has recently heard from
-    /// a leader, or waits after a failed election. Set by [`Self::follow_patience`].
-    is_patient: AtomicBool,
+    /// a leader, or waits after a failed election. Set by [`Self::control_election_timer`].
+    is_timer_paused: AtomicBool,
 }
 
 impl Candidacy {
     pub fn new(raft: Raft, disk_id: String) -> Self {
-        let (is_drained, is_patient) = Default::default();
-        Self { raft, disk_id, is_drained, is_patient }
+        let (is_drained, is_timer_paused) = Default::default();
+        Self { raft, disk_id, is_drained, is_timer_paused }
     }
 
     pub fn is_allowed(&self) -> bool {
@@ -58,7 +58,7 @@ impl Candidacy {
 
     pub fn set_drained(&self, is_drained: bool) {
         self.is_drained.store(is_drained, Ordering::Relaxed);
-        self.apply();
+        self.update_timer();
     }
 
     /// Returns the number of members with a lower id. Nodes stagger elections and periodic work by
@@ -73,17 +73,17 @@ impl Candidacy {
 
     /// Turns openraft's election timer on or off, by way of the periodic ticks that drive it.
     /// Roster needs the ticks for nothing else, and each tick wakes an idle node.
-    fn apply(&self) {
+    fn update_timer(&self) {
         self.raft
             .runtime_config()
-            .tick(self.is_allowed() && !self.is_patient.load(Ordering::Relaxed));
+            .tick(self.is_allowed() && !self.is_timer_paused.load(Ordering::Relaxed));
     }
 
-    /// Keeps openraft's election timer off while this node leads or is "patient". Runs until Raft
-    /// stops. A node is patient for [`SILENT_TIMEOUTS`] election timeouts after the last message
-    /// from a leader. It is also patient after a failed election, twice as long after each further
-    /// one, because a new election that starts too soon aborts the one in progress.
-    pub async fn follow_patience(self: Arc<Self>, election_timeout: Duration) {
+    /// Keeps openraft's election timer off while this node leads, and for [`SILENT_TIMEOUTS`]
+    /// election timeouts after the last message from a leader. The timer also stays off after a
+    /// failed election, twice as long after each further one, because a new election that starts
+    /// too soon aborts the one in progress. Runs until Raft stops.
+    pub async fn control_election_timer(self: Arc<Self>, election_timeout: Duration) {
         let mut metrics = self.raft.server_metrics();
         let mut last_term_with_leader = None;
         // openraft initializes the vote's timestamp with the node's start time. That value is
@@ -111,11 +111,11 @@ impl Candidacy {
                 failed => 1 << failed.min(DOUBLINGS_MAX),
             };
             // Nodes that wait equally long would split the vote.
-            let patience = election_timeout * timeouts + election_timeout * self.position() / 4;
-            let remaining = since.and_then(|since| patience.checked_sub(since));
+            let delay = election_timeout * timeouts + election_timeout * self.position() / 4;
+            let remaining = since.and_then(|since| delay.checked_sub(since));
             let leads = known_leader(&self.raft).as_ref() == Some(self.raft.node_id());
-            self.is_patient.store(leads || remaining.is_some(), Ordering::Relaxed);
-            self.apply();
+            self.is_timer_paused.store(leads || remaining.is_some(), Ordering::Relaxed);
+            self.update_timer();
             tokio::select! {
                 () = sleep(remaining.unwrap_or(election_timeout)), if !leads => {}
                 changed = metrics.changed() => if changed.is_err() { return },
@@ -125,7 +125,7 @@ impl Candidacy {
 
     /// Logs each membership change and checks again whether this node may stand for election. Runs
     /// until Raft stops.
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn follow_membership(self: Arc<Self>) {
         let mut metrics = self.raft.server_metrics();
         let mut logged = None;
         loop {
@@ -137,7 +137,7 @@ impl Candidacy {
                     log_members(members);
                 }
             }
-            self.apply();
+            self.update_timer();
             if metrics.changed().await.is_err() {
                 return;
             }

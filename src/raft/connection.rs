@@ -71,41 +71,41 @@ pub enum Connection {
 }
 
 impl Connection {
-    /// Opens a connection and spawns its task, which increments `ended` when the connection closes.
+    /// Opens a connection and spawns its task, which increments `disconnects` when it closes.
     pub async fn open(
         protocol: Protocol,
         peer: String,
         lookups: Arc<Lookups>,
         encryption: Encryption,
-        ended: watch::Sender<u64>,
+        disconnects: watch::Sender<u64>,
     ) -> Result<Self, String> {
         let addresses = lookups.addresses(&peer).await?;
         if let Some(certificates) = encryption.certificates() {
             let stream = connect(&addresses).await?;
             match certificates.connect(stream, protocol.alpn()).await {
-                Ok(stream) => return Self::over(stream, protocol, ended).await,
+                Ok(stream) => return Self::over(stream, protocol, disconnects).await,
                 Err(why) if matches!(encryption, Encryption::Required(_)) => return Err(why),
                 Err(why) => {
                     tracing::info!("the connection to {peer} is not encrypted, because {why}");
                 }
             }
         }
-        Self::over(connect(&addresses).await?, protocol, ended).await
+        Self::over(connect(&addresses).await?, protocol, disconnects).await
     }
 
     async fn over(
         stream: impl Stream,
         protocol: Protocol,
-        ended: watch::Sender<u64>,
+        disconnects: watch::Sender<u64>,
     ) -> Result<Self, String> {
         match protocol {
-            Protocol::Http2 => Self::http2(stream, ended).await,
-            Protocol::Http1 => Self::http1(stream, ended).await,
+            Protocol::Http2 => Self::http2(stream, disconnects).await,
+            Protocol::Http1 => Self::http1(stream, disconnects).await,
         }
         .map_err(|e| e.to_string())
     }
 
-    async fn http2(stream: impl Stream, ended: watch::Sender<u64>) -> hyper::Result<Self> {
+    async fn http2(stream: impl Stream, disconnects: watch::Sender<u64>) -> hyper::Result<Self> {
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEP_ALIVE_EVERY)
@@ -116,13 +116,13 @@ impl Connection {
             .max_frame_size(256 << 10)
             .handshake(TokioIo::new(stream))
             .await?;
-        serve(connection, ended);
+        serve(connection, disconnects);
         Ok(Self::Http2(sender))
     }
 
-    async fn http1(stream: impl Stream, ended: watch::Sender<u64>) -> hyper::Result<Self> {
+    async fn http1(stream: impl Stream, disconnects: watch::Sender<u64>) -> hyper::Result<Self> {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        serve(connection, ended);
+        serve(connection, disconnects);
         Ok(Self::Http1(sender))
     }
 
@@ -170,11 +170,11 @@ async fn connect(addresses: &[SocketAddr]) -> Result<TcpStream, String> {
 
 fn serve(
     connection: impl Future<Output = hyper::Result<()>> + Send + 'static,
-    ended: watch::Sender<u64>,
+    disconnects: watch::Sender<u64>,
 ) {
     tokio::spawn(async move {
         // A connection error can be ignored here, since the calls in progress fail with it.
         drop(connection.await);
-        ended.send_modify(|count| *count += 1);
+        disconnects.send_modify(|count| *count += 1);
     });
 }

@@ -50,12 +50,12 @@ const REFUSED_WITHIN: Duration = Duration::from_millis(400);
 const RECONNECT: Duration = Duration::from_millis(100);
 
 /// Watches the connection to the leader and starts fast elections when it is lost. Runs until the
-/// node stops. Starts no elections during the first `patience` after the node's start.
+/// node stops. Starts no elections during `startup_grace` after the node's start.
 pub async fn watch_leader(
     raft: Raft,
     peers: Arc<Peers>,
     candidacy: Arc<Candidacy>,
-    patience: Duration,
+    startup_grace: Duration,
 ) {
     let begun = Instant::now();
     let mut metrics = raft.server_metrics();
@@ -64,7 +64,7 @@ pub async fn watch_leader(
         let leader = known_leader(&raft).filter(|leader| leader != raft.node_id());
         match leader.and_then(|leader| peers.link(&raft, leader, Purpose::Status)) {
             Some(link) if !is_lost(&raft, &link, &mut round_trip).await => {}
-            Some(link) if begun.elapsed() > patience && candidacy.is_allowed() => {
+            Some(link) if begun.elapsed() > startup_grace && candidacy.is_allowed() => {
                 elect_if_down(&raft, &link, candidacy.position(), round_trip).await;
             }
             Some(_) => sleep(RECONNECT).await,
@@ -80,7 +80,7 @@ pub async fn watch_leader(
 /// Waits until the connection to the leader is lost (returns true) or the leader changes (returns
 /// false). Stores the measured round-trip time to the leader in `round_trip`.
 async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
-    let mut endings = link.endings();
+    let mut disconnects = link.subscribe_disconnects();
     match link.connect().await {
         Ok(()) => {
             let leader = link.target;
@@ -89,7 +89,7 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
                 *round_trip = asked.elapsed();
             }
             tokio::select! {
-                _ = endings.changed() => {}
+                _ = disconnects.changed() => {}
                 _ = leader_becomes(raft, |known| known != Some(leader)) => return false,
             }
             tracing::info!(
@@ -104,7 +104,7 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
 
 async fn elect_if_down(raft: &Raft, link: &Link, position: u32, round_trip: Duration) {
     let step = STEP + (STAGGER + round_trip) * position;
-    let mut patience = (ELECTION + round_trip * ROUND_TRIPS) * (position + 1);
+    let mut retry_after = (ELECTION + round_trip * ROUND_TRIPS) * (position + 1);
     let begun = Instant::now();
     let (mut voted, mut since) = (None, begun);
     while begun.elapsed() < GIVE_UP_AFTER {
@@ -128,9 +128,9 @@ async fn elect_if_down(raft: &Raft, link: &Link, position: u32, round_trip: Dura
         if voted != Some(vote) {
             (voted, since) = (Some(vote), Instant::now());
         }
-        if vote.committed || since.elapsed() >= patience {
+        if vote.committed || since.elapsed() >= retry_after {
             if !vote.committed {
-                (since, patience) = (Instant::now(), patience * 2);
+                (since, retry_after) = (Instant::now(), retry_after * 2);
             }
             if raft.trigger().elect(true).await.is_err() {
                 return;

@@ -61,7 +61,7 @@ impl LeaderStatus {
     }
 
     /// Stores the result of an availability check and logs a change.
-    pub fn note(&self, answered: Result<(), String>) {
+    pub fn record_check(&self, answered: Result<(), String>) {
         let mut service = self.service.write();
         let was_available = service.answered.is_ok();
         if was_available != answered.is_ok() {

@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::connection::Connection;
 pub use super::connection::{Body, Protocol};
 use super::dns::Lookups;
-use super::rejections::Refusals;
+use super::refusals::Refusals;
 use super::removal::Removal;
 use super::rpc::header;
 use crate::node::identity::Identity;
@@ -54,7 +54,7 @@ pub enum CallError {
 /// DNS cache, and the places to report that a peer has refused this node or says that it was
 /// removed.
 #[derive(Debug)]
-pub struct PeerIdentity {
+pub struct LinkContext {
     identity: watch::Receiver<Identity>,
     encryption: Encryption,
     refusals: Arc<Refusals>,
@@ -62,7 +62,7 @@ pub struct PeerIdentity {
     lookups: Arc<Lookups>,
 }
 
-impl PeerIdentity {
+impl LinkContext {
     pub fn new(
         identity: watch::Receiver<Identity>,
         encryption: Encryption,
@@ -73,7 +73,7 @@ impl PeerIdentity {
         Self { identity, encryption, refusals, removal, lookups }
     }
 
-    /// Creates the identity of a node with a new disk.
+    /// Creates the context of a node with a new disk.
     #[cfg(test)]
     pub fn of_new_disk(refusals: Arc<Refusals>) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
@@ -106,15 +106,15 @@ impl PeerIdentity {
 pub struct Link {
     pub target: NodeId,
     node: PeerNode,
-    peer_identity: Arc<PeerIdentity>,
+    link_context: Arc<LinkContext>,
     protocol: Protocol,
     /// Runtime on which the link was created. It drives the connection, even if a task on another
     /// runtime opens it.
-    threads: Handle,
+    runtime: Handle,
     connection: Mutex<KeptConnection>,
     /// Number of connections of this link that have closed. Tasks subscribe to it to learn of a
     /// lost connection immediately.
-    ended: watch::Sender<u64>,
+    disconnects: watch::Sender<u64>,
 }
 
 /// Connection that is kept between calls.
@@ -132,17 +132,17 @@ impl Link {
     pub fn new(
         target: NodeId,
         node: PeerNode,
-        peer_identity: Arc<PeerIdentity>,
+        link_context: Arc<LinkContext>,
         protocol: Protocol,
     ) -> Self {
         Self {
             target,
             node,
-            peer_identity,
+            link_context,
             protocol,
-            threads: Handle::current(),
+            runtime: Handle::current(),
             connection: Mutex::default(),
-            ended: watch::Sender::new(0),
+            disconnects: watch::Sender::new(0),
         }
     }
 
@@ -151,8 +151,8 @@ impl Link {
     }
 
     /// Returns a receiver that changes whenever a connection of this link closes.
-    pub fn endings(&self) -> watch::Receiver<u64> {
-        self.ended.subscribe()
+    pub fn subscribe_disconnects(&self) -> watch::Receiver<u64> {
+        self.disconnects.subscribe()
     }
 
     /// Opens the connection unless it is open.
@@ -191,7 +191,7 @@ impl Link {
     /// Sends a body and returns the bytes of the response.
     pub async fn send(&self, path: &str, body: Body, limit: Duration) -> Result<Bytes, CallError> {
         let request = self
-            .peer_identity
+            .link_context
             .add_identity(self.post(path), &self.node.disk_id)
             .body(body)
             .map_err(|e| CallError::NotSent(format!("{self}: {e}")))?;
@@ -235,7 +235,7 @@ impl Link {
         if e.message().is_some() || was_not_processed(e.error()) {
             tracing::debug!("{self} did not process a call: {:?}", e.error());
             return CallError::Refused(format!(
-                "{self} is closing its connections, probably because it stops"
+                "{self} is closing its connections, probably because it is shutting down"
             ));
         }
         self.connection_lost(e.error())
@@ -250,9 +250,9 @@ impl Link {
         let why = String::from_utf8_lossy(bytes);
         match status {
             StatusCode::FORBIDDEN => {
-                self.peer_identity.refusals.note(format!("{self} refuses this node: {why}"));
+                self.link_context.refusals.record(format!("{self} refuses this node: {why}"));
             }
-            StatusCode::GONE => self.peer_identity.removal.report(why.clone().into_owned()),
+            StatusCode::GONE => self.link_context.removal.report(why.clone().into_owned()),
             _ => {}
         }
         match is_refusal(status) {
@@ -294,11 +294,11 @@ impl Link {
     }
 
     fn open(&self) -> AbortOnDropHandle<Result<Connection, String>> {
-        let PeerIdentity { encryption, lookups, .. } = &*self.peer_identity;
-        let (peer, ended) = (self.node.peer.clone(), self.ended.clone());
+        let LinkContext { encryption, lookups, .. } = &*self.link_context;
+        let (peer, disconnects) = (self.node.peer.clone(), self.disconnects.clone());
         let opening =
-            Connection::open(self.protocol, peer, lookups.clone(), encryption.clone(), ended);
-        AbortOnDropHandle::new(self.threads.spawn(async {
+            Connection::open(self.protocol, peer, lookups.clone(), encryption.clone(), disconnects);
+        AbortOnDropHandle::new(self.runtime.spawn(async {
             timeout(CONNECT_TIMEOUT, opening)
                 .await
                 .unwrap_or_else(|_| Err(format!("no answer within {CONNECT_TIMEOUT:?}")))
@@ -344,8 +344,8 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(5);
 
     fn link_to(peer: String, refusals: Arc<Refusals>, protocol: Protocol) -> Link {
-        let peer_identity = PeerIdentity::of_new_disk(refusals);
-        Link::new(2, PeerNode { peer, ..PeerNode::default() }, Arc::new(peer_identity), protocol)
+        let link_context = LinkContext::of_new_disk(refusals);
+        Link::new(2, PeerNode { peer, ..PeerNode::default() }, Arc::new(link_context), protocol)
     }
 
     /// Returns the error of a call that the peer answers with `status`.
@@ -499,10 +499,10 @@ mod tests {
         let (called, ()) = tokio::join!(two.call(), answer_one(&mut first));
         called.expect("answered over the same one");
 
-        let mut endings = two.link.endings();
-        endings.mark_unchanged();
+        let mut disconnects = two.link.subscribe_disconnects();
+        disconnects.mark_unchanged();
         drop(first);
-        endings.changed().await.expect("the link stays");
+        disconnects.changed().await.expect("the link stays");
         let (called, _second) = tokio::join!(two.call(), two.accept_and_answer());
         called.expect("answered over another one");
     }

@@ -1,5 +1,5 @@
 //! Raft between nodes: outgoing calls ([`link`], [`connection`], [`network`]) and DNS ([`dns`]),
-//! incoming calls ([`routes`]) and refused ones ([`rejections`]), the creation of a cluster
+//! incoming calls ([`routes`]) and refused ones ([`refusals`]), the creation of a cluster
 //! ([`bootstrap`]), elections ([`candidacy`], [`fast_election`]), and the choice of voters
 //! ([`voters`]).
 
@@ -12,7 +12,7 @@ pub mod leader_status;
 pub mod link;
 pub mod network;
 pub mod peers;
-pub mod rejections;
+pub mod refusals;
 pub mod removal;
 pub mod routes;
 pub mod rpc;

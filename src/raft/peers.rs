@@ -12,7 +12,7 @@ use roster_storage::raft_types::PeerNode;
 use tokio::runtime::Handle;
 
 use crate::raft::Raft;
-use crate::raft::link::{Link, PeerIdentity, Protocol};
+use crate::raft::link::{Link, LinkContext, Protocol};
 
 /// Purpose of a link. Each purpose has its own connection, so that none is delayed by another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -39,22 +39,22 @@ impl Purpose {
 
 #[derive(Debug)]
 pub struct Peers {
-    peer_identity: Arc<PeerIdentity>,
+    link_context: Arc<LinkContext>,
     /// Runtime that drives the links' connections, even if a link is requested from another
-    /// runtime. Links for heartbeats use `heartbeat_threads` instead.
-    threads: Handle,
-    heartbeat_threads: Handle,
+    /// runtime. Links for heartbeats use `heartbeat_runtime` instead.
+    runtime: Handle,
+    heartbeat_runtime: Handle,
     links: Mutex<HashMap<(NodeId, Purpose), Arc<Link>>>,
 }
 
 impl Peers {
     /// Creates an empty set of links. The current runtime will drive their connections, except
-    /// those for heartbeats, which run on `heartbeat_threads`.
-    pub fn new(peer_identity: Arc<PeerIdentity>, heartbeat_threads: Handle) -> Self {
+    /// those for heartbeats, which run on `heartbeat_runtime`.
+    pub fn new(link_context: Arc<LinkContext>, heartbeat_runtime: Handle) -> Self {
         Self {
-            peer_identity,
-            threads: Handle::current(),
-            heartbeat_threads,
+            link_context,
+            runtime: Handle::current(),
+            heartbeat_runtime,
             links: Mutex::default(),
         }
     }
@@ -62,8 +62,8 @@ impl Peers {
     /// Creates the links of a node with a new disk.
     #[cfg(test)]
     pub fn of_new_disk() -> Arc<Self> {
-        let peer_identity = Arc::new(PeerIdentity::of_new_disk(Arc::default()));
-        Arc::new(Self::new(peer_identity, Handle::current()))
+        let link_context = Arc::new(LinkContext::of_new_disk(Arc::default()));
+        Arc::new(Self::new(link_context, Handle::current()))
     }
 
     /// Returns the link to a member, or `None` if `target` is not a member.
@@ -79,7 +79,7 @@ impl Peers {
     /// Creates a link that is not shared with other callers. The current runtime will drive its
     /// connection.
     pub fn own_link(&self, target: NodeId, node: PeerNode, protocol: Protocol) -> Link {
-        Link::new(target, node, self.peer_identity.clone(), protocol)
+        Link::new(target, node, self.link_context.clone(), protocol)
     }
 
     pub fn link_to(&self, target: NodeId, node: PeerNode, purpose: Purpose) -> Arc<Link> {
@@ -87,8 +87,8 @@ impl Peers {
         match links.get(&(target, purpose)) {
             Some(link) if *link.node() == node => link.clone(),
             _ => {
-                let _runtime_guard = self.threads_of(purpose).enter();
-                let link = Link::new(target, node, self.peer_identity.clone(), purpose.protocol());
+                let _runtime_guard = self.runtime_for(purpose).enter();
+                let link = Link::new(target, node, self.link_context.clone(), purpose.protocol());
                 let link = Arc::new(link);
                 links.insert((target, purpose), link.clone());
                 link
@@ -96,11 +96,11 @@ impl Peers {
         }
     }
 
-    fn threads_of(&self, purpose: Purpose) -> &Handle {
+    fn runtime_for(&self, purpose: Purpose) -> &Handle {
         match purpose {
-            Purpose::Heartbeats => &self.heartbeat_threads,
+            Purpose::Heartbeats => &self.heartbeat_runtime,
             Purpose::Writes | Purpose::Reads | Purpose::Status | Purpose::Elections => {
-                &self.threads
+                &self.runtime
             }
         }
     }

@@ -16,6 +16,7 @@ use futures::StreamExt;
 use http_body_util::{BodyExt, Limited};
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::Snapshot;
+use roster_api::DynHandler;
 use roster_registry::names::NodeId;
 use roster_storage::disk::{Incoming, SNAPSHOTS_DIR};
 use serde::Serialize;
@@ -48,23 +49,23 @@ struct Peer {
 pub fn router(node: Arc<Node>) -> Router {
     let peer = Peer { node, receiving: Arc::new(Semaphore::new(1)) };
     let members = Router::new()
-        .route(path::APPEND, post(append))
-        .route(path::VOTE, post(vote))
-        .route(path::PRE_VOTE, post(pre_vote))
-        .route(path::SNAPSHOT, post(snapshot))
-        .route(path::TRANSFER, post(transfer))
-        .route(path::STATUS, post(status))
-        .route(path::PROPOSE, post(propose))
-        .route(path::READ_INDEX, post(read_index))
-        .route(path::HEARTBEATS, post(heartbeats))
-        .route(path::LAST_HEARD, post(last_heard))
-        .route(path::CHANGE_NODE, post(change_node))
-        .route(path::DRAIN, post(drain))
+        .route(path::APPEND, post(DynHandler::new(append)))
+        .route(path::VOTE, post(DynHandler::new(vote)))
+        .route(path::PRE_VOTE, post(DynHandler::new(pre_vote)))
+        .route(path::SNAPSHOT, post(DynHandler::new(snapshot)))
+        .route(path::TRANSFER, post(DynHandler::new(transfer)))
+        .route(path::STATUS, post(DynHandler::new(status)))
+        .route(path::PROPOSE, post(DynHandler::new(propose)))
+        .route(path::READ_INDEX, post(DynHandler::new(read_index)))
+        .route(path::HEARTBEATS, post(DynHandler::new(heartbeats)))
+        .route(path::LAST_HEARD, post(DynHandler::new(last_heard)))
+        .route(path::CHANGE_NODE, post(DynHandler::new(change_node)))
+        .route(path::DRAIN, post(DynHandler::new(drain)))
         .layer(middleware::from_fn_with_state(peer.clone(), members_only));
     Router::new()
-        .route(path::PROBE, post(probe))
-        .route(path::FORM, post(form))
-        .route(path::ADD, post(add))
+        .route(path::PROBE, post(DynHandler::new(probe)))
+        .route(path::FORM, post(DynHandler::new(form)))
+        .route(path::ADD, post(DynHandler::new(add)))
         .merge(members)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(peer)
@@ -109,7 +110,7 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
     }
     let checked = peer.running().and_then(|running| {
         let checked = caller.check(running).map_err(|why| {
-            peer.node.refusals.note(format!("this node refuses node {}: {why}", caller.from));
+            peer.node.refusals.record(format!("this node refuses node {}: {why}", caller.from));
             Refused(StatusCode::FORBIDDEN, why)
         })?;
         match checked {

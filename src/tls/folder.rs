@@ -137,11 +137,11 @@ fn expiry(certificate: &CertificateDer<'_>) -> u64 {
 pub struct CertificateSet {
     pub files: Files,
     /// For connections from clients.
-    pub api: Arc<ServerConfig>,
+    pub api_server: Arc<ServerConfig>,
     /// For connections from other nodes.
-    pub peers: Arc<ServerConfig>,
+    pub peer_server: Arc<ServerConfig>,
     /// For connections to other nodes.
-    pub calls: Arc<ClientConfig>,
+    pub peer_client: Arc<ClientConfig>,
     /// Earliest expiry time of the node's certificates and of the CA that signed `tls.crt`, in
     /// seconds since 1970.
     pub expires_at: u64,
@@ -190,14 +190,19 @@ impl CertificateSet {
         // does not present its certificate again.
         peers.session_storage = Arc::new(NoServerSessionStorage {});
         peers.send_tls13_tickets = 0;
-        let mut calls = ClientConfig::builder_with_provider(provider)
+        let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(unusable)?
             .with_root_certificates(roots)
             .with_client_cert_resolver(node);
-        calls.resumption = Resumption::disabled();
-        let (api, peers, calls) = (Arc::new(api), Arc::new(peers), Arc::new(calls));
-        Ok(Self { files, api, peers, calls, expires_at })
+        client.resumption = Resumption::disabled();
+        Ok(Self {
+            files,
+            api_server: Arc::new(api),
+            peer_server: Arc::new(peers),
+            peer_client: Arc::new(client),
+            expires_at,
+        })
     }
 }
 

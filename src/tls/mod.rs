@@ -80,8 +80,8 @@ pub struct Certificates {
     unused: Mutex<Option<(u64, String)>>,
     /// Key exchanges with clients and with other nodes have separate limits, so that nodes never
     /// wait for clients.
-    key_exchanges_of_clients: Semaphore,
-    key_exchanges_of_nodes: Semaphore,
+    client_key_exchanges: Semaphore,
+    peer_key_exchanges: Semaphore,
 }
 
 impl Certificates {
@@ -94,8 +94,8 @@ impl Certificates {
             folder: folder.to_owned(),
             current: ArcSwap::from_pointee(set),
             unused: Mutex::default(),
-            key_exchanges_of_clients: Semaphore::new(KEY_EXCHANGES),
-            key_exchanges_of_nodes: Semaphore::new(KEY_EXCHANGES),
+            client_key_exchanges: Semaphore::new(KEY_EXCHANGES),
+            peer_key_exchanges: Semaphore::new(KEY_EXCHANGES),
         })
     }
 
@@ -170,18 +170,18 @@ impl Certificates {
         })
     }
 
-    /// Performs the TLS handshake with a client, or with another node if `of_node` is set. The
+    /// Performs the TLS handshake with a client, or with another node if `is_peer` is set. The
     /// error is a message for users that says why the caller was refused.
     pub async fn accept(
         &self,
         stream: TcpStream,
-        of_node: bool,
+        is_peer: bool,
     ) -> Result<server::TlsStream<TcpStream>, String> {
         let hello = LazyConfigAcceptor::new(Default::default(), stream).await.map_err(describe)?;
         let set = self.current.load_full();
-        let (config, turns) = match of_node {
-            true => (&set.peers, &self.key_exchanges_of_nodes),
-            false => (&set.api, &self.key_exchanges_of_clients),
+        let (config, turns) = match is_peer {
+            true => (&set.peer_server, &self.peer_key_exchanges),
+            false => (&set.api_server, &self.client_key_exchanges),
         };
         let accepting = {
             // Never an error, since the semaphore is not closed.
@@ -199,8 +199,10 @@ impl Certificates {
                 .verify_is_valid_for_subject_name(&node_name())
                 .ok()
         };
-        match of_node && is_node(&stream).is_none() {
-            true => Err(format!("its certificate is not of a node: it lacks the name {NODE_NAME}")),
+        match is_peer && is_node(&stream).is_none() {
+            true => {
+                Err(format!("its certificate is not for a node: it lacks the name {NODE_NAME}"))
+            }
             false => Ok(stream),
         }
     }
@@ -211,7 +213,7 @@ impl Certificates {
         stream: TcpStream,
         protocol: &[u8],
     ) -> Result<client::TlsStream<TcpStream>, String> {
-        let connector = TlsConnector::from(self.current.load().calls.clone());
+        let connector = TlsConnector::from(self.current.load().peer_client.clone());
         let connector = connector.with_alpn(vec![protocol.to_owned()]);
         connector.connect(node_name(), stream).await.map_err(describe)
     }
@@ -242,7 +244,7 @@ fn describe(e: std::io::Error) -> String {
         ) => "its certificate is not valid yet; check the clocks".into(),
         Error::InvalidCertificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-        ) => format!("its certificate is not of a node: it lacks the name {NODE_NAME}"),
+        ) => format!("its certificate is not for a node: it lacks the name {NODE_NAME}"),
         Error::PeerIncompatible(PeerIncompatible::Tls12NotOfferedOrEnabled) => {
             "it does not support TLS 1.3".into()
         }

@@ -1,11 +1,11 @@
 //! Reads past changes: recent ones from the watch cache, older ones from the history on disk.
-//! Ranges that this node does not keep are skipped; [`Watches::covered`] reports which ranges are
-//! complete.
+//! Ranges that this node does not keep are skipped; [`Watches::covered_ranges`] reports which
+//! ranges are complete.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use roster_api::registry::{HistoryPage, Past};
+use roster_api::registry::{HistoryPage, HistoryQuery};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
 use roster_storage::history::{Gap, GapReason, History, Since};
@@ -27,16 +27,16 @@ const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Watches {
     /// Reads one page of past changes in the requested order. The page may be empty if the next
     /// changes are about to be written to the history.
-    pub async fn past(&self, past: Past) -> HistoryPage {
-        self.wait_for(past.upto).await;
-        let in_memory = match past.newest_first {
-            true => self.backwards_in_memory(&past),
-            false => self.forwards_in_memory(&past),
+    pub async fn query_history(&self, query: HistoryQuery) -> HistoryPage {
+        self.wait_for(query.upto).await;
+        let in_memory = match query.newest_first {
+            true => self.backwards_in_memory(&query),
+            false => self.forwards_in_memory(&query),
         };
         match in_memory {
             Ok(read) => read,
-            Err(_) if past.newest_first => self.backwards(past).await,
-            Err(floor) => self.forwards(past, floor).await,
+            Err(_) if query.newest_first => self.backwards(query).await,
+            Err(floor) => self.forwards(query, floor).await,
         }
     }
 
@@ -44,7 +44,7 @@ impl Watches {
     /// receives changes a moment after the new state is published.
     async fn wait_for(&self, revision: Revision) {
         for _ in 0..CACHE_POLLS_MAX {
-            if self.log().lock().newest() >= revision {
+            if self.cache().lock().newest() >= revision {
                 return;
             }
             sleep(CACHE_POLL_INTERVAL).await;
@@ -52,51 +52,51 @@ impl Watches {
     }
 
     /// Reads forwards from the watch cache. The error is the revision after which the cache begins.
-    fn forwards_in_memory(&self, past: &Past) -> Result<HistoryPage, Revision> {
-        let read = self.log().lock().after(past.after, STEP);
-        let (changes, upto) = read.map_err(|forgotten| forgotten.kept_after)?;
-        Ok(matching(changes, past, upto.min(past.upto)))
+    fn forwards_in_memory(&self, query: &HistoryQuery) -> Result<HistoryPage, Revision> {
+        let read = self.cache().lock().after(query.after, STEP);
+        let (changes, upto) = read.map_err(|compacted| compacted.floor)?;
+        Ok(matching(changes, query, upto.min(query.upto)))
     }
 
-    fn backwards_in_memory(&self, past: &Past) -> Result<HistoryPage, Revision> {
+    fn backwards_in_memory(&self, query: &HistoryQuery) -> Result<HistoryPage, Revision> {
         let (floor, (changes, downto)) = {
-            let log = self.log().lock();
-            (log.floor(), log.before(next(past.upto), STEP))
+            let cache = self.cache().lock();
+            (cache.floor(), cache.before(next(query.upto), STEP))
         };
-        if past.upto <= floor {
+        if query.upto <= floor {
             return Err(floor);
         }
-        Ok(matching(changes, past, downto.max(past.after)))
+        Ok(matching(changes, query, downto.max(query.after)))
     }
 
-    async fn forwards(&self, past: Past, floor: Revision) -> HistoryPage {
-        let to_memory = floor.min(past.upto);
-        let asked = past.clone();
+    async fn forwards(&self, query: HistoryQuery, floor: Revision) -> HistoryPage {
+        let to_memory = floor.min(query.upto);
+        let asked = query.clone();
         let read = move |history: &History| {
             let read = history.after(asked.after, &asked.interest, asked.count);
             (read, history.appended())
         };
         match self.read_history(read).await {
-            Some((Ok((changes, upto)), _)) if upto > past.after => {
-                matching(changes, &past, upto.min(past.upto))
+            Some((Ok((changes, upto)), _)) if upto > query.after => {
+                matching(changes, &query, upto.min(query.upto))
             }
             // The next changes are appended to the history, but not written yet. That takes up to a
             // second.
-            Some((Ok(_), appended)) if appended > Some(past.after) => {
+            Some((Ok(_), appended)) if appended > Some(query.after) => {
                 sleep(HISTORY_POLL_INTERVAL).await;
-                matching(Vec::new(), &past, past.after)
+                matching(Vec::new(), &query, query.after)
             }
             // The history ends before the watch cache begins. The changes between them are not
             // kept.
-            Some((Ok(_), _)) | None => matching(Vec::new(), &past, to_memory),
+            Some((Ok(_), _)) | None => matching(Vec::new(), &query, to_memory),
             Some((Err(gap), _)) => {
-                matching(Vec::new(), &past, gap.upto.max(next(past.after)).min(to_memory))
+                matching(Vec::new(), &query, gap.upto.max(next(query.after)).min(to_memory))
             }
         }
     }
 
-    async fn backwards(&self, past: Past) -> HistoryPage {
-        let asked = past.clone();
+    async fn backwards(&self, query: HistoryQuery) -> HistoryPage {
+        let asked = query.clone();
         let read = move |history: &History| {
             let read = history.before(next(asked.upto), &asked.interest, asked.count);
             (read, history.newest(), history.appended())
@@ -108,26 +108,26 @@ impl Watches {
                 if appended > newest =>
             {
                 sleep(HISTORY_POLL_INTERVAL).await;
-                matching(Vec::new(), &past, past.upto)
+                matching(Vec::new(), &query, query.upto)
             }
-            Some((Ok((changes, downto)), ..)) if downto < past.upto => {
-                matching(changes, &past, downto.max(past.after))
+            Some((Ok((changes, downto)), ..)) if downto < query.upto => {
+                matching(changes, &query, downto.max(query.after))
             }
             // There are no earlier changes.
-            Some((Ok(_), ..)) | None => matching(Vec::new(), &past, past.after),
+            Some((Ok(_), ..)) | None => matching(Vec::new(), &query, query.after),
             Some((Err(gap), ..)) => {
-                matching(Vec::new(), &past, gap.after.max(past.after).min(past.upto))
+                matching(Vec::new(), &query, gap.after.max(query.after).min(query.upto))
             }
         }
     }
 
     /// Returns the ranges of revisions whose changes are all kept on this node, first and last
     /// included.
-    pub async fn covered(&self) -> Vec<(Revision, Revision)> {
-        let mut covered = self.read_history(History::covered).await.unwrap_or_default();
+    pub async fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
+        let mut covered = self.read_history(History::covered_ranges).await.unwrap_or_default();
         let (floor, newest) = {
-            let log = self.log().lock();
-            (log.floor(), log.newest())
+            let cache = self.cache().lock();
+            (cache.floor(), cache.newest())
         };
         match covered.last_mut() {
             Some(last) if last.1 >= floor => last.1 = last.1.max(newest),
@@ -139,21 +139,21 @@ impl Watches {
 
     /// Returns the last revision before a wall-clock time, so that all changes since then come
     /// after it. Returns 0 if no kept change is that old.
-    pub async fn revision_since(&self, wall_ms: u64) -> Revision {
+    pub async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
         let read = move |history: &History| (history.since(wall_ms), history.newest());
         let read = self.read_history(read).await;
         let (mut since, kept) = read.unwrap_or_else(|| (Since::new(wall_ms), None));
         let mut after = kept.unwrap_or_default();
-        while !since.is_over() {
+        while !since.is_done() {
             // Read in steps, because apply waits for the lock.
             let (changes, upto) = {
-                let log = self.log().lock();
-                log.after(after.max(log.floor()), STEP).unwrap_or_default()
+                let cache = self.cache().lock();
+                cache.after(after.max(cache.floor()), STEP).unwrap_or_default()
             };
             if changes.is_empty() {
                 break;
             }
-            changes.iter().for_each(|change| since.take(change));
+            changes.iter().for_each(|change| since.observe(change));
             after = upto;
         }
         since.after()
@@ -162,20 +162,20 @@ impl Watches {
     /// Returns the highest revision whose change is stamped earlier than `wall_ms`, or 0 if no kept
     /// change is that old. Timestamps need not rise with revisions, because wall clocks may go
     /// back.
-    pub async fn revision_at(&self, wall_ms: u64) -> Revision {
+    pub async fn last_revision_before(&self, wall_ms: u64) -> Revision {
         let mut before = Revision(u64::MAX);
         loop {
             // Read in steps, because apply waits for the lock.
             let (floor, (changes, downto)) = {
-                let log = self.log().lock();
-                (log.floor(), log.before(before, STEP))
+                let cache = self.cache().lock();
+                (cache.floor(), cache.before(before, STEP))
             };
             let found = changes.iter().find(|change| change.at.stamp.wall_ms < wall_ms);
             if let Some(found) = found {
                 return found.at.revision;
             }
             if downto <= floor {
-                let read = move |history: &History| history.revision_at(wall_ms);
+                let read = move |history: &History| history.last_revision_before(wall_ms);
                 return self.read_history(read).await.flatten().unwrap_or_default().min(floor);
             }
             before = next(downto);
@@ -187,12 +187,12 @@ fn next(revision: Revision) -> Revision {
     Revision(revision.0.saturating_add(1))
 }
 
-/// Returns a page with the `changes` that match the request `past`. `changes` must hold everything
+/// Returns a page with the `changes` that match `query`. `changes` must hold everything
 /// that this node keeps between the request's starting revision and `reached`.
-fn matching(mut changes: Vec<Arc<Change>>, past: &Past, reached: Revision) -> HistoryPage {
+fn matching(mut changes: Vec<Arc<Change>>, query: &HistoryQuery, reached: Revision) -> HistoryPage {
     changes.retain(|change| {
         let revision = change.at.revision;
-        revision > past.after && revision <= past.upto && past.interest.matches_change(change)
+        revision > query.after && revision <= query.upto && query.interest.matches_change(change)
     });
     HistoryPage { changes, reached }
 }
@@ -223,13 +223,14 @@ mod tests {
     async fn later_changes_are_found_although_their_leaders_clock_is_behind() {
         const MINUTES: [u64; 7] = [10, 11, 12, 8, 9, 14, 15];
         let home = tempfile::tempdir().expect("a folder");
-        let log = WatchCacheLimits { changes_max: 4, bytes_max: u64::MAX };
-        let limits = WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, log };
+        let cache = WatchCacheLimits { changes_max: 4, bytes_max: u64::MAX };
+        let limits =
+            WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
         let watches = Watches::new(limits, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
         watches.keep_history(home.path().join("history"), unlimited);
         for (revision, minute) in (1..).zip(MINUTES) {
-            watches.log().lock().push(change(revision, minute));
+            watches.cache().lock().push(change(revision, minute));
             // Makes sure that the first changes are in the history before the cache drops them. The
             // last changes may be in memory only.
             if revision == 4 {
@@ -237,7 +238,7 @@ mod tests {
             }
         }
         for (since, after) in [(9, 0), (10, 1), (11, 2), (12, 3), (13, 3), (14, 6), (15, 7)] {
-            let found = watches.revision_since(since * 60_000).await;
+            let found = watches.start_revision_for_time(since * 60_000).await;
             assert_eq!(found, Revision(after), "changes since minute {since}");
         }
         watches.stop();

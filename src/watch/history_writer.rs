@@ -14,7 +14,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use roster_registry::events::{Forgotten, WatchCache};
+use roster_registry::events::{Compacted, WatchCache};
 use roster_registry::names::Revision;
 use roster_storage::history::{GapReason, History, HistoryError, HistoryLimits};
 
@@ -56,16 +56,17 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The watch cache, shared with its readers.
-pub type SharedLog = Arc<Mutex<WatchCache>>;
+pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
 /// Opens the history in `folder` and follows the watch cache, both on a thread of its own.
-pub fn start(folder: PathBuf, log: SharedLog, limits: HistoryLimits) -> HistoryHandle {
+pub fn start(folder: PathBuf, cache: SharedWatchCache, limits: HistoryLimits) -> HistoryHandle {
     let shared = Arc::new(Shared::default());
     let handle = HistoryHandle { shared: shared.clone() };
     // Wakes all threads that wait for the writer when its thread ends, even by a panic.
     let ending = WakeOnExit(shared.clone());
     let clock = AgeClock::new(wall_ms());
-    let writer = Writer { shared: shared.clone(), log, began: false, unwritten_since: None, clock };
+    let writer =
+        Writer { shared: shared.clone(), cache, began: false, unwritten_since: None, clock };
     let started = thread::Builder::new().name("history".into()).spawn(move || {
         let _ending = ending;
         writer.run(folder, limits);
@@ -219,7 +220,7 @@ impl Drop for WakeOnExit {
 
 struct Writer {
     shared: Arc<Shared>,
-    log: SharedLog,
+    cache: SharedWatchCache,
     /// True once the writer has read the watch cache. A gap found by the first read dates from
     /// before this start; a later gap means that the writer fell behind.
     began: bool,
@@ -236,9 +237,9 @@ impl Writer {
         // while the node was down is detected, too.
         self.clock = AgeClock::new(history.newest_ms().unwrap_or_else(wall_ms));
         self.shared.update_state(|state| state.stage = Stage::Open(history.clone()));
-        // `log_notes` logs the error.
+        // `log_history_messages` logs the error.
         let _ = self.follow(&history);
-        log_notes(&history);
+        log_history_messages(&history);
     }
 
     fn open(&self, folder: &Path, limits: HistoryLimits) -> Option<History> {
@@ -246,7 +247,7 @@ impl Writer {
         loop {
             match History::open(folder, limits) {
                 Ok(history) => {
-                    log_notes(&history);
+                    log_history_messages(&history);
                     return Some(history);
                 }
                 Err(HistoryError::Busy { .. })
@@ -278,9 +279,9 @@ impl Writer {
             if due {
                 self.sync(history)?;
             }
-            log_notes(history);
+            log_history_messages(history);
             // A reader may have found an error.
-            history.working()?;
+            history.check_enabled()?;
             if stopping {
                 return Ok(());
             }
@@ -315,13 +316,13 @@ impl Writer {
     fn take_some(&mut self, history: &History) -> bool {
         let appended = history.appended();
         let (from, newest, read) = {
-            let log = self.log.lock();
-            if log.newest() == Revision(0) {
+            let cache = self.cache.lock();
+            if cache.newest() == Revision(0) {
                 // This node has no state yet. Its history begins with the leader's snapshot.
                 return false;
             }
-            let from = appended.unwrap_or(log.floor());
-            (from, log.newest(), log.after(from, TAKE_MAX))
+            let from = appended.unwrap_or(cache.floor());
+            (from, cache.newest(), cache.after(from, TAKE_MAX))
         };
         match read {
             Ok((changes, upto)) => {
@@ -331,16 +332,16 @@ impl Writer {
                 }
                 upto < newest
             }
-            Err(Forgotten { kept_after }) => {
-                history.note_gap(kept_after, self.reason(kept_after));
+            Err(Compacted { floor }) => {
+                history.note_gap(floor, self.reason(floor));
                 true
             }
         }
     }
 
     /// Returns the reason why the watch cache lacks the changes before a revision.
-    fn reason(&self, kept_after: Revision) -> GapReason {
-        if kept_after.0 <= self.shared.jumped.load(Ordering::Relaxed) {
+    fn reason(&self, floor: Revision) -> GapReason {
+        if floor.0 <= self.shared.jumped.load(Ordering::Relaxed) {
             GapReason::SnapshotInstalled
         } else if self.began {
             GapReason::Overflow
@@ -398,9 +399,9 @@ impl AgeClock {
     }
 }
 
-fn log_notes(history: &History) {
-    for note in history.take_log_messages() {
-        tracing::warn!("{note}");
+fn log_history_messages(history: &History) {
+    for message in history.take_log_messages() {
+        tracing::warn!("{message}");
     }
 }
 
@@ -416,17 +417,17 @@ mod tests {
 
     const LIMITS: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
 
-    fn log(after: u64, changes_max: usize) -> SharedLog {
+    fn new_cache(after: u64, changes_max: usize) -> SharedWatchCache {
         let limits = WatchCacheLimits { changes_max, bytes_max: u64::MAX };
         Arc::new(Mutex::new(WatchCache::starting_after(Revision(after), limits)))
     }
 
-    fn push(log: &SharedLog, revisions: std::ops::RangeInclusive<u64>) {
+    fn push(cache: &SharedWatchCache, revisions: std::ops::RangeInclusive<u64>) {
         for revision in revisions {
             let app = AppName::new("pay").expect("a name");
             let at = At { revision: Revision(revision), ..At::default() };
             let event = Event::AppPut { app, policy: AppPolicy::default(), created: true };
-            log.lock().push(Arc::new(Change::new(at, vec![event])));
+            cache.lock().push(Arc::new(Change::new(at, vec![event])));
         }
     }
 
@@ -459,22 +460,22 @@ mod tests {
     fn changes_before_a_snapshot_survive_a_restart() {
         let home = tempfile::tempdir().expect("a folder");
         let folder = home.path().join("history");
-        let shared = log(10, 100);
+        let shared = new_cache(10, 100);
         let handle = start(folder.clone(), shared.clone(), LIMITS);
         push(&shared, 11..=30);
         handle.wake();
         handle.before_snapshot(Revision(30));
-        assert_eq!(reader(&handle).covered(), [(Revision(11), Revision(30))]);
+        assert_eq!(reader(&handle).covered_ranges(), [(Revision(11), Revision(30))]);
         push(&shared, 31..=40);
         handle.stop();
         assert!(handle.reader().is_none());
         // The node starts again from a snapshot at revision 30 and replays the log after it.
-        let shared = log(30, 100);
+        let shared = new_cache(30, 100);
         push(&shared, 31..=50);
         let handle = start(folder, shared, LIMITS);
         handle.before_snapshot(Revision(50));
         let history = reader(&handle);
-        assert_eq!(history.covered(), [(Revision(11), Revision(50))]);
+        assert_eq!(history.covered_ranges(), [(Revision(11), Revision(50))]);
         assert_eq!(revisions(&history, 10), (11..=50).collect::<Vec<_>>());
     }
 
@@ -482,12 +483,12 @@ mod tests {
     fn a_gap_at_the_end_is_reported_to_readers_at_once() {
         let home = tempfile::tempdir().expect("a folder");
         let folder = home.path().join("history");
-        let shared = log(10, 100);
+        let shared = new_cache(10, 100);
         let handle = start(folder.clone(), shared.clone(), LIMITS);
         push(&shared, 11..=30);
         handle.stop();
         // The node starts again from a snapshot at revision 60, and there are no changes after it.
-        let handle = start(folder, log(60, 100), LIMITS);
+        let handle = start(folder, new_cache(60, 100), LIMITS);
         let history = reader(&handle);
         while history.appended() < Some(Revision(60)) {
             thread::yield_now();
@@ -503,7 +504,7 @@ mod tests {
     #[test]
     fn a_snapshot_waits_for_changes_that_are_not_yet_in_the_watch_cache() {
         let home = tempfile::tempdir().expect("a folder");
-        let shared = log(0, 100);
+        let shared = new_cache(0, 100);
         let handle = start(home.path().join("history"), shared.clone(), LIMITS);
         let history = reader(&handle);
         let waiting = {
@@ -516,7 +517,7 @@ mod tests {
         assert_eq!(history.newest(), None);
         push(&shared, 1..=9);
         // The last entry caused no event.
-        shared.lock().pass(Revision(10));
+        shared.lock().advance_to(Revision(10));
         waiting.join().expect("it returns");
         assert_eq!(history.newest(), Some(Revision(10)));
     }
@@ -525,20 +526,20 @@ mod tests {
     fn a_stop_writes_the_remaining_changes() {
         let home = tempfile::tempdir().expect("a folder");
         let folder = home.path().join("history");
-        let shared = log(0, 100);
+        let shared = new_cache(0, 100);
         let handle = start(folder.clone(), shared.clone(), LIMITS);
         // Nothing can be written until the history is open.
         drop(reader(&handle));
         push(&shared, 1..=40);
         handle.stop();
-        let handle = start(folder, log(40, 100), LIMITS);
-        assert_eq!(reader(&handle).covered(), [(Revision(1), Revision(40))]);
+        let handle = start(folder, new_cache(40, 100), LIMITS);
+        assert_eq!(reader(&handle).covered_ranges(), [(Revision(1), Revision(40))]);
     }
 
     #[test]
     fn a_change_is_written_soon_without_a_request() {
         let home = tempfile::tempdir().expect("a folder");
-        let shared = log(0, 100);
+        let shared = new_cache(0, 100);
         let handle = start(home.path().join("history"), shared.clone(), LIMITS);
         let history = reader(&handle);
         for revision in 1..=3 {
@@ -554,14 +555,14 @@ mod tests {
     #[test]
     fn changes_dropped_from_the_watch_cache_become_a_gap_with_a_reason() {
         let home = tempfile::tempdir().expect("a folder");
-        let shared = log(0, 100);
+        let shared = new_cache(0, 100);
         let handle = start(home.path().join("history"), shared.clone(), LIMITS);
         push(&shared, 1..=10);
         handle.before_snapshot(Revision(10));
         {
             // While the lock is held the writer cannot take anything, as if it were slow.
-            let mut log = shared.lock();
-            log.jump(Revision(20));
+            let mut cache = shared.lock();
+            cache.reset_to(Revision(20));
             handle.jumped(Revision(20));
         }
         push(&shared, 21..=30);
@@ -586,7 +587,7 @@ mod tests {
         let home = tempfile::tempdir().expect("a folder");
         let folder = home.path().join("history");
         std::fs::write(&folder, "not a folder").expect("it is written");
-        let handle = start(folder, log(0, 100), LIMITS);
+        let handle = start(folder, new_cache(0, 100), LIMITS);
         handle.before_snapshot(Revision(5));
         assert!(handle.reader().is_none());
         handle.wake();

@@ -66,12 +66,12 @@ pub struct WatchLimits {
     /// larger. Beyond that the queue is dropped and the watcher reads from the watch cache.
     pub queue_changes_max: usize,
     pub queue_bytes_max: u64,
-    pub log: WatchCacheLimits,
+    pub cache: WatchCacheLimits,
 }
 
 /// The changes of this node and their watchers.
 pub struct Watches {
-    log: Arc<Mutex<WatchCache>>,
+    cache: Arc<Mutex<WatchCache>>,
     /// Notified when the watch cache has grown.
     grown: Notify,
     /// Last revision that was dispatched to the watchers.
@@ -116,8 +116,8 @@ pub struct WatchLoad {
     /// Watchers closed because their next changes were no longer kept.
     pub compacted: u64,
     /// Changes and bytes in the watch cache.
-    pub log_changes: usize,
-    pub log_bytes: u64,
+    pub cache_changes: usize,
+    pub cache_bytes: u64,
 }
 
 /// Watchers by topic. Each watcher is listed under topics that cover every change that it is
@@ -180,9 +180,9 @@ impl Watches {
     /// Creates an empty watch cache without watchers. `background` is the runtime on which the
     /// history is read.
     pub fn new(limits: WatchLimits, background: Handle, stopping: CancellationToken) -> Self {
-        let log = WatchCache::starting_after(Revision(0), limits.log);
+        let cache = WatchCache::starting_after(Revision(0), limits.cache);
         Self {
-            log: Arc::new(Mutex::new(log)),
+            cache: Arc::new(Mutex::new(cache)),
             grown: Notify::new(),
             dispatched: AtomicU64::new(0),
             readers: Semaphore::new(HISTORY_READERS_MAX),
@@ -199,14 +199,14 @@ impl Watches {
 
     /// Sets the revision of the state at startup. The dispatcher begins with the changes after it.
     pub fn begin(&self, revision: Revision) {
-        self.log.lock().jump(revision);
+        self.cache.lock().reset_to(revision);
         self.dispatched.store(revision.0, Ordering::Release);
     }
 
     pub fn load(&self) -> WatchLoad {
-        let (log_changes, log_bytes) = {
-            let log = self.log.lock();
-            (log.len(), log.bytes())
+        let (cache_changes, cache_bytes) = {
+            let cache = self.cache.lock();
+            (cache.len(), cache.bytes())
         };
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         WatchLoad {
@@ -216,24 +216,24 @@ impl Watches {
             overflows: count(&self.counts.overflows),
             lagging: count(&self.counts.lagging),
             compacted: count(&self.counts.compacted),
-            log_changes,
-            log_bytes,
+            cache_changes,
+            cache_bytes,
         }
     }
 
     /// Returns the history if it is open and works.
     pub fn history_now(&self) -> Option<Arc<History>> {
-        self.history.get()?.reader().filter(|history| history.working().is_ok())
+        self.history.get()?.reader().filter(|history| history.check_enabled().is_ok())
     }
 
     /// Starts keeping a history in this folder.
     pub fn keep_history(&self, folder: PathBuf, limits: HistoryLimits) {
         // Cannot fail, since this function is called only once, at startup.
-        drop(self.history.set(history_writer::start(folder, self.log.clone(), limits)));
+        drop(self.history.set(history_writer::start(folder, self.cache.clone(), limits)));
     }
 
-    pub fn log(&self) -> &Mutex<WatchCache> {
-        &self.log
+    pub fn cache(&self) -> &Mutex<WatchCache> {
+        &self.cache
     }
 
     /// Waits until the history is open and returns it; `None` if there is none.
@@ -242,7 +242,7 @@ impl Watches {
         while handle.is_opening() && !self.stopping.is_cancelled() {
             sleep(HISTORY_PAUSE).await;
         }
-        handle.reader().filter(|history| history.working().is_ok())
+        handle.reader().filter(|history| history.check_enabled().is_ok())
     }
 
     /// Reads the history on the background threads, since reading waits for the disk. `None` if
@@ -281,7 +281,7 @@ impl Watches {
 
     /// Dispatches some of the new changes. Returns whether there may be more.
     async fn dispatch_some(&self) -> bool {
-        let newest = self.log.lock().newest();
+        let newest = self.cache.lock().newest();
         // Without watchers, skips all changes up to `newest`. A watcher added after this check
         // misses none of them: `newest` was read first, and a new watcher starts by reading the
         // watch cache.
@@ -290,7 +290,7 @@ impl Watches {
             return false;
         }
         let dispatched = Revision(self.dispatched.load(Ordering::Acquire));
-        let step = self.log.lock().after(dispatched, STEP);
+        let step = self.cache.lock().after(dispatched, STEP);
         let Ok((changes, upto)) = step else {
             wake(&self.skip_dropped_changes()).await;
             return true;
@@ -314,7 +314,7 @@ impl Watches {
     /// Handles changes that left the watch cache before they were dispatched: every watcher must
     /// read them itself. Returns the watchers to wake.
     fn skip_dropped_changes(&self) -> Vec<Arc<Watcher>> {
-        let floor = self.log.lock().floor();
+        let floor = self.cache.lock().floor();
         let watchers = self.watchers.read();
         let all: Vec<_> = watchers.all().cloned().collect();
         for watcher in &all {
@@ -333,7 +333,7 @@ impl Watches {
             for watcher in watchers.by_topic[&topic].values() {
                 let narrow = match &topic {
                     Topic::Everything => watcher.interest.is_narrow(),
-                    Topic::App(_) | Topic::LockQueue(_) => watcher.interest.is_narrow_in_scope(),
+                    Topic::App(_) | Topic::LockQueue(_) => watcher.interest.filters_by_id(),
                     Topic::Session(_) | Topic::LockRequest(..) => false,
                 };
                 count += self.offer(watcher, change, kinds, narrow, woken);
@@ -355,7 +355,7 @@ impl Watches {
         woken: &mut Vec<Arc<Watcher>>,
     ) -> usize {
         let interest = &watcher.interest;
-        if interest.kinds.meets(kinds) && (!narrow || interest.matches_change(change)) {
+        if interest.kinds.intersects(kinds) && (!narrow || interest.matches_change(change)) {
             watcher.queue.lock().push(change, &self.limits);
             woken.push(watcher.clone());
         }
@@ -402,12 +402,12 @@ pub async fn close_watchers(watches: Arc<Watches>) {
 
 impl Observer for Watches {
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]) {
-        let mut log = self.log.lock();
+        let mut cache = self.cache.lock();
         for change in changes {
-            log.push(change.clone());
+            cache.push(change.clone());
         }
-        log.pass(version.revision());
-        drop(log);
+        cache.advance_to(version.revision());
+        drop(cache);
         self.grown.notify_one();
         if let Some(history) = self.history.get() {
             history.wake();
@@ -415,7 +415,7 @@ impl Observer for Watches {
     }
 
     fn replaced(&self, version: &Arc<Version>) {
-        self.log.lock().jump(version.revision());
+        self.cache.lock().reset_to(version.revision());
         self.grown.notify_one();
         if let Some(history) = self.history.get() {
             history.jumped(version.revision());
@@ -462,11 +462,11 @@ fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
         return vec![Topic::Session(session)];
     }
     let (mut topics, everything) = (Vec::new(), vec![Topic::Everything]);
-    if interest.kinds.has_any_of_apps() {
+    if interest.kinds.has_app_scoped() {
         let Some(apps) = &interest.apps else { return everything };
         topics.extend(apps.iter().cloned().map(Topic::App));
     }
-    if interest.kinds.meets(Kinds::locks()) {
+    if interest.kinds.intersects(Kinds::locks()) {
         let Some(locks) = &interest.locks else { return everything };
         topics.extend(locks.iter().cloned().map(Topic::LockQueue));
     }
@@ -609,8 +609,8 @@ impl Subscription {
     /// history.
     async fn is_kept(&self) -> Result<(), SubscribeError> {
         let (floor, restart_from) = {
-            let log = self.watches().log.lock();
-            (log.floor(), log.newest())
+            let cache = self.watches().cache.lock();
+            (cache.floor(), cache.newest())
         };
         if self.position >= floor {
             return Ok(());
@@ -637,13 +637,13 @@ impl Subscription {
     }
 
     /// Reads the next changes from the watch cache.
-    fn read_log(&mut self) -> Step {
+    fn read_cache(&mut self) -> Step {
         // Reopens the queue before reading the cache, so that a change that arrives after the read
         // is queued instead of lost.
         self.watcher.queue.lock().overflowed = false;
         let (newest, read) = {
-            let log = self.watches().log.lock();
-            (log.newest(), log.after(self.position, STEP))
+            let cache = self.watches().cache.lock();
+            (cache.newest(), cache.after(self.position, STEP))
         };
         let Ok((changes, upto)) = read else { return Step::NotCached };
         self.behind = upto < newest;
@@ -677,7 +677,7 @@ impl Subscription {
     }
 
     fn compacted(&self) -> FeedItem {
-        FeedItem::Compacted { restart_from: self.watches().log.lock().newest() }
+        FeedItem::Compacted { restart_from: self.watches().cache.lock().newest() }
     }
 
     fn item(&mut self, mut changes: Vec<Arc<Change>>, upto: Revision) -> Step {
@@ -711,15 +711,15 @@ impl Subscription {
         (self.idle > STALLED).then_some(FeedItem::Lagging(self.position))
     }
 
-    async fn read(&mut self, patience: Duration) -> FeedItem {
-        let deadline = Instant::now() + patience;
+    async fn read(&mut self, max_wait: Duration) -> FeedItem {
+        let deadline = Instant::now() + max_wait;
         loop {
             let watches = self.watches();
             if watches.stopping.is_cancelled() || watches.behind.load(Ordering::Relaxed) {
                 return FeedItem::Stopping(self.position);
             }
             if self.behind {
-                let mut step = self.read_log();
+                let mut step = self.read_cache();
                 if let Step::NotCached = step {
                     step = self.read_history().await;
                 }
@@ -762,9 +762,9 @@ impl Subscription {
 
 #[async_trait]
 impl Feed for Subscription {
-    async fn next(&mut self, patience: Duration) -> FeedItem {
+    async fn next(&mut self, max_wait: Duration) -> FeedItem {
         self.idle = self.sent_at.map_or(Duration::ZERO, |at| at.elapsed());
-        let item = self.read(patience).await;
+        let item = self.read(max_wait).await;
         self.sent_at = Some(Instant::now());
         self.watches().counts.count(&item);
         item

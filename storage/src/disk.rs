@@ -91,8 +91,8 @@ pub enum DiskError {
     )]
     Format { path: PathBuf, found: u32, known: u32 },
     #[error(
-        "{} is of level {found}; this binary reads up to level {known}. Start a newer version of \
-         Roster", path.display()
+        "{} requires cluster level {found}; this binary supports up to level {known}. Start a \
+         newer version of Roster", path.display()
     )]
     Level { path: PathBuf, found: u32, known: u32 },
     #[error(

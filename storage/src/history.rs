@@ -58,8 +58,8 @@ use store::{Store, StoreError};
 
 pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
 
-/// A search for the revision that precedes all changes made after a given wall time. [`Self::take`]
-/// must be called with all changes, oldest first.
+/// A search for the revision that precedes all changes made after a given wall time.
+/// [`Self::observe`] must be called with all changes, oldest first.
 ///
 /// Each change has the time of the leader that proposed it, and the clocks of two leaders may
 /// differ by minutes. So a change may have an earlier time than its predecessor. Since it really
@@ -80,7 +80,7 @@ impl Since {
         Self { wall_ms, latest_ms: 0, after: Revision(0), found: false }
     }
 
-    pub fn take(&mut self, change: &Change) {
+    pub fn observe(&mut self, change: &Change) {
         let at = change.at;
         self.found |= at.stamp.wall_ms > self.wall_ms;
         if !self.found && at.stamp.wall_ms >= self.latest_ms {
@@ -89,7 +89,7 @@ impl Since {
     }
 
     /// Returns whether the search has ended, so that it needs no further changes.
-    pub fn is_over(&self) -> bool {
+    pub fn is_done(&self) -> bool {
         self.found
     }
 
@@ -195,7 +195,7 @@ impl GapReason {
     ];
 
     /// A description for messages.
-    pub fn words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Overflow => "the history writer fell behind",
             Self::SnapshotInstalled => "a snapshot was installed",
@@ -210,7 +210,7 @@ impl GapReason {
 
 /// A range of missing revisions: after `after` up to `upto`. Not all of its changes are available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the changes after revision {after} up to {upto} are missing: {}", reason.words())]
+#[error("the changes after revision {after} up to {upto} are missing: {}", reason.description())]
 pub struct Gap {
     pub after: Revision,
     pub upto: Revision,
@@ -267,7 +267,7 @@ struct Pending {
     /// True if `filling` grew since the last sync.
     filling_grew: bool,
     /// New gaps with a known reason, by their first revision.
-    names: Vec<(Revision, GapRecord)>,
+    gap_records: Vec<(Revision, GapRecord)>,
     /// The blocks that became unreadable, each identified by its first revision. The next sync
     /// deletes them.
     lost: Vec<Revision>,
@@ -311,7 +311,8 @@ impl History {
 
     fn opened(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> Result<Self, HistoryError> {
         let mut notes = Vec::new();
-        let Contents { store, files, rows, names, lost } = folder::open(folder, sizes, &mut notes)?;
+        let Contents { store, files, rows, gap_records, lost } =
+            folder::open(folder, sizes, &mut notes)?;
         let mut pending = Pending { lost, ..Pending::default() };
         let mut coverage = Coverage::default();
         for row in rows {
@@ -324,7 +325,9 @@ impl History {
                 pending.lost.push(row.first());
             }
         }
-        names.into_iter().for_each(|(first, name)| coverage.name(first, name));
+        gap_records
+            .into_iter()
+            .for_each(|(first, record)| coverage.insert_gap_record(first, record));
         let history = Self {
             folder: folder.to_owned(),
             limits,
@@ -337,7 +340,7 @@ impl History {
             notes: Mutex::new(notes),
         };
         history.check_newest();
-        history.working()?;
+        history.check_enabled()?;
         let end = history.newest();
         history.pending.lock().filling = end.map(Builder::starting_after);
         Ok(history)
@@ -373,7 +376,7 @@ impl History {
     pub fn append(&self, from: Revision, upto: Revision, changes: &[Arc<Change>]) {
         self.note_gap(from, GapReason::Overflow);
         let mut pending = self.pending.lock();
-        let Pending { closed, filling, filling_grew, names, scratch, .. } = &mut *pending;
+        let Pending { closed, filling, filling_grew, gap_records, scratch, .. } = &mut *pending;
         let filling = filling.get_or_insert_with(|| Builder::starting_after(from));
         for change in changes.iter().filter(|change| change.visible().next().is_some()) {
             let revision = change.at.revision;
@@ -382,9 +385,10 @@ impl History {
             }
             scratch.clear();
             if block::encode(change, scratch).is_none() {
-                filling.pass(before(revision).unwrap_or_default());
+                filling.advance_to(before(revision).unwrap_or_default());
                 close(filling, closed, revision, self.sizes);
-                names.push((revision, GapRecord { upto: revision, reason: GapReason::TooLarge }));
+                gap_records
+                    .push((revision, GapRecord { upto: revision, reason: GapReason::TooLarge }));
                 self.note(format!(
                     "the changes of revision {revision} take more than {} MiB and are left out of \
                      the history",
@@ -402,7 +406,7 @@ impl History {
             *filling_grew = true;
         }
         if upto > filling.upto() {
-            filling.pass(upto);
+            filling.advance_to(upto);
             *filling_grew = true;
         }
     }
@@ -411,7 +415,8 @@ impl History {
     /// in a new history to which nothing has been appended yet.
     pub fn note_gap(&self, upto: Revision, reason: GapReason) {
         let mut pending = self.pending.lock();
-        let Pending { closed, filling: Some(filling), filling_grew, names, .. } = &mut *pending
+        let Pending { closed, filling: Some(filling), filling_grew, gap_records, .. } =
+            &mut *pending
         else {
             return;
         };
@@ -421,10 +426,10 @@ impl History {
         }
         close(filling, closed, upto, self.sizes);
         *filling_grew = false;
-        let name = GapRecord { upto, reason };
-        names.push((after(end), name));
+        let record = GapRecord { upto, reason };
+        gap_records.push((after(end), record));
         // Readers need the reason now; the next sync, which writes it to disk, may come much later.
-        self.state.write().coverage.name(after(end), name);
+        self.state.write().coverage.insert_gap_record(after(end), record);
         let gap = Gap { after: end, upto, reason };
         self.note(format!("the history has a gap: {gap}"));
     }
@@ -441,7 +446,7 @@ impl History {
     /// oldest blocks beyond the retention limits. `now_ms` is the wall time.
     pub fn sync(&self, now_ms: u64) -> Result<(), HistoryError> {
         let mut pending = self.pending.lock();
-        self.working()?;
+        self.check_enabled()?;
         let mut blocks = std::mem::take(&mut pending.closed);
         if pending.filling_grew {
             let filling = pending.filling.as_ref().filter(|filling| !filling.is_empty());
@@ -452,13 +457,13 @@ impl History {
             return Ok(());
         }
         let written = self.write(&pending, &mut blocks, &removed);
-        let forgotten = written.map_err(|e| self.fail(e))?;
-        self.publish(&pending.names, blocks, &removed, &forgotten);
+        let expired_gaps = written.map_err(|e| self.fail(e))?;
+        self.publish(&pending.gap_records, blocks, &removed, &expired_gaps);
         // A crash or a lost row can leave files that no row refers to.
         let check_all = !pending.swept || !pending.lost.is_empty();
         self.trim_files(check_all).map_err(|e| self.fail(e))?;
         pending.swept = true;
-        pending.names.clear();
+        pending.gap_records.clear();
         pending.lost.clear();
         pending.filling_grew = false;
         if let Some(filling) = &mut pending.filling
@@ -508,26 +513,26 @@ impl History {
             self.remove(&mut batch, *first..=*first)?;
             batch.remove(Key::Row { first: *first }.bytes());
         }
-        let mut forgotten = Vec::new();
+        let mut expired_gaps = Vec::new();
         if let Some(last) = removed.last() {
             // Also removes the parts of all older blocks, even if these have no row.
             self.remove(&mut batch, Revision(0)..=last.first())?;
             removed.iter().for_each(|row| batch.remove(row.key()));
-            forgotten = self.state.read().coverage.gap_records_before(last.upto);
+            expired_gaps = self.state.read().coverage.gap_records_before(last.upto);
         }
-        for first in &forgotten {
+        for first in &expired_gaps {
             batch.remove(Key::GapRecord { first: *first }.bytes());
         }
-        for (first, name) in &pending.names {
+        for (first, record) in &pending.gap_records {
             let key = Key::GapRecord { first: *first }.bytes();
-            let value = name.value(&key);
+            let value = record.value(&key);
             batch.insert(key, value);
         }
         for block in blocks {
             self.insert(&mut batch, block);
         }
         self.store()?.write(batch)?;
-        Ok(forgotten)
+        Ok(expired_gaps)
     }
 
     /// Writes large blocks to files and stores their location in their rows.
@@ -580,17 +585,17 @@ impl History {
     /// Makes the written changes visible to readers.
     fn publish(
         &self,
-        names: &[(Revision, GapRecord)],
+        gap_records: &[(Revision, GapRecord)],
         blocks: Vec<Block>,
         removed: &[Arc<Row>],
-        forgotten: &[Revision],
+        expired_gaps: &[Revision],
     ) {
         let coverage = &mut self.state.write().coverage;
         for row in removed {
             coverage.remove(row.from);
         }
-        coverage.remove_gap_records(forgotten);
-        names.iter().for_each(|(first, name)| coverage.name(*first, *name));
+        coverage.remove_gap_records(expired_gaps);
+        gap_records.iter().for_each(|(first, record)| coverage.insert_gap_record(*first, *record));
         for block in blocks {
             if let Err(row) = coverage.insert(block.row) {
                 self.note(format!(
@@ -610,7 +615,7 @@ impl History {
 
     /// The covered ranges that are synced, oldest first: the first and last revision of each. Empty
     /// if an error disabled the history, since nothing can be read then.
-    pub fn covered(&self) -> Vec<(Revision, Revision)> {
+    pub fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
         let state = self.state.read();
         match state.failed {
             Some(_) => Vec::new(),
@@ -621,7 +626,7 @@ impl History {
     /// Returns whether the history covers all revisions after `after` up to `upto`, or will soon.
     /// May wait for the disk.
     pub fn covers_or_will(&self, after: Revision, upto: Revision) -> bool {
-        let covered = self.covered();
+        let covered = self.covered_ranges();
         let end = covered.last().map(|range| range.1);
         let Some(range) = covered.iter().find(|range| range.0.0 <= after.0 + 1 && after <= range.1)
         else {
@@ -734,7 +739,7 @@ impl History {
         let mut since = Since::new(wall_ms);
         for row in newest.into_iter().chain(rows.get(later)) {
             let changes = self.changes(row);
-            changes.iter().flat_map(|changes| &**changes).for_each(|change| since.take(change));
+            changes.iter().flat_map(|changes| &**changes).for_each(|change| since.observe(change));
         }
         // The row shows that a change after `wall_ms` exists, so the search is over even if that
         // block is unreadable.
@@ -745,7 +750,7 @@ impl History {
     /// Returns the highest revision whose change was made before a wall time, given in milliseconds
     /// since 1970. `None` if no stored change is that old. Wall clocks may have gone back, so this
     /// is not always the change that is closest in time.
-    pub fn revision_at(&self, wall_ms: u64) -> Option<Revision> {
+    pub fn last_revision_before(&self, wall_ms: u64) -> Option<Revision> {
         let rows: Vec<_> = {
             let state = self.state.read();
             let rows = state.coverage.rows().rev();
@@ -777,7 +782,7 @@ impl History {
 
     /// The size of all files in bytes.
     pub fn bytes_on_disk(&self) -> Result<u64, HistoryError> {
-        self.working()?;
+        self.check_enabled()?;
         // If the files cannot be counted, the history still works, so it is not disabled.
         let in_files = files::bytes_on_disk(&self.folder).map_err(|e| HistoryError::Failed {
             folder: self.folder.clone(),
@@ -835,19 +840,19 @@ impl History {
                 changes.retain(|change| change.at.revision <= row.upto);
                 Ok(changes)
             }
-            Err(why) => Err(self.lose(&mut pending, &current, &why)),
+            Err(why) => Err(self.mark_damaged(&mut pending, &current, &why)),
         }
     }
 
-    fn lose(&self, pending: &mut Pending, row: &Row, why: &str) -> Gap {
+    fn mark_damaged(&self, pending: &mut Pending, row: &Row, why: &str) -> Gap {
         let mut state = self.state.write();
-        let name = GapRecord { upto: row.upto, reason: GapReason::Damaged };
+        let record = GapRecord { upto: row.upto, reason: GapReason::Damaged };
         state.coverage.remove(row.from);
-        state.coverage.name(row.first(), name);
+        state.coverage.insert_gap_record(row.first(), record);
         let gap = state.gap(row.from, row.upto);
         if state.failed.is_none() {
             pending.lost.push(row.first());
-            pending.names.push((row.first(), name));
+            pending.gap_records.push((row.first(), record));
             let folder = self.folder.display();
             self.note(format!("the history in {folder} is damaged: {gap}; {why}"));
         }
@@ -887,7 +892,7 @@ impl History {
     // Methods for errors.
 
     /// Fails if an error disabled the history.
-    pub fn working(&self) -> Result<(), HistoryError> {
+    pub fn check_enabled(&self) -> Result<(), HistoryError> {
         match &self.state.read().failed {
             Some(error) => Err(error.clone()),
             None => Ok(()),
@@ -971,7 +976,7 @@ impl fmt::Debug for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("History")
             .field("folder", &self.folder)
-            .field("covered", &self.covered())
+            .field("covered", &self.covered_ranges())
             .finish_non_exhaustive()
     }
 }
@@ -987,8 +992,8 @@ fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: 
 /// The [`Mark`]s of the apps and locks that a filter names. `None` if any block may match.
 fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
     let EventFilter { apps, kinds, locks, id: _, session: _, lock_request: _ } = interest;
-    let of_apps = kinds.has_any_of_apps();
-    let of_locks = kinds.meets(Kinds::locks());
+    let of_apps = kinds.has_app_scoped();
+    let of_locks = kinds.intersects(Kinds::locks());
     let mut marks = Vec::new();
     if of_apps {
         marks.extend(apps.as_ref()?.iter().map(Mark::of));

@@ -141,6 +141,7 @@ async fn all_commands_end_with_2_for_invalid_arguments() {
         "instance register --file /not/there.ndjson",
         "instance deregister --file /not/there.ndjson",
         "app document put pay flow /not/there.json",
+        "cluster evictions --endpoint 127.0.0.1:1 suspend",
         "top",
         "list",
     ];

@@ -197,7 +197,7 @@ async fn differences_between_nodes_are_shown() {
     let text = out(&["cluster", "show"], &endpoints(&[&first, &second])).await;
     for part in [
         "the state of node 1 and node 2 differs since revision 2048",
-        "node 2 answers here, but not node 1. ",
+        "node 2 is reachable from this machine, but not from node 1. ",
         "nobody (according to node 2), node 1 (according to node 1)",
     ] {
         assert!(text.contains(part), "{part}: {text}");

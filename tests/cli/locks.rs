@@ -94,7 +94,7 @@ async fn a_command_is_ended_when_heartbeats_are_not_acknowledged() {
     let run = ["lock", "run", "db", "--ttl", "1s", "--", "sh", "-c", "exec sleep 600"];
     let (code, _, error) = output(&run, &[&node]).await;
     assert_eq!(code, Some(4), "{error}");
-    assert!(error.contains("no heartbeat was answered in time"), "{error}");
+    assert!(error.contains("its session has ended or could not be renewed in time"), "{error}");
 }
 
 #[tokio::test]
@@ -338,7 +338,7 @@ async fn a_session_survives_an_outage_shorter_than_its_lease() {
     let session = client(&[&node]).keep_session(&SessionSettings::default()).await;
     let session = session.expect("open");
     tokio::select! {
-        () = session.lost() => panic!("it was lost before a third heartbeat: {:?}", node.lines()),
+        () = session.lease_lost() => panic!("it was lost before a third heartbeat: {:?}", node.lines()),
         () = node.wait_for_requests_with("/heartbeat", 3) => {}
     }
 }

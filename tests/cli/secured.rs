@@ -226,6 +226,15 @@ async fn neither_the_new_nor_the_last_token_is_lost_if_the_outcome_is_unknown() 
 }
 
 #[tokio::test]
+async fn a_created_token_is_shown_if_the_outcome_is_unknown() {
+    let node = Scripted::start([problem(503, "no-leader", "unknown")]).await;
+    let created =
+        ended(&["token", "create", "ci", "--grant", "read *"], &endpoints(&[&node])).await;
+    said(&created, 5, "roster whoami");
+    assert!(created.out.starts_with("rst_ci_"), "{created:?}");
+}
+
+#[tokio::test]
 async fn a_token_whose_secret_has_expired_does_not_become_permanent() {
     let node = Scripted::start([token(json!([]))]).await;
     let rotated = ended(&["token", "rotate", "ci"], &endpoints(&[&node])).await;

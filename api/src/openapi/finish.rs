@@ -95,7 +95,7 @@ fn refusals(document: &mut Value) {
 fn refusal(name: &str) -> Value {
     let codes: Vec<_> = codes_of(name).collect();
     let meanings: Vec<_> =
-        codes.iter().map(|code| format!("`{}`: {}", code.word(), code.meaning())).collect();
+        codes.iter().map(|code| format!("`{}`: {}", code.as_str(), code.meaning())).collect();
     let status = codes.first().map_or(0, |code| code.status().as_u16());
     let one = json!({
         "type": "object",
@@ -112,7 +112,7 @@ fn refusal(name: &str) -> Value {
 /// `invalid-<field>`.
 fn code_schema(codes: &[Code]) -> Value {
     let words: Vec<_> =
-        codes.iter().filter(|code| **code != Code::Invalid).map(|code| code.word()).collect();
+        codes.iter().filter(|code| **code != Code::Invalid).map(|code| code.as_str()).collect();
     let any = json!({"type": "string", "pattern": "^invalid-."});
     match (codes.contains(&Code::Invalid), words.is_empty()) {
         (false, _) => json!({"type": "string", "enum": words}),
@@ -123,7 +123,7 @@ fn code_schema(codes: &[Code]) -> Value {
 
 fn all_codes() -> Value {
     let describe = |code: &Code| {
-        format!("- `{}` ({}): {}", code.word(), code.status().as_u16(), code.meaning())
+        format!("- `{}` ({}): {}", code.as_str(), code.status().as_u16(), code.meaning())
     };
     let lines: Vec<_> = Code::ALL.iter().map(describe).collect();
     let mut schema = code_schema(Code::ALL);

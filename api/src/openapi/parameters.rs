@@ -49,7 +49,7 @@ params_of! {
     NodeNumber [path::<Number>("node", "The id of the node.")]
     When [
         header("If-Match", reference::<Tag>(), "Only if the object's last change was at this revision (else 412 `precondition-failed`)."),
-        header("If-None-Match", words(&["*"]), "Only if the object does not exist yet (else 412). Excludes `If-Match`."),
+        header("If-None-Match", words(&["*"]), "Only if the object does not exist yet (else 412). Cannot be combined with `If-Match`."),
     ]
     Reading [
         query("consistency", words(&["linearizable", "stale"]), "`linearizable` (default): reflects everything acknowledged before the request. `stale`: reads this node's memory, which may lag behind."),
@@ -81,11 +81,11 @@ parameters! {
     ]
     /// The item after which a list starts.
     After [
-        query("after", reference::<Name>(), "Starts after this item, at the newest revision. Excludes `cursor`."),
+        query("after", reference::<Name>(), "Starts after this item, at the newest revision. Cannot be combined with `cursor`."),
     ]
     /// The shard after which a list of shards starts.
     AfterShard [
-        query("after", reference::<ShardText>(), "Starts after this shard, at the newest revision. Excludes `cursor`."),
+        query("after", reference::<ShardText>(), "Starts after this shard, at the newest revision. Cannot be combined with `cursor`."),
     ]
     /// Filters for a list of apps.
     WhichApps [
@@ -183,14 +183,14 @@ parameters! {
         query("reason", reference::<super::schemas::ReasonText>(), "The operator's reason, for the history."),
     ]
     /// Selects the events of a watch, a long poll or the history.
-    Interesting [
+    EventFilterParams [
         query("app", several(reference::<Name>()), "Only events of these apps, at most 1,000 [default: all]."),
         query("kind", several(kind().into()), "Only events of these kinds, repeated or separated by commas [default: all]."),
         query("lock", several(reference::<Name>()), "Only events of these locks, at most 1,000."),
         query("election", several(reference::<Name>()), "Only events of these elections, at most 1,000."),
     ]
     /// Options of a watch.
-    Watched [
+    WatchParams [
         query("id", reference::<Name>(), "Only the instance (with its shard), document or worker with this id."),
         query("set", reference::<Name>(), "Only the assignments of workers in this shard set."),
         query("filter", text(), "Only instances that match this CEL expression, as in lists."),
@@ -205,7 +205,7 @@ parameters! {
         query("since", text(), "Only events after this revision or time (RFC 3339)."),
         query("until", text(), "Only events up to this revision or time (RFC 3339)."),
         query("by", reference::<Name>(), "Only changes made with this token."),
-        query("reason", several(separated_by_commas(&Reason::WORDS).into()), "Only events with these reasons, repeated or separated by commas."),
+        query("reason", several(separated_by_commas(&Reason::CODES).into()), "Only events with these reasons, repeated or separated by commas."),
         query("order", words(&["asc", "desc"]), "`desc` (default) returns the newest events first, `asc` the oldest."),
     ]
     /// The revision after which a list of changes starts, and the wait for the first change.
@@ -324,11 +324,11 @@ fn several(item: RefOr<Schema>) -> RefOr<Schema> {
 }
 
 fn kind() -> ObjectBuilder {
-    separated_by_commas(&Kind::VISIBLE.map(Kind::word))
+    separated_by_commas(&Kind::VISIBLE.map(Kind::as_str))
 }
 
 fn states() -> RefOr<Schema> {
-    separated_by_commas(&STATES.map(State::word)).into()
+    separated_by_commas(&STATES.map(State::as_str)).into()
 }
 
 fn separated_by_commas(words: &[&str]) -> ObjectBuilder {

@@ -55,7 +55,7 @@ fn responses(codes: u64) -> BTreeMap<String, RefOr<Response>> {
 fn name(code: Code) -> &'static str {
     match code {
         Code::Invalid => "invalid",
-        named => named.word(),
+        named => named.as_str(),
     }
 }
 

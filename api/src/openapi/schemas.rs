@@ -123,9 +123,9 @@ described! {
     /// The state of an instance. An override takes precedence over the state derived from
     /// heartbeats.
     InstanceState =
-        words([State::Up, State::Suspect, State::Draining, State::Maintenance].map(State::word));
+        words([State::Up, State::Suspect, State::Draining, State::Maintenance].map(State::as_str));
     /// The kind of object that an event is about.
-    EventKind = words(Kind::VISIBLE.map(Kind::word));
+    EventKind = words(Kind::VISIBLE.map(Kind::as_str));
     /// The outcome of a failed write: `none` (it had no effect and never will) or `unknown` (it may
     /// still take effect).
     OutcomeWord = words(["none", "unknown"]);

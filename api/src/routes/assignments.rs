@@ -8,10 +8,10 @@ use roster_registry::limits::{COMMAND_BYTES_MAX, RELEASES_MAX};
 use roster_registry::names::{
     AppName, Incarnation, InstanceId, InstanceKey, Revision, ShardId, ShardSetName,
 };
-use roster_registry::shards::Group;
+use roster_registry::shards::ShardTable;
 use roster_storage::version::Version;
 
-use super::batch::propose_in_turn;
+use super::batch::propose_sequentially;
 use super::shard_sets::known;
 use crate::answer::{Answer, HandlerResult};
 use crate::background::YieldTimer;
@@ -76,12 +76,12 @@ async fn render_shards(page: &Page, name: &ShardSetName, with_standbys: bool) ->
         .iter()
         .filter_map(|(key, shard)| {
             let instance = key.as_ref().and_then(|key| page.catalog().instance(key));
-            let record = set.group.shard(shard)?;
+            let record = set.table.shard(shard)?;
             Some(SetShardView::new(shard, key.as_ref(), instance.map(|i| &**i), record))
         })
         .collect();
     if with_standbys {
-        let standbys = standbys(&set.group, found.iter().map(|(_, shard)| shard)).await?;
+        let standbys = standbys(&set.table, found.iter().map(|(_, shard)| shard)).await?;
         for (view, standbys) in views.iter_mut().zip(standbys) {
             view.standbys = Some(standbys);
         }
@@ -101,16 +101,16 @@ fn ids<'a>(
         listed.app.as_ref().is_none_or(|app| id.key().is_some_and(|key| key.app == *app))
     };
     let beyond = move |id: &&ShardId| after.is_none_or(|after| *id > after);
-    let is_gone = |id: &ShardId| set.group.shard(id).is_some_and(|record| record.deleted);
+    let is_gone = |id: &ShardId| set.table.shard(id).is_some_and(|record| record.deleted);
     if let Some(shard) = &listed.shard {
-        let record = set.group.shard(shard);
+        let record = set.table.shard(shard);
         let held_by = |worker| record.is_some_and(|record| record.holder.as_ref() == Some(worker));
         let there = record.is_some() && listed.worker.as_ref().is_none_or(held_by);
         let shown = there && (listed.deleted || !is_gone(shard));
         return Box::new(shown.then_some(shard).filter(beyond).filter(of_app).cloned().into_iter());
     }
     if let Some(worker) = &listed.worker {
-        let held = set.group.of_worker(worker).into_iter();
+        let held = set.table.of_worker(worker).into_iter();
         let held = held.filter(beyond).filter(of_app);
         return Box::new(held.filter(move |id| listed.deleted || !is_gone(id)).cloned());
     }
@@ -118,7 +118,7 @@ fn ids<'a>(
     if !listed.deleted {
         return Box::new(live);
     }
-    let deleted = set.group.deleted().filter(beyond).filter(of_app);
+    let deleted = set.table.deleted().filter(beyond).filter(of_app);
     Box::new(merged(live, deleted.cloned()))
 }
 
@@ -197,13 +197,13 @@ fn merged(
 }
 
 async fn standbys(
-    group: &Group,
+    table: &ShardTable,
     shards: impl Iterator<Item = &ShardId>,
 ) -> Result<Vec<Vec<InstanceId>>, ApiError> {
-    if group.copies() <= 1 {
+    if table.copies() <= 1 {
         return Ok(shards.map(|_| Vec::new()).collect());
     }
-    let ranking = group.standby_ranking();
+    let ranking = table.standby_ranking();
     let mut timer = YieldTimer::new();
     let mut standbys = Vec::new();
     for shard in shards {
@@ -240,7 +240,7 @@ pub(super) async fn workers(api: Api, Set(name): Set, mut params: Params) -> Han
 fn render_workers(page: &Page, name: &ShardSetName) -> HandlerResult {
     let set = known(&page.version, name)?;
     let after = page.after(InstanceId::new)?;
-    let ids = set.group.workers().map(|(id, _)| id);
+    let ids = set.table.workers().map(|(id, _)| id);
     let ids = ids.filter(|id| after.as_ref().is_none_or(|after| *id > after));
     let (ids, next_cursor) = page.take(ids, |id| id.as_str());
     let workers = ids.into_iter().filter_map(|id| worker_line(page.catalog(), set, id));
@@ -255,7 +255,7 @@ fn worker_line<'a>(
     let app = catalog.app(&set.record.config.workers)?;
     let (id, instance) = app.instances.get_key_value(id)?;
     let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
-    Some(WorkerLine::new(id, instance, catalog.state_of(&key), set.group.share(id)))
+    Some(WorkerLine::new(id, instance, catalog.state_of(&key), set.table.share(id)))
 }
 
 /// Reads the shards assigned to a worker, including those that it has to release.
@@ -296,13 +296,13 @@ pub(super) async fn worker(
     let set = known(&version, &name)?;
     is_worker(set, &worker)?;
     is_current(&version.catalog, set, &worker, incarnation)?;
-    Ok(Answer::json(&WorkerView::new(&worker, &set.group, &version.catalog)))
+    Ok(Answer::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
 }
 
 fn is_worker(set: &ShardSet, id: &InstanceId) -> Result<(), Refusal> {
     let app = &set.record.config.workers;
     let unknown = || Refusal::UnknownInstance { app: app.clone(), id: id.clone() };
-    set.group.worker(id).map(|_| ()).ok_or_else(unknown)
+    set.table.worker(id).map(|_| ()).ok_or_else(unknown)
 }
 
 /// Checks that `incarnation` is still the worker's current one, which means that no other process
@@ -323,7 +323,7 @@ fn is_current(
                 return Err(Refusal::UnknownInstance { app: key.app, id: key.id }.into());
             }
             let refused = ApiError::from(Refusal::StaleIncarnation { current: live.incarnation });
-            Err(refused.naming_owner(catalog, &key))
+            Err(refused.with_current_owner(catalog, &key))
         }
         _ => Ok(()),
     }
@@ -399,7 +399,7 @@ async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody
         Reply::Released(results) => Ok(results),
         other => Err(other),
     };
-    let (revision, results) = propose_in_turn(api, commands.collect(), results).await?;
+    let (revision, results) = propose_sequentially(api, commands.collect(), results).await?;
     let revision = revision.unwrap_or_default();
     let results = shards.iter().zip(results);
     let results = results

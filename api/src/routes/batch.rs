@@ -40,7 +40,7 @@ const OVERHEAD_BYTES: usize = 4 * 1024;
 pub(super) async fn batch(api: Api, params: Params, content: Content) -> HandlerResult {
     params.end()?;
     let (mut request, session_ids) =
-        (content.once(api.registry.caller_name())?, api.registry.session_ids());
+        (content.idempotency_key(api.registry.caller_name())?, api.registry.session_ids());
     let read = items(&content, session_ids)?;
     if read.len() > BATCH_ITEMS_MAX {
         let detail = format!("{} items are over the limit of {BATCH_ITEMS_MAX}", read.len());
@@ -49,10 +49,11 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
     let mut good = Vec::with_capacity(read.len());
     let mut keys = Vec::with_capacity(read.len());
     for item in read {
-        let allowed = item.and_then(|item| match api.registry.judge(|it| item.authorize(it)) {
-            Ok(()) => Ok(item),
-            Err(forbidden) => Err(ItemFailed::from(&forbidden)),
-        });
+        let allowed =
+            item.and_then(|item| match api.registry.check_grants(|it| item.authorize(it)) {
+                Ok(()) => Ok(item),
+                Err(forbidden) => Err(ItemFailed::from(&forbidden)),
+            });
         keys.push(allowed.map(|item| {
             let key = key_of(&item).clone();
             good.push(item);
@@ -72,7 +73,7 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
         Reply::Batch(results) => Ok(results),
         other => Err(other),
     };
-    let (revision, results) = propose_in_turn(&api, entries(good, request), results).await?;
+    let (revision, results) = propose_sequentially(&api, entries(good, request), results).await?;
     let revision = revision.unwrap_or(api.registry.response_header().applied);
     let newest = api.registry.newest();
     let mut results = results.into_iter();
@@ -135,7 +136,7 @@ type ItemResult<T> = Result<(Revision, T), ItemFailed>;
 ///
 /// If the first command fails, the whole request fails. If a later one fails, the earlier ones have
 /// already taken effect, so the request succeeds and all remaining items get that error.
-pub(super) async fn propose_in_turn<T>(
+pub(super) async fn propose_sequentially<T>(
     api: &Api,
     commands: Vec<(usize, Command)>,
     results: impl Fn(Reply) -> Result<Vec<T>, Reply>,

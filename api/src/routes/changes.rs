@@ -11,7 +11,7 @@ use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, Invalid};
 use crate::extract::{Params, Reading};
-use crate::openapi::parameters::{Interesting, SinceIndex};
+use crate::openapi::parameters::{EventFilterParams, SinceIndex};
 use crate::openapi::refusals::{LIST, Refused};
 use crate::registry::FeedItem;
 use crate::state::Api;
@@ -32,7 +32,7 @@ const LAG_MAX: Duration = Duration::from_secs(5);
     path = "/v1/changes",
     operation_id = "listChanges",
     tag = "events",
-    params(Reading, Interesting, SinceIndex),
+    params(Reading, EventFilterParams, SinceIndex),
     responses(
         (status = 200, description = "The changed objects.", body = ChangesView),
         Refused::<{ LIST }>,

@@ -90,7 +90,7 @@ pub(super) async fn samples(api: Api, params: Params) -> HandlerResult {
 )]
 pub(super) async fn upgrade(api: Api, params: Params) -> HandlerResult {
     params.end()?;
-    api.registry.judge(|grants| grants.require_for_all(Level::Admin))?;
+    api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let status = api.registry.cluster().await;
     let outdated: Vec<_> = status.nodes.iter().filter_map(outdated).collect();
     if !outdated.is_empty() {
@@ -157,7 +157,7 @@ pub(super) async fn node(api: Api, params: Params) -> HandlerResult {
 )]
 pub(super) async fn diagnostics(api: Api, params: Params) -> HandlerResult {
     params.end()?;
-    api.registry.judge(|grants| grants.require_for_all(Level::Admin))?;
+    api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let (settings, log) = (&api.options.settings, (api.options.log)());
     Ok(Answer::json(&DiagnosticsView { time: Moment(unix_ms()), settings, log }))
 }

@@ -25,7 +25,7 @@ use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
 use crate::discovery::{Endpoint, Member, array, cached_lists, object, push_item};
 use crate::error::{ApiError, Invalid};
-use crate::extract::{AT_ONCE, App, NOW, form_pairs};
+use crate::extract::{App, LINEARIZABLE_READ, STALE_READ, form_pairs};
 use crate::filter::Wanted;
 use crate::foreign_paths::is_consul_path;
 use crate::lists::ListCache;
@@ -152,8 +152,8 @@ impl Query {
 
     async fn read(&self, api: &Api, subject: Subject<'_>) -> Result<Arc<Version>, ApiError> {
         match (self.is_consistent, self.is_stale) {
-            (true, _) => api.read(subject, NOW).await,
-            (false, true) => api.read(subject, AT_ONCE).await,
+            (true, _) => api.read(subject, LINEARIZABLE_READ).await,
+            (false, true) => api.read(subject, STALE_READ).await,
             (false, false) => api.read_even_without_leader(subject).await,
         }
     }

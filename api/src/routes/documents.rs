@@ -39,7 +39,7 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
     let (reading, paging, poll) = (params.reading()?, params.paging()?, params.poll()?);
     params.end()?;
     if let Some(poll) = poll {
-        paging.is_first()?;
+        paging.require_first_page()?;
         let known = |version: &Version, _| Some(version.catalog.app(&name)?.documents_changed());
         let matters = |event: &Event| changes_list(event, &Wanted::default());
         api.await_change(poll, in_app(&name, [Kind::App, Kind::Document], None), matters, known)

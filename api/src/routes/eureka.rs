@@ -35,7 +35,7 @@ use crate::openapi::refusals::{
     BODY, RATE_LIMITED, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
     UNKNOWN_ROUTE, UNKNOWN_SESSION, WRITE,
 };
-use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, Past};
+use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery};
 use crate::state::{Api, ApiState};
 use crate::wire::eureka::{Registration, instance, status, write_xml};
 use crate::wire::sentinel::is_machine;
@@ -381,22 +381,27 @@ async fn changed(
 ) -> Result<Option<Changed>, ApiError> {
     let clock = version.catalog.clock();
     let now_ms = clock.wall_ms.saturating_add(quiet.as_millis() as u64);
-    let since = api.registry.revision_since(now_ms.saturating_sub(DELTA_MS)).await;
+    let since = api.registry.start_revision_for_time(now_ms.saturating_sub(DELTA_MS)).await;
     let after = since.max(clock.began_after);
-    let covered = api.registry.covered().await;
+    let covered = api.registry.covered_ranges().await;
     if !covered.iter().any(|(first, last)| first.0 <= after.0 + 1 && *last >= after) {
         return Ok(None);
     }
     let kinds = [Kind::Instance].into_iter().collect();
     let interest = EventFilter { kinds, ..EventFilter::default() };
-    let mut past =
-        Past { interest, after, upto: version.revision(), newest_first: false, count: 1_000 };
+    let mut query = HistoryQuery {
+        interest,
+        after,
+        upto: version.revision(),
+        newest_first: false,
+        count: 1_000,
+    };
     let (begun, mut changed) = (Instant::now(), Changed::new());
-    while past.after < past.upto {
+    while query.after < query.upto {
         if begun.elapsed() > HISTORY_TIME_MAX {
             return Ok(None);
         }
-        let step = api.registry.past(past.clone()).await?;
+        let step = api.registry.query_history(query.clone()).await?;
         for event in step.changes.iter().flat_map(|change| &change.events) {
             match event {
                 Event::InstancePut { key, .. } => changed.insert(key.clone(), None),
@@ -406,7 +411,7 @@ async fn changed(
                 _ => None,
             };
         }
-        past.after = step.reached;
+        query.after = step.reached;
     }
     Ok(Some(changed))
 }

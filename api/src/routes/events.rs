@@ -14,12 +14,12 @@ use crate::error::{ApiError, Invalid};
 use crate::extract::{Params, Reading};
 use crate::filter::Wanted;
 use crate::lists::Paging;
-use crate::openapi::parameters::{Interesting, WhichEvents};
+use crate::openapi::parameters::{EventFilterParams, WhichEvents};
 use crate::openapi::refusals::{READ, Refused};
 use crate::openapi::shapes::EventList;
-use crate::registry::{HistoryPage, Past};
+use crate::registry::{HistoryPage, HistoryQuery};
 use crate::state::Api;
-use crate::wire::event::{HistoryView, pick, reason_word};
+use crate::wire::event::{HistoryView, filter_event, reason_word};
 use crate::wire::scalar::{Moment, parse_time};
 
 /// Number of changes to read from the history at a time.
@@ -34,7 +34,7 @@ const PAGE_TIME: Duration = Duration::from_secs(1);
     path = "/v1/events",
     operation_id = "listEvents",
     tag = "events",
-    params(Reading, Paging, Interesting, WhichEvents),
+    params(Reading, Paging, EventFilterParams, WhichEvents),
     responses(
         (status = 200, description = "A page of events.", body = EventList),
         Refused::<{ READ }>,
@@ -52,13 +52,13 @@ pub(super) async fn events(api: Api, mut params: Params) -> HandlerResult {
     let version = api.read(&interest, reading).await?;
     let (newest, began_after) = (version.revision(), version.catalog.clock().began_after);
     let here = api.clone();
-    let asked = HistoryQuery { interest, by, reasons, newest_first, since, until, paging };
+    let asked = EventsRequest { interest, by, reasons, newest_first, since, until, paging };
     let read = async move { read(&here, asked, began_after, newest).await };
     Ok(Answer::json_body(api.run_in_background(read).await??))
 }
 
 /// The parameters of the request.
-struct HistoryQuery {
+struct EventsRequest {
     interest: EventFilter,
     /// Only changes made with this token.
     by: Option<TokenName>,
@@ -73,25 +73,27 @@ struct HistoryQuery {
 /// Reads one page and renders the answer's body.
 async fn read(
     api: &Api,
-    asked: HistoryQuery,
+    asked: EventsRequest,
     began_after: Revision,
     newest: Revision,
 ) -> Result<Body, ApiError> {
-    let HistoryQuery { interest, by, reasons, newest_first, since, until, paging } = asked;
+    let EventsRequest { interest, by, reasons, newest_first, since, until, paging } = asked;
     let after = match since {
         None => began_after,
         Some(Bound::Revision(revision)) => revision.max(began_after),
-        Some(Bound::WallMs(wall_ms)) => api.registry.revision_since(wall_ms).await.max(began_after),
+        Some(Bound::WallMs(wall_ms)) => {
+            api.registry.start_revision_for_time(wall_ms).await.max(began_after)
+        }
     };
     let upto = match until {
         None => newest,
         Some(Bound::Revision(revision)) => revision.min(newest),
         Some(Bound::WallMs(wall_ms)) => {
-            api.registry.revision_at(wall_ms.saturating_add(1)).await.min(newest)
+            api.registry.last_revision_before(wall_ms.saturating_add(1)).await.min(newest)
         }
     };
     let mut page = Page {
-        past: Past { interest, after, upto, newest_first, count: STEP },
+        query: HistoryQuery { interest, after, upto, newest_first, count: STEP },
         by,
         reasons,
         begun: None,
@@ -102,7 +104,7 @@ async fn read(
         page.go_on(cursor)?;
     }
     let next = page.fill(api).await?;
-    let covered = api.registry.covered().await;
+    let covered = api.registry.covered_ranges().await;
     let next_cursor = next.map(|next| next.text(newest_first));
     let body = page.view.body(next_cursor, &covered, Revision(began_after.0 + 1));
     Ok(body.into())
@@ -133,7 +135,7 @@ impl Next {
 }
 
 struct Page {
-    past: Past,
+    query: HistoryQuery,
     by: Option<TokenName>,
     reasons: Vec<&'static str>,
     /// The position within a revision at which the previous page ended.
@@ -144,15 +146,15 @@ struct Page {
 
 impl Page {
     fn go_on(&mut self, cursor: &str) -> Result<(), Invalid> {
-        let next = Next::read(cursor, self.past.newest_first).ok_or_else(|| {
+        let next = Next::read(cursor, self.query.newest_first).ok_or_else(|| {
             Invalid::new("cursor", "is not one that Roster gave for this order of events")
         })?;
         let revision = next.revision;
-        match self.past.newest_first {
-            true => self.past.upto = self.past.upto.min(revision),
+        match self.query.newest_first {
+            true => self.query.upto = self.query.upto.min(revision),
             false => {
                 let before = Revision(revision.0.saturating_sub(1));
-                self.past.after = self.past.after.max(before);
+                self.query.after = self.query.after.max(before);
             }
         }
         self.begun = Some(next);
@@ -163,16 +165,16 @@ impl Page {
     /// position at which the next page starts, or `None` if this is the last page.
     async fn fill(&mut self, api: &Api) -> Result<Option<Next>, ApiError> {
         let started = Instant::now();
-        while self.past.after < self.past.upto {
-            let step = api.registry.past(self.past.clone()).await?;
+        while self.query.after < self.query.upto {
+            let step = api.registry.query_history(self.query.clone()).await?;
             if let Some(next) = self.take(&step) {
                 return Ok(Some(next));
             }
-            match self.past.newest_first {
-                true => self.past.upto = step.reached,
-                false => self.past.after = step.reached,
+            match self.query.newest_first {
+                true => self.query.upto = step.reached,
+                false => self.query.after = step.reached,
             }
-            if started.elapsed() > PAGE_TIME && self.past.after < self.past.upto {
+            if started.elapsed() > PAGE_TIME && self.query.after < self.query.upto {
                 return Ok(Some(self.rest()));
             }
         }
@@ -181,9 +183,9 @@ impl Page {
 
     /// Returns the position after the changes read so far, for the next page.
     fn rest(&self) -> Next {
-        match self.past.newest_first {
-            true => Next { revision: self.past.upto, ordinal: usize::MAX },
-            false => Next { revision: Revision(self.past.after.0 + 1), ordinal: 0 },
+        match self.query.newest_first {
+            true => Next { revision: self.query.upto, ordinal: usize::MAX },
+            false => Next { revision: Revision(self.query.after.0 + 1), ordinal: 0 },
         }
     }
 
@@ -200,23 +202,23 @@ impl Page {
                     || reason_word(notice).is_some_and(|word| self.reasons.contains(&word))
             };
             let wanted = notifications
-                .filter(|(_, notice)| self.past.interest.wants(*notice) && has_reason(*notice));
+                .filter(|(_, notice)| self.query.interest.wants(*notice) && has_reason(*notice));
             let mut wanted: Vec<_> = wanted.collect();
             if let Some(begun) = self.begun.filter(|begun| begun.revision == revision) {
-                wanted.retain(|(ordinal, _)| match self.past.newest_first {
+                wanted.retain(|(ordinal, _)| match self.query.newest_first {
                     true => *ordinal <= begun.ordinal,
                     false => *ordinal >= begun.ordinal,
                 });
             }
-            if self.past.newest_first {
+            if self.query.newest_first {
                 wanted.reverse();
             }
             for (ordinal, notice) in wanted {
                 if self.view.len() == self.limit {
                     return Some(Next { revision, ordinal });
                 }
-                let picked = pick(notice, &Wanted::default());
-                picked.iter().for_each(|pick| self.view.add(change, pick));
+                let matched = filter_event(notice, &Wanted::default());
+                matched.iter().for_each(|event| self.view.add(change, event));
             }
         }
         None
@@ -258,8 +260,8 @@ fn interest(params: &mut Params) -> Result<EventFilter, Invalid> {
 fn reasons(params: &mut Params) -> Result<Vec<&'static str>, Invalid> {
     let given = params.all("reason")?;
     let known = |word: &str| {
-        Reason::WORDS.into_iter().find(|known| *known == word).ok_or_else(|| {
-            let known = Reason::WORDS.join(", ");
+        Reason::CODES.into_iter().find(|known| *known == word).ok_or_else(|| {
+            let known = Reason::CODES.join(", ");
             Invalid::new("reason", format!("{word:?} is not known; there are {known}"))
         })
     };

@@ -70,7 +70,8 @@ pub(super) async fn one(
     params.end()?;
     if is_observed {
         if !content.is_empty() || acked_epochs.is_some() {
-            let why = "excludes a record and acked_epoch, which only the instance itself can send";
+            let why = "cannot be combined with an instance record or acked_epoch, which only the \
+                       instance itself can send";
             return Err(Invalid::new("observed", why).into());
         }
         return observe(&api, key, incarnation).await;
@@ -94,11 +95,11 @@ pub(super) async fn one(
 /// reached the instance at its address. Refused if an instance of another app has the same address,
 /// because the observer may have reached that one instead.
 async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) -> HandlerResult {
-    api.registry.judge(|grants| grants.require(Level::Join, key.app.as_str()))?;
+    api.registry.check_grants(|grants| grants.require(Level::Join, key.app.as_str()))?;
     let version = api.registry.newest();
     if let Some(live) = version.catalog.instance(&key) {
         if version.catalog.session(live.session).is_some_and(|session| !session.is_private()) {
-            let why = "is not possible for an instance on a shared session, which may hold locks";
+            let why = "cannot be used for an instance on a shared session, which may hold locks";
             return Err(Invalid::new("observed", why).into());
         }
         if let Some(other) = api.at_same_address(&key, &Address::of(&live.profile)).await? {
@@ -174,7 +175,7 @@ fn answered(
             Ok(Answer::json(&view).at(revision))
         }
         (Err(refused), Some(key)) => {
-            Err(ApiError::from(refused).at(revision).naming_owner(&newest.catalog, key))
+            Err(ApiError::from(refused).at(revision).with_current_owner(&newest.catalog, key))
         }
         (Err(refused), None) => Err(ApiError::from(refused).at(revision)),
     }

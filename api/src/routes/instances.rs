@@ -87,7 +87,7 @@ pub(super) async fn propose(
     let outcome = api.registry.propose(command).await?;
     let newest = api.registry.newest();
     let decided = decided_with_session(outcome, &newest.catalog);
-    match decided.map_err(|refused| refused.naming_owner(&newest.catalog, &key))? {
+    match decided.map_err(|refused| refused.with_current_owner(&newest.catalog, &key))? {
         (revision, Reply::Registered(registered)) => {
             let (session_ids, catalog) = (api.registry.session_ids(), &newest.catalog);
             let view = RegisteredView::new(&key, registered, revision, session_ids, catalog);
@@ -132,7 +132,8 @@ pub(super) async fn read(api: Api, Key(key): Key, mut params: Params) -> Handler
             fetch_last_heartbeats(&api, [instance].into_iter()).await?.pop().flatten()
         }
     };
-    let view = InstanceView::new(&version.catalog, &key.app, &key.id, instance).heard(heard);
+    let view =
+        InstanceView::new(&version.catalog, &key.app, &key.id, instance).with_last_heartbeat(heard);
     Ok(Answer::json(&view).etag(instance.revision))
 }
 
@@ -262,7 +263,7 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
     let after = after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
     query.paging.start_after(after)?;
     if let Some(poll) = poll {
-        query.paging.is_first()?;
+        query.paging.require_first_page()?;
         let wanted = &query.wanted;
         let known = |version: &Version, index| members_changed(version, &name, wanted, index);
         let interest = in_app(&name, [Kind::App, Kind::Instance], None);
@@ -355,7 +356,11 @@ fn render(page: &Page, matches: &Matches, heard: Option<Vec<Option<LastHeartbeat
         .map(|(key, instance)| InstanceView::new(page.catalog(), &key.app, &key.id, instance))
         .collect();
     if let Some(heard) = heard {
-        instances = instances.into_iter().zip(heard).map(|(view, at)| view.heard(at)).collect();
+        instances = instances
+            .into_iter()
+            .zip(heard)
+            .map(|(view, at)| view.with_last_heartbeat(at))
+            .collect();
     }
     page.answer(InstanceList::new, instances, page.cursor_after(matches))
 }

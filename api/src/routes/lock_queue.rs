@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, Invalid, decided, decided_with_session};
-use crate::extract::{NOW, Params, Reading};
+use crate::extract::{LINEARIZABLE_READ, Params, Reading};
 use crate::long_poll::{of_lock, of_lock_request};
 use crate::registry::{Consistency, FeedItem, SubscribeError};
 use crate::state::Api;
@@ -84,7 +84,7 @@ impl Api {
                 let outcome = place.wait(asked, deadline).await?;
                 let name = place.lock.name.as_str();
                 // The caller's token may have been revoked during the wait.
-                if let Err(why) = self.registry.judge(|it| it.require(Level::Join, name)) {
+                if let Err(why) = self.registry.check_grants(|it| it.require(Level::Join, name)) {
                     let (api, withdrawal) = (self.clone(), place.withdrawal(true));
                     tokio::spawn(async move {
                         // Gives the owner time to repeat the request with another token.
@@ -228,7 +228,8 @@ impl QueueEntry {
         let proposing =
             tokio::spawn(async move { api.registry.propose(Command::AcquireLock(command)).await });
         let outcome = self.proposed(proposing).await;
-        let outcome = outcome.map_err(|_| ApiError::not_ready("this node stops").unknown())??;
+        let outcome =
+            outcome.map_err(|_| ApiError::not_ready("this node is stopping").unknown())??;
         match decided_with_session(outcome, &self.api.registry.newest().catalog)? {
             (asked, Reply::LockRequested { fencing_token: None }) => {
                 self.stage = Stage::Queued;
@@ -351,8 +352,12 @@ impl QueueEntry {
     /// Reads from the state whether the owner holds the lock. Used when the changes that would show
     /// this are no longer available.
     async fn read_outcome(&self) -> Result<AcquireOutcome, Interrupted> {
-        let version =
-            self.api.registry.read(&self.lock, NOW).await.map_err(Interrupted::Unfollowed)?;
+        let version = self
+            .api
+            .registry
+            .read(&self.lock, LINEARIZABLE_READ)
+            .await
+            .map_err(Interrupted::Unfollowed)?;
         let at = version.revision();
         let known = version.catalog.lock_request_of(&self.by, &self.lock);
         match known.map(|lock_request| lock_request.fencing_token) {

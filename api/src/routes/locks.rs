@@ -102,7 +102,7 @@ macro_rules! common_routes {
             content: Content,
         ) -> HandlerResult {
             params.end()?;
-            let request = content.once(api.registry.caller_name())?;
+            let request = content.idempotency_key(api.registry.caller_name())?;
             let lock = LockKey::new(LockKind::$kind, name);
             let command = content.json::<$body>()?.into_command(
                 lock.clone(),
@@ -209,7 +209,7 @@ pub(super) async fn acquire(
     let lock = LockKey::new(LockKind::Lock, name.clone());
     let acquire_request =
         content.json::<AcquireBody>()?.into_acquire_request(lock, api.registry.session_ids())?;
-    let mode = acquire_request.command.mode.word();
+    let mode = acquire_request.command.mode.as_str();
     match api.lock_request(acquire_request, AfterWait::Leaves).await? {
         AcquireOutcome::Won { fencing_token, at } => {
             let view =

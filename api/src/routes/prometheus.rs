@@ -83,7 +83,7 @@ async fn matching(
         for (id, instance) in &app.instances {
             timer.maybe_yield().await?;
             let member = Member::of(&version.catalog, name, id, instance);
-            let matches = |m: &Member<'_>| wanted.matches(name, id, instance, m.state.word());
+            let matches = |m: &Member<'_>| wanted.matches(name, id, instance, m.state.as_str());
             if let Some(member) = member.filter(matches) {
                 push_item(&mut list, &TargetGroup::from(member));
             }

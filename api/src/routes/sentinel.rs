@@ -31,7 +31,7 @@ use smol_str::{SmolStr, format_smolstr};
 use crate::access::Subject;
 use crate::answer::Answer;
 use crate::error::{ApiError, ProblemDocument, decided};
-use crate::extract::{AT_ONCE, App, Content, NOW, Origin, form_pairs};
+use crate::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ, form_pairs};
 use crate::long_poll::in_app;
 use crate::machine_refusals::MachineRefusal;
 use crate::openapi::parameters::{MachineFields, RemovedFields};
@@ -41,7 +41,7 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::shapes::{MachineForm, Machines, RemovedForm, SentinelAnswer, SentinelVersion};
 use crate::registry::{
-    Heartbeat, HeartbeatError, HeartbeatTarget, LastHeartbeat, Past, Renewed, Sender,
+    Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewed, Sender,
 };
 use crate::state::Api;
 use crate::wire::scalar::unix_ms;
@@ -125,14 +125,14 @@ struct MachineHeartbeat {
     app_type: i32,
     /// The values of [`PROCESS_KEYS`], if known.
     of_process: [Option<SmolStr>; 2],
-    mark: i64,
+    heartbeat_version: i64,
     origin: SmolStr,
 }
 
 /// Validates a heartbeat as the dashboard does, in the same order and with the same messages.
 fn checked(fields: &Fields, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
     let app_type: i32 = fields.number("app_type")?.unwrap_or(0);
-    let mark: Option<i64> = fields.number("version")?;
+    let heartbeat_version: Option<i64> = fields.number("version")?;
     let start_time: Option<u64> = fields.number("start_time")?;
     // The dashboard does not validate `pid`, so any value is accepted.
     let pid: Option<i64> = fields.number("pid").ok().flatten();
@@ -178,7 +178,8 @@ fn checked(fields: &Fields, Origin(origin): &Origin) -> Result<MachineHeartbeat,
             pid.map(|pid| format_smolstr!("{pid}")),
             start_time.map(|start_time| format_smolstr!("{start_time}")),
         ],
-        mark: mark.unwrap_or_else(|| i64::try_from(unix_ms()).unwrap_or(i64::MAX)),
+        heartbeat_version: heartbeat_version
+            .unwrap_or_else(|| i64::try_from(unix_ms()).unwrap_or(i64::MAX)),
         origin: origin.clone(),
     })
 }
@@ -244,7 +245,7 @@ fn sender_of(fields: &Fields, Origin(origin): &Origin) -> SmolStr {
 async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<Answer, Declined> {
     let mut machine = checked(fields, origin)?;
     // A stale read is good enough to detect whether the heartbeat differs from the record.
-    let known = api.registry.read(&machine.key, AT_ONCE).await;
+    let known = api.registry.read(&machine.key, STALE_READ).await;
     let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
     let has_restarted = live.is_some_and(|live| !machine.continues(live));
     let (answered_at, answer) = send(api, &machine).await?;
@@ -279,7 +280,11 @@ async fn send(
     let target = HeartbeatTarget::Instance { key: machine.key.clone(), incarnation: None };
     let sender = Sender { process: machine.process(), address: machine.origin.clone() };
     let sender = Some(Box::new(sender));
-    let heartbeat = Heartbeat { mark: Some(machine.mark), sender, ..Heartbeat::of(target) };
+    let heartbeat = Heartbeat {
+        heartbeat_version: Some(machine.heartbeat_version),
+        sender,
+        ..Heartbeat::of(target)
+    };
     api.registry.heartbeat(heartbeat).await
 }
 
@@ -299,7 +304,7 @@ async fn begin(
     };
     let revision = propose(api, command).await?;
     // The registration already renewed the session. This heartbeat only makes the leader store
-    // `machine.mark`, which the dashboard shows as `heartbeatVersion`.
+    // `machine.heartbeat_version`, which the dashboard shows as `heartbeatVersion`.
     let _ = send(api, machine).await;
     Ok(revision)
 }
@@ -332,7 +337,7 @@ async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
         let by = machine.key.clone();
         let displace = BatchItem::Displace(Displace { key, incarnation: live.incarnation, by });
         // The caller needs the grant `join` for the app of the machine that it would remove.
-        api.registry.judge(|grants| displace.authorize(grants)).ok().map(|()| displace)
+        api.registry.check_grants(|grants| displace.authorize(grants)).ok().map(|()| displace)
     });
     let others: Vec<_> = others.collect();
     if !others.is_empty() && was_displaced(api, &version, &machine.key).await {
@@ -347,19 +352,19 @@ async fn was_displaced(api: &Api, version: &Version, key: &InstanceKey) -> bool 
     let now_ms = version.catalog.clock().wall_ms;
     let since_ms = now_ms.saturating_sub(api.options.sentinel.ttl_ms());
     let upto = version.revision();
-    let after = api.registry.revision_since(since_ms).await;
+    let after = api.registry.start_revision_for_time(since_ms).await;
     let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
-    let mut past = Past { interest, after, upto, newest_first: true, count: 1 };
+    let mut query = HistoryQuery { interest, after, upto, newest_first: true, count: 1 };
     let begun = Instant::now();
-    while past.after < past.upto && begun.elapsed() < HISTORY_TIME_MAX {
-        let Ok(step) = api.registry.past(past.clone()).await else { return false };
+    while query.after < query.upto && begun.elapsed() < HISTORY_TIME_MAX {
+        let Ok(step) = api.registry.query_history(query.clone()).await else { return false };
         if let Some(last) = step.changes.first() {
             return last.events.iter().any(|event| {
                 matches!(event, Event::InstanceDeleted { key: ended, reason: Reason::Displaced { .. }, .. }
                     if ended == key)
             });
         }
-        past.upto = step.reached;
+        query.upto = step.reached;
     }
     false
 }
@@ -510,7 +515,7 @@ fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instan
     ),
 )]
 pub(super) async fn names(api: Api) -> Result<Answer, ApiError> {
-    let version = api.read(Subject::Everything, NOW).await?;
+    let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
     let render = async move {
         let names: Vec<_> = apps(&version).map(|(name, _)| name.as_str()).collect();
         Answer::json(&Envelope::success(Some(names)))
@@ -531,7 +536,7 @@ pub(super) async fn names(api: Api) -> Result<Answer, ApiError> {
     ),
 )]
 pub(super) async fn briefs(api: Api) -> Result<Answer, ApiError> {
-    let version = api.read(Subject::Everything, NOW).await?;
+    let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
     let there = version.clone();
     let sessions = api.run_in_background(async move { sessions_of_all(&there) }).await?;
     let heard = fetch_last_heartbeats(&api, sessions).await?;
@@ -589,7 +594,7 @@ async fn fetch_last_heartbeats(
     ),
 )]
 pub(super) async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
-    let version = api.read(&name, NOW).await?;
+    let version = api.read(&name, LINEARIZABLE_READ).await?;
     if version.catalog.app(&name).is_none() {
         return Ok(success());
     }
@@ -650,7 +655,7 @@ pub(super) async fn remove(api: Api, App(name): App, uri: Uri, content: Content)
 async fn take_removal(api: &Api, name: AppName, fields: &Fields) -> Result<Answer, Declined> {
     let ip = fields.text("ip").ok_or(Declined::NotANumber)?;
     let port: i64 = fields.number("port")?.ok_or(Declined::NotANumber)?;
-    let version: Arc<Version> = api.read(&name, NOW).await?;
+    let version: Arc<Version> = api.read(&name, LINEARIZABLE_READ).await?;
     let failed = || Answer::json(&Envelope::fail(1, "remove failed"));
     let Some(app) = version.catalog.app(&name) else { return Ok(success()) };
     let Some((id, live)) = machine_at(app, ip, port) else { return Ok(failed()) };

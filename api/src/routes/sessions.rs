@@ -40,7 +40,7 @@ use crate::wire::session::{SessionBody, SessionClosed, SessionOpened, SessionVie
 )]
 pub(super) async fn open(api: Api, params: Params, content: Content) -> HandlerResult {
     params.end()?;
-    let request = content.once(api.registry.caller_name())?;
+    let request = content.idempotency_key(api.registry.caller_name())?;
     let command = content.json_or_default::<SessionBody>()?.into_command(request)?;
     let (revision, reply) = api.propose(Command::OpenSession(command)).await?;
     let Reply::SessionOpened { session, ttl_ms } = reply else {

@@ -167,13 +167,13 @@ pub(super) async fn scaling(api: Api, Set(name): Set, mut params: Params) -> Han
     let reading = params.reading()?;
     params.end()?;
     let version = api.read(&name, reading).await?;
-    let ShardSet { record, group } = &**known(&version, &name)?;
+    let ShardSet { record, table } = &**known(&version, &name)?;
     let policy = record.config.scaling.as_ref().ok_or_else(|| ApiError::no_scaling(&name))?;
     let now_ms = version.catalog.clock().cluster_ms;
-    let shards = group.counts().shards as u64;
+    let shards = table.counts().shards as u64;
     let state = record.scaling.unwrap_or_else(|| scaling::next(policy, None, shards, now_ms));
     let history = api.registry.desired_workers(&name);
-    Ok(Answer::json(&ScalingView::new(group, policy, &state, now_ms, history)))
+    Ok(Answer::json(&ScalingView::new(table, policy, &state, now_ms, history)))
 }
 
 /// Simulates workers joining and leaving, and lists the shards that would move. Changes nothing.
@@ -200,9 +200,9 @@ pub(super) async fn plan(
     let body: PlanBody = content.json_or_default()?;
     let version = api.read(&name, reading).await?;
     let answer = async move {
-        let group = &known(&version, &name)?.group;
-        let simulation = body.simulate(group)?;
-        Ok(Answer::json(&PlanView::new(group.epoch(), &simulation)))
+        let table = &known(&version, &name)?.table;
+        let simulation = body.simulate(table)?;
+        Ok(Answer::json(&PlanView::new(table.epoch(), &simulation)))
     };
     api.run_in_background(answer).await?
 }

@@ -122,6 +122,6 @@ pub(super) async fn delete(
 pub(super) async fn whoami(api: Api, params: Params) -> HandlerResult {
     params.end()?;
     let name = api.registry.caller_name();
-    let view = api.registry.judge(|grants| Ok(WhoamiView::new(name, grants)))?;
+    let view = api.registry.check_grants(|grants| Ok(WhoamiView::new(name, grants)))?;
     Ok(Answer::json(&view))
 }

@@ -17,7 +17,7 @@ use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, Invalid};
 use crate::extract::{Params, Reading};
 use crate::filter::Wanted;
-use crate::openapi::parameters::{Interesting, Watched};
+use crate::openapi::parameters::{EventFilterParams, WatchParams};
 use crate::openapi::refusals::{LIST, Refused};
 use crate::openapi::shapes::WatchLine;
 use crate::state::Api;
@@ -39,7 +39,7 @@ const LAST_EVENT_ID: &str = "last-event-id";
     path = "/v1/watch",
     operation_id = "watch",
     tag = "events",
-    params(Reading, Interesting, Watched),
+    params(Reading, EventFilterParams, WatchParams),
     responses(
         (
             status = 200,
@@ -172,11 +172,11 @@ impl Params {
             (true, false) => Kinds::by_default(),
         };
         if let Some(lock) = locks.iter().find(|lock| !kinds.has(lock.kind.into())) {
-            let word = lock.kind.word();
+            let word = lock.kind.as_str();
             let why = format!("must include {word} with {word}=, which selects nothing else");
             return Err(Invalid::new("kind", why));
         }
-        if locks.is_empty() && kinds.meets(Kinds::locks()) {
+        if locks.is_empty() && kinds.intersects(Kinds::locks()) {
             locks.extend(apps.iter().flat_map(locks_of));
         }
         Ok(EventFilter {
@@ -205,8 +205,8 @@ fn locks_of(app: &AppName) -> [LockKey; 2] {
 }
 
 fn kind(word: &str) -> Result<Kind, Invalid> {
-    Kind::VISIBLE.into_iter().find(|kind| kind.word() == word).ok_or_else(|| {
-        let known = Kind::VISIBLE.map(Kind::word).join(", ");
+    Kind::VISIBLE.into_iter().find(|kind| kind.as_str() == word).ok_or_else(|| {
+        let known = Kind::VISIBLE.map(Kind::as_str).join(", ");
         Invalid::new("kind", format!("{word:?} is not known; there are {known}"))
     })
 }

@@ -3,7 +3,7 @@
 use roster_registry::catalog::{Catalog, Instance, State};
 use roster_registry::command::Refusal;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, ShardId};
-use roster_registry::shards::{Group, Shard, Share};
+use roster_registry::shards::{Shard, ShardTable, Share};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -94,7 +94,7 @@ impl<'a> WorkerLine<'a> {
             port: profile.port(),
             weight: profile.weight(),
             zone: profile.zone(),
-            state: state.word(),
+            state: state.as_str(),
             held: share.held,
             incoming: share.incoming,
             revoking: share.revoking,
@@ -133,9 +133,9 @@ struct HeldShard<'a> {
 }
 
 impl<'a> WorkerView<'a> {
-    pub fn new(worker: &'a InstanceId, group: &'a Group, catalog: &'a Catalog) -> Self {
-        let held = group.of_worker(worker).into_iter().filter_map(|shard| {
-            let record = group.shard(shard)?;
+    pub fn new(worker: &'a InstanceId, table: &'a ShardTable, catalog: &'a Catalog) -> Self {
+        let held = table.of_worker(worker).into_iter().filter_map(|shard| {
+            let record = table.shard(shard)?;
             let revoking = record.next.is_some() || record.deleted;
             let key = shard.key();
             let live = key.as_ref().filter(|_| !record.deleted);
@@ -151,7 +151,7 @@ impl<'a> WorkerView<'a> {
                 revoking,
             })
         });
-        Self { epoch: group.epoch().0, worker: worker.as_str(), shards: held.collect() }
+        Self { epoch: table.epoch().0, worker: worker.as_str(), shards: held.collect() }
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct BatchBody<'a> {
 /// Same as [`BatchBody`], for the common case that all items are valid: parsed in one pass.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WellWritten<'a> {
+struct ValidBatchBody<'a> {
     #[serde(borrow)]
     items: Vec<Object<ItemBody<'a>>>,
 }
@@ -45,7 +45,7 @@ pub(crate) fn items(
     content: &Content,
     session_ids: SessionIds,
 ) -> Result<Vec<Result<BatchItem, ItemFailed>>, ApiError> {
-    if let Some(Object(WellWritten { items })) = content.json_if_well_written() {
+    if let Some(Object(ValidBatchBody { items })) = content.json_if_valid() {
         let read = |Object(body)| into_item(body, session_ids).map_err(|why| (&why).into());
         return Ok(items.into_iter().map(read).collect());
     }

@@ -166,7 +166,7 @@ impl<'a> From<Member<'a>> for CheckEntry<'a> {
             check_id: format_smolstr!("{kind}:{id}"),
             name: "heartbeat",
             status: status(&member),
-            output: member.own_status().unwrap_or(state.word()),
+            output: member.own_status().unwrap_or(state.as_str()),
             service_id: id.as_str(),
             service_name: app.as_str(),
             service_tags: Tags(instance.profile.metadata()),

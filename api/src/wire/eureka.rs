@@ -85,7 +85,8 @@ impl Registration {
         }
         let payload = serde_json::to_vec(&kept).unwrap_or_default();
         if payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(Invalid::new("instance", "has too long names or URLs"));
+            let why = "has host names, VIP addresses or URLs that are too long in total";
+            return Err(Invalid::new("instance", why));
         }
         let lease = text(&info["leaseInfo"]["durationInSecs"]).parse().unwrap_or(LEASE_SECONDS);
         Ok(Self {

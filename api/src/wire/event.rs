@@ -138,7 +138,7 @@ impl<'a> EventView<'a> {
         let ended = reason(event);
         let mut view = Self {
             event: if ended.is_some() { "delete" } else { "put" },
-            kind: kind.word(),
+            kind: kind.as_str(),
             revision: revision.0,
             time: wall_ms.map(Moment),
             app: event.app().map(AppName::as_str),
@@ -156,13 +156,13 @@ impl<'a> EventView<'a> {
                 let shard = ShardView::new(&key.app, &key.id, &now.instance);
                 view.value = Some(EventValue::Shard(shard));
             }
-            Event::InstancePut { key, now, ttl_ms, before, said } => {
+            Event::InstancePut { key, now, ttl_ms, before, override_reason } => {
                 let InstanceState { instance, state } = now;
                 view.incarnation = Some(instance.incarnation.0);
-                let value = InstanceView::seen(&key.app, &key.id, instance, *state, *ttl_ms);
+                let value = InstanceView::from_parts(&key.app, &key.id, instance, *state, *ttl_ms);
                 view.value = Some(EventValue::Instance(Box::new(value)));
                 let was = before.as_ref().map(|before| before.state).filter(|was| was != state);
-                view.explain_state(*state, was, said);
+                view.explain_state(*state, was, override_reason);
             }
             Event::InstanceDeleted { last, .. } => {
                 view.incarnation = Some(last.instance.incarnation.0);
@@ -231,14 +231,15 @@ impl<'a> EventView<'a> {
     }
 
     /// Sets `detail` to an explanation of an instance's state. `was` is the previous state if the
-    /// state has changed, and `said` is the reason that the operator gave, or empty.
-    fn explain_state(&mut self, state: State, was: Option<State>, said: &str) {
-        if was.is_none() && said.is_empty() {
+    /// state has changed, and `override_reason` is the reason that the operator gave, or empty.
+    fn explain_state(&mut self, state: State, was: Option<State>, override_reason: &str) {
+        if was.is_none() && override_reason.is_empty() {
             return;
         }
-        let was_word = was.map_or_else(String::new, |was| format!(", was {}", was.word()));
-        let said = if said.is_empty() { String::new() } else { format!(": {said}") };
-        self.detail = Some(format_smolstr!("{}{was_word}{said}", state.word()));
+        let was_word = was.map_or_else(String::new, |was| format!(", was {}", was.as_str()));
+        let override_reason =
+            if override_reason.is_empty() { String::new() } else { format!(": {override_reason}") };
+        self.detail = Some(format_smolstr!("{}{was_word}{override_reason}", state.as_str()));
     }
 
     /// Encodes the event as JSON without the closing brace, so that [`Frames::event`] can still
@@ -273,8 +274,8 @@ pub(crate) fn reason_word(notification: Notification<'_>) -> Option<&'static str
 }
 
 fn word_of(event: &Event, kind: Kind) -> Option<&'static str> {
-    let Event::InstancePut { now, before, said, .. } = event else {
-        return reason(event).map(Reason::word);
+    let Event::InstancePut { now, before, override_reason, .. } = event else {
+        return reason(event).map(Reason::code);
     };
     // Changes between `up` and `suspect` are caused by heartbeats or their absence, all others by
     // operators.
@@ -282,9 +283,9 @@ fn word_of(event: &Event, kind: Kind) -> Option<&'static str> {
     let was = before.as_ref().map(|before| before.state).filter(|was| *was != now.state);
     let by_operator = match was {
         Some(was) => !(by_heartbeats(now.state) && by_heartbeats(was)),
-        None => !said.is_empty(),
+        None => !override_reason.is_empty(),
     };
-    (by_operator && kind == Kind::Instance).then(|| Reason::Operator.word())
+    (by_operator && kind == Kind::Instance).then(|| Reason::Operator.code())
 }
 
 /// Returns the id or name, within its app, of the object that an event is about.
@@ -299,8 +300,8 @@ fn id(event: &Event, kind: Kind) -> Option<Cow<'_, str>> {
 
 /// An event that passed a watcher's filter: its position within the change, and how it matched.
 #[derive(Clone, Copy)]
-pub(crate) struct Pick {
-    pub place: NotificationPosition,
+pub(crate) struct MatchedEvent {
+    pub position: NotificationPosition,
     matching: Matching,
 }
 
@@ -313,16 +314,19 @@ pub(crate) enum Matching {
 }
 
 /// Applies a watcher's filter to an event.
-pub(crate) fn pick(notification: Notification<'_>, wanted: &Wanted) -> Option<Pick> {
+pub(crate) fn filter_event(
+    notification: Notification<'_>,
+    wanted: &Wanted,
+) -> Option<MatchedEvent> {
     let matching = matching(notification.event, wanted)?;
-    Some(Pick { place: notification.place, matching })
+    Some(MatchedEvent { position: notification.place, matching })
 }
 
 /// Matches an event against a filter on instances. Returns `None` if the instance matched neither
 /// before nor after the change. Events about anything other than instances always match.
 pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
     let matches = |key: &InstanceKey, seen: &InstanceState| {
-        wanted.matches(&key.app, &key.id, &seen.instance, seen.state.word())
+        wanted.matches(&key.app, &key.id, &seen.instance, seen.state.as_str())
     };
     match event {
         _ if wanted.is_all() => Some(Matching::Now),
@@ -341,8 +345,11 @@ pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
 
 /// Returns an event's JSON and its name in Server-Sent Events (`put` or `delete`). The JSON lacks
 /// the closing brace, so that the caller can append fields.
-pub(crate) fn open_event(change: &Change, pick: &Pick) -> Option<(Bytes, &'static str)> {
-    let notification = change.notification_at(pick.place)?;
+pub(crate) fn unclosed_event_json(
+    change: &Change,
+    matched: &MatchedEvent,
+) -> Option<(Bytes, &'static str)> {
+    let notification = change.notification_at(matched.position)?;
     let event = notification.event;
     let (revision, wall_ms) = (change.at.revision, Some(change.at.stamp.wall_ms));
     let by = change.by.as_ref().map(TokenName::as_str);
@@ -350,7 +357,7 @@ pub(crate) fn open_event(change: &Change, pick: &Pick) -> Option<(Bytes, &'stati
         let view = EventView::new(revision, wall_ms, notification.kind(), event)?;
         Some(EventView { by: view.by.or(by), ..view })
     };
-    if pick.matching == Matching::Before {
+    if matched.matching == Matching::Before {
         let (reason, detail) = ("unmatched", "no longer matches the filter".into());
         let (reason, detail) = (Some(reason), Some(detail));
         let view = EventView { event: "delete", value: None, reason, detail, ..view()? };
@@ -540,8 +547,8 @@ impl HistoryView {
         self.count
     }
 
-    pub fn add(&mut self, change: &Change, pick: &Pick) {
-        let Some((open, _)) = open_event(change, pick) else { return };
+    pub fn add(&mut self, change: &Change, matched: &MatchedEvent) {
+        let Some((open, _)) = unclosed_event_json(change, matched) else { return };
         if self.count > 0 {
             self.events.push(b',');
         }
@@ -598,6 +605,6 @@ impl Changed {
     pub fn of(notification: Notification<'_>) -> Option<Self> {
         let (event, kind) = (notification.event, notification.kind());
         let app = event.app().map(|app| SmolStr::from(app.clone()));
-        Some(Self { kind: kind.word(), app, id: id(event, kind)?.into() })
+        Some(Self { kind: kind.as_str(), app, id: id(event, kind)?.into() })
     }
 }

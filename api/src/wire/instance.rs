@@ -77,7 +77,11 @@ impl InstanceBody<'_> {
     ) -> Result<Register, ApiError> {
         let session = self.session.as_deref().map(|text| session_ids.read(text)).transpose()?;
         if session.is_some() && self.ttl.is_some() {
-            return Err(Invalid::new("ttl", "excludes session, which has its own TTL").into());
+            return Err(Invalid::new(
+                "ttl",
+                "cannot be combined with session, which has its own TTL",
+            )
+            .into());
         }
         Ok(Register {
             key,
@@ -287,10 +291,10 @@ impl<'a> InstanceView<'a> {
         let key = InstanceKey::new(app.clone(), id.clone());
         let ttl_ms = catalog.session(instance.session).map_or(0, |s| s.ttl_ms());
         let overridden = catalog.override_of(&key).map(SetOverrideView::from);
-        Self { overridden, ..Self::seen(app, id, instance, catalog.state_of(&key), ttl_ms) }
+        Self { overridden, ..Self::from_parts(app, id, instance, catalog.state_of(&key), ttl_ms) }
     }
 
-    pub fn seen(
+    pub fn from_parts(
         app: &'a AppName,
         id: &'a InstanceId,
         instance: &'a Instance,
@@ -310,7 +314,7 @@ impl<'a> InstanceView<'a> {
             weight: profile.weight(),
             metadata: profile.metadata(),
             payload: Base64(profile.payload()),
-            state: state.word(),
+            state: state.as_str(),
             overridden: None,
             ttl: Millis(ttl_ms),
             session: Text(instance.session),
@@ -322,9 +326,9 @@ impl<'a> InstanceView<'a> {
     }
 
     /// Adds `last_heartbeat` and `observed`.
-    pub fn heard(mut self, heard: Option<LastHeartbeat>) -> Self {
-        self.last_heartbeat = Some(heard.map(|heard| Moment(heard.wall_ms)));
-        self.observed = heard.map(|heard| heard.is_observed);
+    pub fn with_last_heartbeat(mut self, last: Option<LastHeartbeat>) -> Self {
+        self.last_heartbeat = Some(last.map(|last| Moment(last.wall_ms)));
+        self.observed = last.map(|last| last.is_observed);
         self
     }
 }
@@ -407,7 +411,7 @@ impl<'a> OverrideView<'a> {
         Self {
             app: key.app.as_str(),
             id: key.id.as_str(),
-            state: State::from(word.state).word(),
+            state: State::from(word.state).as_str(),
             set: word.into(),
             revision: word.revision.0,
         }

@@ -275,7 +275,7 @@ impl<'a> LockRequestView<'a> {
         let fencing_token = lock_request.fencing_token.map(|fencing_token| fencing_token.0);
         let (owner, mode, value) = match kind {
             LockKind::Lock => {
-                (Some(lock_request.by.owner.as_str()), Some(lock_request.mode.word()), None)
+                (Some(lock_request.by.owner.as_str()), Some(lock_request.mode.as_str()), None)
             }
             LockKind::Election => (None, None, Some(&*lock_request.value)),
         };

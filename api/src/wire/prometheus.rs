@@ -45,7 +45,7 @@ impl Serialize for Labels<'_> {
             ("__meta_roster_hostname", profile.hostname()),
             ("__meta_roster_version", profile.version()),
             ("__meta_roster_zone", profile.zone()),
-            ("__meta_roster_state", state.word()),
+            ("__meta_roster_state", state.as_str()),
         ] {
             labels.serialize_entry(name, value)?;
         }

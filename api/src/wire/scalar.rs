@@ -280,7 +280,7 @@ pub(crate) fn address(text: &str) -> Result<&str, Invalid> {
     if text.is_empty() || is_ip || is_host_name(text) {
         return within_short_text("ip", text);
     }
-    let why = "must be an IP address without brackets, or a host name; a port belongs into port";
+    let why = "must be an IP address without brackets, or a host name; give the port separately";
     Err(Invalid::new("ip", why))
 }
 

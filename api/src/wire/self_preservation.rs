@@ -38,7 +38,7 @@ pub(crate) struct AlarmView {
 impl AlarmView {
     pub fn new(scope: &Scope, self_preservation: &SelfPreservation) -> Self {
         Self {
-            scope: scope.word(),
+            scope: scope.kind_name(),
             node: scope.node().map(|node| node.to_string()),
             since: Moment(self_preservation.since_ms),
             missing: self_preservation.missing,
@@ -123,9 +123,9 @@ impl<'a> SelfPreservationView<'a> {
                 revision: self_preservation.since.0,
             });
         let overrides = catalog.eviction_overrides().map(|(scope, word)| EvictionOverrideView {
-            scope: scope.word(),
+            scope: scope.kind_name(),
             app: scope.app().map(AppName::as_str),
-            mode: word.state.word(),
+            mode: word.state.as_str(),
             reason: &word.reason,
             since: Moment(word.since_ms),
             expires: word.expires_wall_ms.map(Moment),
@@ -367,6 +367,6 @@ pub(crate) struct EvictionOverrideChanged<'a> {
 impl<'a> EvictionOverrideChanged<'a> {
     pub fn new(scope: &'a Scope, mode: Option<EvictionMode>, revision: u64) -> Self {
         let app = scope.app().map(AppName::as_str);
-        Self { scope: scope.word(), app, mode: mode.map(EvictionMode::word), revision }
+        Self { scope: scope.kind_name(), app, mode: mode.map(EvictionMode::as_str), revision }
     }
 }

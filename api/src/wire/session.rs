@@ -102,7 +102,8 @@ impl<'a> SessionView<'a> {
             let fencing_token = lock_request.fencing_token.map(|fencing_token| fencing_token.0);
             match kind {
                 LockKind::Lock => {
-                    let (owner, mode) = (lock_request.by.owner.as_str(), lock_request.mode.word());
+                    let (owner, mode) =
+                        (lock_request.by.owner.as_str(), lock_request.mode.as_str());
                     locks.push(HeldLockView { name, owner, mode, fencing_token });
                 }
                 LockKind::Election => {

@@ -7,7 +7,7 @@ use roster_registry::command::{Condition, CoveredApps, PutShardSet, ShardSetConf
 use roster_registry::limits::{SHARD_COPIES_MAX, SHARD_SET_APPS_MAX};
 use roster_registry::names::{AppName, InstanceId, Revision, ShardSetName};
 use roster_registry::shards::scaling::{ScalingPolicy, ScalingState, reason};
-use roster_registry::shards::{Counts, Group, Simulation, Worker};
+use roster_registry::shards::{Counts, ShardTable, Simulation, Worker};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use utoipa::ToSchema;
@@ -195,9 +195,9 @@ impl<'a> ShardSetView<'a> {
             copies: config.copies,
             scaling: config.scaling.as_ref().map(PolicyView::from),
             metadata: &config.metadata,
-            counts: set.group.counts().into(),
-            imbalance: set.group.imbalance(),
-            epoch: set.group.epoch().0,
+            counts: set.table.counts().into(),
+            imbalance: set.table.imbalance(),
+            epoch: set.table.epoch().0,
             revision: set.record.revision.0,
         }
     }
@@ -226,7 +226,7 @@ impl From<Counts> for CountsView {
 pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
     catalog.shard_sets().filter_map(|(name, set)| {
         let since_ms = set.record.without_workers_since_ms?;
-        let (unassigned, workers) = (set.group.counts().unassigned, &set.record.config.workers);
+        let (unassigned, workers) = (set.table.counts().unassigned, &set.record.config.workers);
         let detail = format!(
             "nobody works on the shards of shard set {name} (unassigned: {unassigned}), because no \
              instance of app {workers} is in service. Start one, or put one that is draining or in \
@@ -264,20 +264,20 @@ struct DesiredView {
 impl ScalingView {
     /// Creates the view. `now_ms` is the current cluster time, not wall-clock time.
     pub fn new(
-        group: &Group,
+        table: &ShardTable,
         policy: &ScalingPolicy,
         state: &ScalingState,
         now_ms: u64,
         history: Vec<DesiredWorkers>,
     ) -> Self {
-        let Counts { shards, workers, available_workers: current, .. } = group.counts();
+        let Counts { shards, workers, available_workers: current, .. } = table.counts();
         let too_many = current.saturating_sub(state.desired as usize);
-        // `Group::victims` begins with the workers that are not up. They are skipped, because
+        // `ShardTable::victims` begins with the workers that are not up. They are skipped, because
         // `current` does not count them.
         let unavailable = workers - current;
         let victims = match too_many {
             0 => Vec::new(),
-            _ => group.victims(unavailable + too_many).split_off(unavailable),
+            _ => table.victims(unavailable + too_many).split_off(unavailable),
         };
         Self {
             desired: state.desired,
@@ -320,20 +320,20 @@ struct JoiningWorker {
 }
 
 impl PlanBody {
-    pub fn simulate(self, group: &Group) -> Result<Simulation, ApiError> {
+    pub fn simulate(self, table: &ShardTable) -> Result<Simulation, ApiError> {
         let (join, leave) = (self.join.unwrap_or_default(), self.leave.unwrap_or_default());
         let named = join.len() + leave.len();
         if named > SIMULATED_MAX {
             let detail = format!("{named} workers are over the limit of {SIMULATED_MAX}");
             return Err(ApiError::too_large(detail));
         }
-        if let Some(id) = leave.iter().find(|id| group.worker(id).is_none()) {
+        if let Some(id) = leave.iter().find(|id| table.worker(id).is_none()) {
             let why = format!("names {id:?}, which is not a worker of the set");
             return Err(Invalid::new("leave", why).into());
         }
         let join = join.into_iter().map(JoiningWorker::into_worker);
         let join = join.collect::<Result<Vec<_>, _>>()?;
-        Ok(group.simulate(&join, &leave))
+        Ok(table.simulate(&join, &leave))
     }
 }
 

@@ -57,7 +57,8 @@ impl TokenBody {
             grants.map_err(|why| Invalid::new("grants", format!("is not valid: {why}")))?;
         let secret = self.sha256.as_deref().map(digest).transpose()?;
         if name.is_anonymous() && secret.is_some() {
-            let why = "is not possible for anonymous, whose grants callers without a token have";
+            let why = "cannot be set for anonymous, which holds the grants of callers without a \
+                       token";
             return Err(Invalid::new("sha256", why));
         }
         let of_secret = [("expires", self.expires.is_some()), ("overlap", self.overlap.is_some())];

@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Request;
 use roster_api::registry::Registry;
-use roster_api::{AccessIssue, ApiOptions, Arrival, Authentication, ClientConnection};
+use roster_api::{AccessIssue, ApiOptions, Authentication, ClientConnection, ConnectionKind};
 use roster_registry::access::Author;
 use roster_registry::command::{AppPolicy, Command, Condition, LEVEL, PutApp};
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ impl Server {
             .header("content-type", "application/json")
             .extension(ClientConnection {
                 address: [127, 0, 0, 1].into(),
-                arrival: Arrival::AdminSocket,
+                kind: ConnectionKind::AdminSocket,
             });
         let body = if body.is_null() { Body::empty() } else { body.to_string().into() };
         let reply = self.send(request.body(body).expect("a request")).await;
@@ -547,10 +547,11 @@ async fn a_cluster_in_transition_counts_the_requests_without_tls() {
     let options = ApiOptions { authentication: Authentication::Optional, ..ApiOptions::default() };
     let traffic = options.traffic.clone();
     let server = Server::with(options);
-    for arrival in [Arrival::Plain, Arrival::Tls, Arrival::PlainPort] {
+    for kind in [ConnectionKind::PlaintextOnTlsPort, ConnectionKind::Tls, ConnectionKind::Plaintext]
+    {
         // The heartbeat bypasses the router.
         for path in ["/v1/apps/pay/instances/a", "/v1/apps/pay/instances/a/heartbeat"] {
-            let connection = ClientConnection { address: [192, 0, 2, 1].into(), arrival };
+            let connection = ClientConnection { address: [192, 0, 2, 1].into(), kind };
             let body = if path.ends_with("heartbeat") { Body::empty() } else { "{}".into() };
             let request = Request::put(path).extension(connection).body(body);
             let reply = server.send(request.expect("a request")).await;

@@ -19,7 +19,7 @@ async fn register(server: &Server, app: &str, count: usize) {
 
 /// Returns the background jobs since the last call.
 fn background_jobs(server: &Server) -> Vec<IfBusy> {
-    take(&mut *server.registry.aside.lock())
+    take(&mut *server.registry.background_calls.lock())
 }
 
 #[tokio::test]

@@ -533,7 +533,10 @@ async fn the_fast_path_for_heartbeats_answers_and_counts_like_the_router() {
         of_route.map(|r| (r.method, r.answered)).collect::<Vec<_>>()
     };
     let answered = |served, refused| {
-        vec![("PUT", vec![(RequestOutcome::Served, served), (RequestOutcome::Refused, refused)])]
+        vec![(
+            "PUT",
+            vec![(RequestOutcome::Success, served), (RequestOutcome::ClientError, refused)],
+        )]
     };
     assert_eq!(counted("/v1/apps/{app}/instances/{id}/heartbeat"), answered(4, 4));
     assert_eq!(counted("/v1/sessions/{session}/heartbeat"), answered(2, 4));

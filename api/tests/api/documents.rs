@@ -4,7 +4,7 @@ use crate::support::Server;
 use axum::body::Body;
 use http::Request;
 use roster_api::registry::Unavailable;
-use roster_api::{Arrival, ClientConnection};
+use roster_api::{ClientConnection, ConnectionKind};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 const FLOW: &str = "/v1/apps/pay/documents/flow";
@@ -109,7 +109,7 @@ async fn an_app_with_documents_is_deleted_only_with_cascade() {
 fn from(address: &str, line: &str) -> Request<Body> {
     let (method, path) = line.split_once(' ').expect("a method and a path");
     let address = address.parse().expect("an address");
-    let connection = ClientConnection { address, arrival: Arrival::PlainPort };
+    let connection = ClientConnection { address, kind: ConnectionKind::Plaintext };
     let request = Request::builder().method(method).uri(path).extension(connection);
     request.body("1".into()).expect("a request")
 }

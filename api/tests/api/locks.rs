@@ -111,7 +111,7 @@ async fn a_free_lock_is_acquired_at_once_and_released() {
     assert_eq!(other.problem(), (409, "lock-held".into()));
     assert_eq!(
         other.json()["detail"],
-        r#"lock "backup" is held by "w" of session 1 with fencing token 3; 0 wait for it"#
+        r#"lock "backup" is held by "w" of session 1 with fencing token 3; waiters: 0"#
     );
     assert_eq!((&other.json()["outcome"], &other.json()["revision"]), (&"none".into(), &5.into()));
     assert_eq!(other.json()["fencing_token"], 3, "the holder's fencing token");

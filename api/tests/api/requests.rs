@@ -102,7 +102,7 @@ async fn requests_are_counted_by_route_also_when_the_client_disconnects() {
     // The test server itself requests the OpenAPI document.
     let asked_here = requests.iter().filter(|r| r.route != "/openapi.json");
     let seen: Vec<_> = asked_here.map(|r| (&*r.route, r.method, &*r.answered)).collect();
-    let refused = |count| vec![(RequestOutcome::Refused, count)];
+    let refused = |count| vec![(RequestOutcome::ClientError, count)];
     assert_eq!(
         seen,
         [

@@ -79,7 +79,7 @@ async fn refused_heartbeats_are_counted_by_reason() {
         heartbeat(&server, form).await;
     }
     let refused = traffic.refused_machines().filter(|(_, count)| *count > 0);
-    let refused: Vec<_> = refused.map(|(why, count)| (why.word(), count)).collect();
+    let refused: Vec<_> = refused.map(|(why, count)| (why.as_str(), count)).collect();
     assert_eq!(refused, [("invalid-ip", 2), ("not-a-number", 1)]);
 }
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use roster_cli::child_guard::{kill_and_wait, tied};
+use roster_cli::child_guard::{kill_and_wait, killed_with_parent};
 use roster_cli::dev::free_ports;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -194,7 +194,7 @@ impl Drop for Servers {
 /// Returns a `roster` command that inherits no settings from this shell's environment, and ends with
 /// this process.
 pub fn with_defaults(command: &[OsString]) -> io::Result<Command> {
-    let mut command = tied(command)?;
+    let mut command = killed_with_parent(command)?;
     let variables = std::env::vars_os().map(|(name, _)| name);
     for name in variables.filter(|name| name.as_encoded_bytes().starts_with(b"ROSTER_")) {
         command.env_remove(name);

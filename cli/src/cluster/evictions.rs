@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 
 use crate::event_lines::escaped;
 use crate::output::{CommandError, Target};
-use crate::table::{Table, TableStyle, word};
+use crate::table::{Table, TableStyle, str_or_dash};
 
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Evictions {
     #[command(subcommand)]
     what: Option<EvictionsCommand>,
@@ -136,7 +137,7 @@ fn status_text(status: &Status, style: TableStyle) -> String {
             );
             for self_preservation in &status.scopes {
                 let (missing, of) = (&self_preservation["missing"], &self_preservation["of"]);
-                let since = word(&self_preservation["since"]);
+                let since = str_or_dash(&self_preservation["since"]);
                 grid.row(&[
                     &scope_text(self_preservation),
                     &since,
@@ -156,8 +157,8 @@ fn status_text(status: &Status, style: TableStyle) -> String {
     if !status.overrides.is_empty() {
         let mut grid = Table::with(&["OVERRIDE", "SCOPE", "EXPIRES", "REASON"], style);
         for entry in &status.overrides {
-            let mode = word(&entry["mode"]);
-            let (expires, reason) = (word(&entry["expires"]), word(&entry["reason"]));
+            let mode = str_or_dash(&entry["mode"]);
+            let (expires, reason) = (str_or_dash(&entry["expires"]), str_or_dash(&entry["reason"]));
             grid.row(&[&mode, &scope_text(entry), &expires, &reason]);
         }
         let more = more_text(status.more_overrides, "overrides");
@@ -180,9 +181,9 @@ fn more_text(count: u64, what: &str) -> String {
 }
 
 fn scope_text(of: &Value) -> String {
-    match word(&of["scope"]) {
-        "app" => format!("app {}", word(&of["app"])),
-        "node" => format!("instances served by node {}", word(&of["node"])),
+    match str_or_dash(&of["scope"]) {
+        "app" => format!("app {}", str_or_dash(&of["app"])),
+        "node" => format!("instances served by node {}", str_or_dash(&of["node"])),
         other => other.to_owned(),
     }
 }

@@ -24,7 +24,7 @@ use crate::output::{
 use crate::progress::Progress;
 use crate::session::report_heartbeats;
 use crate::shutdown;
-use crate::table::word;
+use crate::table::str_or_dash;
 
 /// Maximum number of items per batch. The nodes refuse larger batches.
 const ITEMS_MAX: usize = 5_000;
@@ -275,7 +275,7 @@ impl Register {
     /// Returns only when the session is lost.
     async fn stay(session: &KeptSession) -> Result<(), CommandError> {
         note("the instances stay registered until Ctrl-C");
-        Err(session.gone(|hearing| report_heartbeats(session.id(), hearing)).await.into())
+        Err(session.wait_until_ended(|status| report_heartbeats(session.id(), status)).await.into())
     }
 }
 
@@ -416,7 +416,7 @@ impl<'a> Batches<'a> {
         self.bytes = 0;
         let values: Vec<&Value> = items.iter().map(|item| &item.value).collect();
         let call = Call::post("/v1/instances:batch".into()).json(&json!({ "items": values }))?;
-        let call = call.once(&roster_client::once_key())?;
+        let call = call.idempotency_key(&roster_client::new_idempotency_key())?;
         let first = items.first().map_or(0, |item| item.line);
         let sent = self.client.send(call).await;
         let answer = sent.inspect_err(|why| self.report_stop(first, why.outcome()))?;
@@ -442,16 +442,18 @@ impl<'a> Batches<'a> {
         self.progress.clear();
         let (done, what) = (self.succeeded, self.done);
         let rest = match outcome {
-            Outcome::Nothing => "were not",
-            Outcome::Unknown => "may have been, in part",
+            Outcome::Nothing => format!("No instances from line {line} onward were {what}"),
+            Outcome::Unknown => {
+                format!("Some instances from line {line} onward may also have been {what}")
+            }
         };
-        note(&format!("{done} instances were {what}; those from line {line} on {rest}"));
+        note(&format!("{done} instances were {what}. {rest}; continue from that line"));
     }
 
     fn take(&mut self, item: &Item, result: &Value) -> Result<(), CommandError> {
         match result["code"].as_str() {
             Some(code) => {
-                let problem = format!("{}: {code}: {}", item.name, word(&result["detail"]));
+                let problem = format!("{}: {code}: {}", item.name, str_or_dash(&result["detail"]));
                 self.refused(item.line, &problem);
             }
             None => self.succeeded += 1,

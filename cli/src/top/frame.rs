@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::event_lines::{escaped, row};
-use crate::table::word;
+use crate::table::str_or_dash;
 use crate::table::{Table, TableStyle, columns_of, state_colour};
 use crate::top::reading::{Agreement, AppStatus, Health, NodeStatus, Reading, preserved_scopes};
 
@@ -232,9 +232,10 @@ impl Frame<'_> {
         let worst = preserved_scopes
             .and_then(|preserved_scopes| preserved_scopes.get(0))
             .unwrap_or(&Value::Null);
-        let whose = worst["app"]
-            .as_str()
-            .map_or_else(|| escaped(word(&worst["scope"])), |app| format!("app {}", escaped(app)));
+        let whose = worst["app"].as_str().map_or_else(
+            || escaped(str_or_dash(&worst["scope"])),
+            |app| format!("app {}", escaped(app)),
+        );
         let (missing, of) = (&worst["missing"], &worst["of"]);
         let text = format!(
             "self-preservation: {missing} of {of} instances expired ({whose}), {} evictions/min",
@@ -299,7 +300,7 @@ impl Frame<'_> {
             let numbers = ["shards", "assigned", "pending", "unassigned", "available_workers"];
             let [shards, assigned, moving, unassigned, workers] =
                 numbers.map(|field| &set["counts"][field]);
-            let (name, app) = (word(&set["set"]), word(&set["workers"]));
+            let (name, app) = (str_or_dash(&set["set"]), str_or_dash(&set["workers"]));
             grid.row(&[&name, &app, shards, assigned, moving, unassigned, workers]);
         }
         let count = counted(sets.len(), self.reading.more_sets);

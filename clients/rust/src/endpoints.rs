@@ -214,7 +214,7 @@ impl Endpoints {
     }
 
     /// Prefers the next endpoint, unless another call has already moved away from `failed`.
-    pub fn leave(&self, failed: usize) {
+    pub fn fail_over_from(&self, failed: usize) {
         let next = self.after(failed);
         // If the exchange fails, another call has already moved on to the next endpoint.
         let _ = self.current.compare_exchange(failed, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -294,8 +294,8 @@ mod tests {
     #[test]
     fn two_calls_that_fail_at_the_same_node_skip_only_that_node() {
         let list = Endpoints::parse("a:1,b:1,c:1").expect("a list");
-        list.leave(0);
-        list.leave(0);
+        list.fail_over_from(0);
+        list.fail_over_from(0);
         assert_eq!(list.current(), 1);
     }
 }

@@ -51,12 +51,12 @@ const LATE_PARTS: u32 = 10;
 /// themselves.
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatSchedule {
-    every: Duration,
+    interval: Duration,
     /// The interval before the last answer changed it.
-    before: Duration,
+    previous_interval: Duration,
     /// True if many instances may send their heartbeats at the same moment, so that the next pause
     /// must be a random fraction of the interval.
-    fresh: bool,
+    needs_spread: bool,
     failures: u32,
     /// The `Retry-After` of the last refusal.
     retry_after: Option<Duration>,
@@ -64,21 +64,27 @@ pub struct HeartbeatSchedule {
 
 impl HeartbeatSchedule {
     /// Starts with the interval from the response to a registration.
-    pub fn new(every: Duration) -> Self {
-        let every = bounded(every);
-        Self { every, before: every, fresh: true, failures: 0, retry_after: None }
+    pub fn new(interval: Duration) -> Self {
+        let interval = bounded(interval);
+        Self {
+            interval,
+            previous_interval: interval,
+            needs_spread: true,
+            failures: 0,
+            retry_after: None,
+        }
     }
 
     /// Returns the heartbeat interval that the cluster asks for.
-    pub fn every(&self) -> Duration {
-        self.every
+    pub fn interval(&self) -> Duration {
+        self.interval
     }
 
     /// Records a heartbeat that was acknowledged after `took`, with the interval for the next ones.
-    pub fn answered(&mut self, every: Duration, took: Duration) {
-        let sooner = bounded(every) < self.every;
-        let fresh = sooner || self.failures > 0 || took > self.every / LATE_PARTS;
-        *self = Self { before: self.every, fresh, ..Self::new(every) };
+    pub fn answered(&mut self, interval: Duration, took: Duration) {
+        let sooner = bounded(interval) < self.interval;
+        let needs_spread = sooner || self.failures > 0 || took > self.interval / LATE_PARTS;
+        *self = Self { previous_interval: self.interval, needs_spread, ..Self::new(interval) };
     }
 
     /// Records a heartbeat that no node acknowledged, with the `Retry-After` of the last node.
@@ -96,39 +102,40 @@ impl HeartbeatSchedule {
     /// still safe; `chance` is uniformly distributed over 0 to 1.
     pub fn pause(&self, safe_for: Duration, chance: f64) -> Duration {
         let pause = match self.failures {
-            0 if self.fresh => self.every.mul_f64(FIRST_MIN + chance * (1.0 - FIRST_MIN)),
-            0 => self.usual(chance),
-            failures => self.after(failures, safe_for, chance),
+            0 if self.needs_spread => self.interval.mul_f64(FIRST_MIN + chance * (1.0 - FIRST_MIN)),
+            0 => self.regular_pause(chance),
+            failures => self.retry_pause(failures, safe_for, chance),
         };
         pause.max(INTERVAL_MIN)
     }
 
-    fn usual(&self, chance: f64) -> Duration {
-        let every = self.turn(chance);
-        // Derive a second random number from `chance`. `turn` depends on its leading digits, so the
-        // jitter uses the later digits, which are independent.
+    fn regular_pause(&self, chance: f64) -> Duration {
+        let interval = self.base_pause(chance);
+        // Derive a second random number from `chance`. `base_pause` depends on its leading digits,
+        // so the jitter uses the later digits, which are independent.
         let drift = (chance * 1_000.0).fract();
-        every.mul_f64(1.0 - JITTER + 2.0 * JITTER * drift)
+        interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * drift)
     }
 
     /// Returns the next pause without jitter, normally the interval. Right after the interval has
     /// grown, returns a random multiple of the old interval, up to the new one. Otherwise all
     /// instances would skip the same heartbeats, and the load would come in waves.
-    fn turn(&self, chance: f64) -> Duration {
-        let turns = (self.every.as_secs_f64() / self.before.as_secs_f64()).ceil().max(1.0);
+    fn base_pause(&self, chance: f64) -> Duration {
+        let turns =
+            (self.interval.as_secs_f64() / self.previous_interval.as_secs_f64()).ceil().max(1.0);
         let turn = (chance * turns).floor() + 1.0;
-        self.before.mul_f64(turn).min(self.every)
+        self.previous_interval.mul_f64(turn).min(self.interval)
     }
 
     /// Returns the pause after `failures` failures in a row: the node's `Retry-After` plus a random
     /// fraction of a limit that doubles with each failure. The random part spreads out clients that
     /// got the same `Retry-After`.
-    fn after(&self, failures: u32, safe_for: Duration, chance: f64) -> Duration {
-        let first = (self.every / FIRST_RETRY_PARTS).min(FIRST_RETRY_MAX);
-        let limit = first.saturating_mul(1 << (failures - 1).min(16)).min(self.every);
+    fn retry_pause(&self, failures: u32, safe_for: Duration, chance: f64) -> Duration {
+        let first = (self.interval / FIRST_RETRY_PARTS).min(FIRST_RETRY_MAX);
+        let limit = first.saturating_mul(1 << (failures - 1).min(16)).min(self.interval);
         let asked = self.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
         let pause = asked + limit.mul_f64(chance);
-        let most = self.every / 2 * FAILING_HALVES_MAX;
+        let most = self.interval / 2 * FAILING_HALVES_MAX;
         match safe_for.is_zero() {
             true if pause > most => spread_below(most, chance),
             true => pause,
@@ -137,8 +144,8 @@ impl HeartbeatSchedule {
     }
 }
 
-fn bounded(every: Duration) -> Duration {
-    every.clamp(INTERVAL_MIN, INTERVAL_MAX)
+fn bounded(interval: Duration) -> Duration {
+    interval.clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
 
 /// Returns a random time between half of the limit and the limit. Many clients may have the same
@@ -151,7 +158,7 @@ fn spread_below(most: Duration, chance: f64) -> Duration {
 mod tests {
     use super::*;
 
-    const EVERY: Duration = Duration::from_secs(5);
+    const INTERVAL: Duration = Duration::from_secs(5);
     const SAFE: Duration = Duration::from_secs(12);
     const SOON: Duration = Duration::from_millis(2);
 
@@ -163,9 +170,9 @@ mod tests {
         chances().map(|chance| schedule.pause(safe_for, chance)).collect()
     }
 
-    fn going(every: Duration) -> HeartbeatSchedule {
-        let mut schedule = HeartbeatSchedule::new(every);
-        schedule.answered(every, SOON);
+    fn going(interval: Duration) -> HeartbeatSchedule {
+        let mut schedule = HeartbeatSchedule::new(interval);
+        schedule.answered(interval, SOON);
         schedule
     }
 
@@ -180,77 +187,77 @@ mod tests {
 
     #[test]
     fn instances_that_start_together_are_spread_over_the_first_interval() {
-        let tenths = tenths(&pauses(HeartbeatSchedule::new(EVERY), SAFE), EVERY);
+        let tenths = tenths(&pauses(HeartbeatSchedule::new(INTERVAL), SAFE), INTERVAL);
         assert!(tenths[1..].iter().all(|count| (80..140).contains(count)), "{tenths:?}");
     }
 
     #[test]
     fn later_heartbeats_keep_the_interval_within_the_jitter() {
-        let mut schedule = going(EVERY);
+        let mut schedule = going(INTERVAL);
         for pause in pauses(schedule, SAFE) {
-            assert!((EVERY.mul_f64(0.9)..=EVERY.mul_f64(1.1)).contains(&pause), "{pause:?}");
+            assert!((INTERVAL.mul_f64(0.9)..=INTERVAL.mul_f64(1.1)).contains(&pause), "{pause:?}");
         }
-        schedule.answered(EVERY, SOON);
+        schedule.answered(INTERVAL, SOON);
         let spread = |at: f64| schedule.pause(SAFE, at);
         assert!(spread(0.000_9) > spread(0.000_1), "they never drift apart");
     }
 
     #[test]
     fn a_new_interval_applies_from_the_next_heartbeat() {
-        let mut schedule = going(EVERY);
-        schedule.answered(EVERY * 3, SOON);
-        schedule.answered(EVERY * 3, SOON);
-        assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= EVERY.mul_f64(2.7)));
-        schedule.answered(EVERY, SOON);
-        let tenths = tenths(&pauses(schedule, SAFE), EVERY);
+        let mut schedule = going(INTERVAL);
+        schedule.answered(INTERVAL * 3, SOON);
+        schedule.answered(INTERVAL * 3, SOON);
+        assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL.mul_f64(2.7)));
+        schedule.answered(INTERVAL, SOON);
+        let tenths = tenths(&pauses(schedule, SAFE), INTERVAL);
         assert!(tenths[1..].iter().all(|count| (80..140).contains(count)), "{tenths:?}");
-        schedule.answered(EVERY, SOON);
-        assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= EVERY.mul_f64(1.1)));
+        schedule.answered(INTERVAL, SOON);
+        assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= INTERVAL.mul_f64(1.1)));
         schedule.answered(Duration::ZERO, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL_MIN));
     }
 
     #[test]
     fn instances_whose_interval_doubles_do_not_all_skip_the_same_heartbeat() {
-        let mut schedule = going(EVERY);
-        schedule.answered(EVERY * 2, SOON);
+        let mut schedule = going(INTERVAL);
+        schedule.answered(INTERVAL * 2, SOON);
         let (early, late): (Vec<_>, Vec<_>) =
-            pauses(schedule, SAFE).into_iter().partition(|pause| *pause < EVERY.mul_f64(1.5));
+            pauses(schedule, SAFE).into_iter().partition(|pause| *pause < INTERVAL.mul_f64(1.5));
         assert!(early.len().abs_diff(late.len()) < 100, "{} and {}", early.len(), late.len());
     }
 
     #[test]
     fn retries_start_early_and_back_off_up_to_the_interval() {
-        let mut schedule = going(EVERY);
+        let mut schedule = going(INTERVAL);
         let mut longest = Vec::new();
         for _ in 0..6 {
             schedule.failed(None);
             longest.push(*pauses(schedule, Duration::ZERO).iter().max().expect("some"));
         }
-        assert!(longest[0] <= EVERY / 10, "{longest:?}");
+        assert!(longest[0] <= INTERVAL / 10, "{longest:?}");
         assert!(longest.windows(2).all(|pair| pair[0] <= pair[1]), "{longest:?}");
-        assert!(longest[5] > EVERY.mul_f64(0.99) && longest[5] <= EVERY, "{longest:?}");
-        let all = tenths(&pauses(schedule, Duration::ZERO), EVERY);
+        assert!(longest[5] > INTERVAL.mul_f64(0.99) && longest[5] <= INTERVAL, "{longest:?}");
+        let all = tenths(&pauses(schedule, Duration::ZERO), INTERVAL);
         assert!(all.iter().all(|count| (80..=120).contains(count)), "not spread: {all:?}");
     }
 
     #[test]
     fn instances_are_spread_again_after_an_outage() {
-        let mut schedule = going(EVERY);
+        let mut schedule = going(INTERVAL);
         schedule.failed(None);
-        schedule.answered(EVERY, SOON);
-        let after_a_refusal = tenths(&pauses(schedule, SAFE), EVERY);
+        schedule.answered(INTERVAL, SOON);
+        let after_a_refusal = tenths(&pauses(schedule, SAFE), INTERVAL);
         // After an outage, all waiting requests are answered at the same moment.
-        let mut schedule = going(EVERY);
-        schedule.answered(EVERY, Duration::from_secs(2));
-        for tenths in [after_a_refusal, tenths(&pauses(schedule, SAFE), EVERY)] {
+        let mut schedule = going(INTERVAL);
+        schedule.answered(INTERVAL, Duration::from_secs(2));
+        for tenths in [after_a_refusal, tenths(&pauses(schedule, SAFE), INTERVAL)] {
             assert!(tenths[1..].iter().all(|count| (80..140).contains(count)), "{tenths:?}");
         }
     }
 
     #[test]
     fn retry_after_is_obeyed_with_jitter() {
-        let mut schedule = going(EVERY);
+        let mut schedule = going(INTERVAL);
         schedule.failed(Some(Duration::from_secs(2)));
         let pauses = pauses(schedule, SAFE);
         let (soonest, latest) =
@@ -261,15 +268,15 @@ mod tests {
 
     #[test]
     fn retry_after_cannot_delay_a_heartbeat_beyond_the_lease() {
-        let mut schedule = going(EVERY);
+        let mut schedule = going(INTERVAL);
         schedule.failed(Some(Duration::MAX));
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= SAFE / 2));
     }
 
     #[test]
     fn after_a_long_outage_every_instance_returns_within_half_a_ttl() {
-        let ttl = EVERY * 3;
-        let mut schedule = going(EVERY);
+        let ttl = INTERVAL * 3;
+        let mut schedule = going(INTERVAL);
         for _ in 0..20 {
             schedule.failed(Some(ttl * 2));
             let pauses = pauses(schedule, Duration::ZERO);

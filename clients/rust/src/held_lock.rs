@@ -41,7 +41,9 @@ pub enum Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LeaseExpired => write!(f, "no heartbeat was answered in time"),
+            Self::LeaseExpired => {
+                write!(f, "its session has ended or could not be renewed in time")
+            }
             Self::Ended(reason) if reason == "operator" => write!(f, "an operator released it"),
             Self::Ended(reason) => write!(f, "it ended: {reason}"),
         }
@@ -83,7 +85,7 @@ impl HeldLock {
     pub async fn lost(&mut self) -> Loss {
         let Self { session, fencing_token, watch, listed, .. } = self;
         tokio::select! {
-            () = session.lost() => Loss::LeaseExpired,
+            () = session.lease_lost() => Loss::LeaseExpired,
             reason = wait_for_end(watch, listed, session.id(), *fencing_token) => Loss::Ended(reason),
         }
     }

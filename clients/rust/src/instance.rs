@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::Client;
 use crate::error::Error;
 use crate::request::{Call, path};
-use crate::timeouts::Limits;
+use crate::timeouts::Timeouts;
 
 /// The data of an instance. Nodes refuse values over the limits below.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -167,7 +167,7 @@ impl Registration {
     pub fn call(&self, app: &str, id: &str) -> Result<Call, Error> {
         let mut call = Call::put(instance(app, id)?).json(self)?;
         if self.takeover {
-            call = call.query("takeover", true).not_repeatable();
+            call = call.query("takeover", true).not_idempotent();
         }
         if self.only_if_absent {
             call = call.if_absent();
@@ -229,7 +229,7 @@ impl Client {
                     if ["instance-exists", "precondition-failed"].contains(&error.code()) => {}
                 result => return result,
             }
-            replaces = match self.record(app, id, self.limits()).await {
+            replaces = match self.record(app, id, self.timeouts()).await {
                 Ok(record) => Some(record.revision),
                 Err(error) if ["unknown-instance", "unknown-app"].contains(&error.code()) => None,
                 Err(error) => return Err(error),
@@ -252,7 +252,7 @@ impl Client {
             None => call.if_absent(),
             Some(revision) => call.query("takeover", true).if_unchanged_since(revision),
         };
-        self.send(call.repeatable()).await?.json()
+        self.send(call.idempotent()).await?.json()
     }
 
     /// Lists the instances of an app whose state is one of `states`, or all instances if `states`
@@ -297,9 +297,9 @@ impl Client {
         &self,
         app: &str,
         id: &str,
-        limits: Limits,
+        timeouts: Timeouts,
     ) -> Result<Instance, Error> {
-        self.send(Call::get(instance(app, id)?).within(limits)).await?.json()
+        self.send(Call::get(instance(app, id)?).within(timeouts)).await?.json()
     }
 
     /// Deregisters an instance. With `incarnation`, a newer incarnation stays registered.
@@ -325,11 +325,11 @@ impl Client {
         &self,
         registered: &Registered,
         acked_epoch: Revision,
-        limits: Limits,
+        timeouts: Timeouts,
     ) -> Result<Renewed, Error> {
         let path =
             path(&["v1", "apps", &registered.app, "instances", &registered.id, "heartbeat"])?;
-        let call = Call::put(path).query("incarnation", registered.incarnation).within(limits);
+        let call = Call::put(path).query("incarnation", registered.incarnation).within(timeouts);
         let call = match acked_epoch {
             Revision(0) => call,
             epoch => call.query("acked_epoch", epoch),

@@ -11,32 +11,32 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::endpoints::{Endpoint, Endpoints};
-use crate::timeouts::Limits;
+use crate::timeouts::Timeouts;
 use crate::{Call, Client, Error};
 
 /// Delay between the creation of a client and its first read of the cluster's member list. The
 /// delay saves short-lived programs the extra requests.
-const FIRST_READING_MS: u64 = 2_000;
+const FIRST_REFRESH_DELAY_MS: u64 = 2_000;
 
 /// Interval between reads of the member list. Up to a fifth is added at random, so that clients
 /// that started together do not read together.
-const READING_MS: u64 = 300_000;
+const REFRESH_INTERVAL_MS: u64 = 300_000;
 
 /// Timeout of each request that reads the member list or checks an address.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time at which the cluster's member list is due to be read again.
 #[derive(Debug)]
-pub(super) struct NextReading {
+pub(super) struct MemberRefreshTimer {
     created: Instant,
     /// The due time, in milliseconds since `created`.
     at_ms: AtomicU64,
 }
 
-impl NextReading {
+impl MemberRefreshTimer {
     /// Schedules the first read of the member list, or none at all if `learns` is false.
     pub fn new(learns: bool) -> Self {
-        let at_ms = if learns { FIRST_READING_MS } else { u64::MAX };
+        let at_ms = if learns { FIRST_REFRESH_DELAY_MS } else { u64::MAX };
         Self { created: Instant::now(), at_ms: AtomicU64::new(at_ms) }
     }
 
@@ -47,10 +47,10 @@ impl NextReading {
 
     /// Returns true if a read is due, and schedules the next one. Only one of several concurrent
     /// callers gets true, and that caller must read the member list.
-    fn begins(&self) -> bool {
+    fn claim_if_due(&self) -> bool {
         let now_ms = self.created.elapsed().as_millis() as u64;
         let due_ms = self.at_ms.load(Ordering::Relaxed);
-        let next_ms = now_ms + READING_MS + fastrand::u64(..READING_MS / 5);
+        let next_ms = now_ms + REFRESH_INTERVAL_MS + fastrand::u64(..REFRESH_INTERVAL_MS / 5);
         now_ms >= due_ms
             && self
                 .at_ms
@@ -82,7 +82,7 @@ impl Client {
     /// that reads the list from this endpoint.
     pub(super) fn answered(&self, at: usize) {
         self.endpoints.answered();
-        if self.next_reading.begins() {
+        if self.member_refresh.claim_if_due() {
             let (client, source) = (self.clone(), self.endpoints.get(at));
             tokio::spawn(async move { client.read_members(source).await });
         }
@@ -93,7 +93,7 @@ impl Client {
         if self.endpoints.unanswered(at) {
             // The client has just fallen back to learned endpoints. Read the member list after the
             // next answer, which also checks whether a configured endpoint is back.
-            self.next_reading.make_due();
+            self.member_refresh.make_due();
         }
     }
 
@@ -139,11 +139,12 @@ impl Client {
     ) -> Result<T, Error> {
         let only = Self {
             endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),
-            next_reading: Arc::new(NextReading::new(false)),
+            member_refresh: Arc::new(MemberRefreshTimer::new(false)),
             ..self.clone()
         };
-        let (share, all) = (ANSWER_TIMEOUT, Duration::ZERO);
-        let call = Call::get(path.into()).within(Limits { share, each: ANSWER_TIMEOUT, all });
+        let timeouts =
+            Timeouts { failover: ANSWER_TIMEOUT, attempt: ANSWER_TIMEOUT, total: Duration::ZERO };
+        let call = Call::get(path.into()).within(timeouts);
         only.send(call.on_new_connection()).await?.json()
     }
 }

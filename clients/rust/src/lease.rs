@@ -59,7 +59,7 @@ pub(super) struct LeaseState {
     /// Time between the end of the lease and the earliest possible eviction.
     pub margin: Duration,
     /// The newest stable epoch of the app's ring, 0 if none is known.
-    pub stable_epochs: Revision,
+    pub stable_epoch: Revision,
 }
 
 impl LeaseState {
@@ -67,7 +67,7 @@ impl LeaseState {
     pub fn new(incarnation: Incarnation, sent: BootTime, ttl: Duration) -> Self {
         let margin = ttl / MARGIN_PARTS;
         let safe_until = BootTime(sent.0.saturating_add(ttl - margin));
-        Self { incarnation, safe_until, margin, stable_epochs: Revision(0) }
+        Self { incarnation, safe_until, margin, stable_epoch: Revision(0) }
     }
 
     /// Returns how long the lease lasts without another acknowledged heartbeat.
@@ -137,7 +137,7 @@ impl Lease {
     }
 
     /// Waits until the lease of this incarnation has ended.
-    pub(super) async fn over(&mut self, incarnation: Incarnation) {
+    pub(super) async fn ended(&mut self, incarnation: Incarnation) {
         loop {
             let state = *self.state.borrow_and_update();
             let left = self.left_of(&state);
@@ -184,9 +184,9 @@ mod tests {
         let mut lease = Lease { state, now: after_suspension };
         assert!(lease.is_safe() && lease.is_safe_in(incarnation));
         let watching = lease.clone();
-        let over = tokio::spawn({
+        let ended = tokio::spawn({
             let mut lease = lease.clone();
-            async move { lease.over(incarnation).await }
+            async move { lease.ended(incarnation).await }
         });
         tokio::task::yield_now().await;
         // The runtime's clock does not notice the suspension.
@@ -194,7 +194,7 @@ mod tests {
         assert!(
             !watching.is_safe() && !watching.is_safe_in(incarnation) && watching.left().is_zero()
         );
-        let soon = tokio::time::timeout(TTL / 3, over).await;
+        let soon = tokio::time::timeout(TTL / 3, ended).await;
         soon.expect("noticed long before the runtime's time is over").expect("no panic");
         lease.state = watch::channel(LeaseState::new(incarnation, after_suspension(), TTL)).1;
         assert_eq!(lease.safe().await, incarnation);

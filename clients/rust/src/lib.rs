@@ -89,7 +89,7 @@ pub use ring::RingFollower;
 pub use ring_member::{RingMember, RingWork};
 pub use roster_registry::names::{Incarnation, Revision};
 pub use roster_registry::ring::{Description as RingDescription, View as RingView};
-pub use session::{HeartbeatStatus, once_key, session_number};
+pub use session::{HeartbeatStatus, new_idempotency_key, session_number};
 pub use session::{KeptSession, OpenedSession, SessionSettings};
 pub use shard_worker::{ShardWork, ShardWorker, ShardWorkerSettings};
 pub use shards::ShardToken;
@@ -98,8 +98,8 @@ pub use watch::{Item, Watch, WatchRequest};
 use crate::connections::Connections;
 use crate::credentials::Authorization;
 use crate::endpoints::Endpoints;
-use crate::learned_nodes::NextReading;
-use crate::timeouts::Limits;
+use crate::learned_nodes::MemberRefreshTimer;
+use crate::timeouts::Timeouts;
 
 /// Credentials, timeouts and backoff of a [`Client`].
 #[derive(Clone, Debug)]
@@ -152,7 +152,7 @@ impl Default for Options {
 pub struct Client {
     connections: Arc<Connections>,
     endpoints: Arc<Endpoints>,
-    next_reading: Arc<NextReading>,
+    member_refresh: Arc<MemberRefreshTimer>,
     authorization: Arc<Authorization>,
     options: Arc<Options>,
 }
@@ -191,15 +191,15 @@ impl Client {
         Ok(Self {
             connections: Arc::new(connections),
             endpoints,
-            next_reading: Arc::new(NextReading::new(learns)),
+            member_refresh: Arc::new(MemberRefreshTimer::new(learns)),
             authorization,
             options: Arc::new(options),
         })
     }
 
     /// Returns the time limits of a call that may be retried on other nodes.
-    fn limits(&self) -> Limits {
+    fn timeouts(&self) -> Timeouts {
         let Options { call_timeout, retry_timeout, .. } = *self.options;
-        Limits::shared(self.endpoints.node_count(), call_timeout, retry_timeout)
+        Timeouts::divided_among(self.endpoints.node_count(), call_timeout, retry_timeout)
     }
 }

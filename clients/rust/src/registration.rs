@@ -12,7 +12,7 @@ use crate::error::{Error, Outcome};
 use crate::heartbeat_schedule::HeartbeatSchedule;
 use crate::instance::{Registered, Registration, Renewed};
 use crate::lease::{BootTime, Lease, LeaseState};
-use crate::timeouts::Limits;
+use crate::timeouts::Timeouts;
 use crate::{Client, Options};
 
 /// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch.
@@ -199,9 +199,9 @@ impl KeepAlive {
 
 /// Returns the time limits of a heartbeat. One node gets half of the interval, which leaves time
 /// for another node before the TTL is over.
-pub(super) fn heartbeat_limits(every: Duration, options: &Options) -> Limits {
-    let each = (every / 2).min(HEARTBEAT_TIMEOUT_MAX).max(options.heartbeat_timeout_min);
-    Limits { share: each, each, all: every }
+pub(super) fn heartbeat_timeouts(interval: Duration, options: &Options) -> Timeouts {
+    let attempt = (interval / 2).min(HEARTBEAT_TIMEOUT_MAX).max(options.heartbeat_timeout_min);
+    Timeouts { failover: attempt, attempt, total: interval }
 }
 
 /// Returns whether the cluster does not know the instance or session.
@@ -261,7 +261,7 @@ impl HeartbeatTask {
             return pause;
         }
         match (self.unregistered, self.waits_for_stable_epoch()) {
-            (true, _) => self.schedule.every().min(REREGISTRATION_DELAY_MAX).mul_f64(chance),
+            (true, _) => self.schedule.interval().min(REREGISTRATION_DELAY_MAX).mul_f64(chance),
             (false, true) => pause.min(UNSETTLED_EVERY),
             (false, false) => pause,
         }
@@ -272,7 +272,7 @@ impl HeartbeatTask {
     fn waits_for_stable_epoch(&self) -> bool {
         self.acked_at.is_some_and(|at| {
             at.elapsed() < self.registered.ttl * TTLS_UNTIL_EVICTED
-                && *self.acked_epoch.borrow() > self.lease_sender.borrow().stable_epochs
+                && *self.acked_epoch.borrow() > self.lease_sender.borrow().stable_epoch
         })
     }
 
@@ -281,10 +281,10 @@ impl HeartbeatTask {
         if self.unregistered || self.unknown_outcome_until.is_some() {
             return self.register_again().await;
         }
-        let limits = heartbeat_limits(self.schedule.every(), &self.client.options);
+        let timeouts = heartbeat_timeouts(self.schedule.interval(), &self.client.options);
         let acked_epoch = *self.acked_epoch.borrow_and_update();
         let sent = BootTime::now();
-        match self.client.heartbeat(&self.registered, acked_epoch, limits).await {
+        match self.client.heartbeat(&self.registered, acked_epoch, timeouts).await {
             Ok(renewed) => {
                 self.renewed(sent, &renewed);
                 if renewed.record_revision > self.record_revision {
@@ -304,10 +304,10 @@ impl HeartbeatTask {
     fn renewed(&mut self, sent: BootTime, renewed: &Renewed) {
         let Registered { app, incarnation, .. } = &self.registered;
         // A stable epoch stays stable, but a new leader may report an older one for a while.
-        let stable_epochs = renewed.stable_epochs.get(app).copied().unwrap_or_default();
-        let stable_epochs = stable_epochs.max(self.lease_sender.borrow().stable_epochs);
+        let stable_epoch = renewed.stable_epochs.get(app).copied().unwrap_or_default();
+        let stable_epoch = stable_epoch.max(self.lease_sender.borrow().stable_epoch);
         self.lease_sender.send_replace(LeaseState {
-            stable_epochs,
+            stable_epoch,
             ..LeaseState::new(*incarnation, sent, renewed.ttl)
         });
         self.registered.ttl = renewed.ttl;
@@ -321,8 +321,8 @@ impl HeartbeatTask {
     async fn read_record(&mut self) {
         let Registered { app, id, incarnation, .. } = &self.registered;
         // Use short time limits, since the next heartbeat has to wait for this call.
-        let limits = heartbeat_limits(self.schedule.every() / 2, &self.client.options);
-        if let Ok(record) = self.client.record(app, id, limits).await
+        let timeouts = heartbeat_timeouts(self.schedule.interval() / 2, &self.client.options);
+        if let Ok(record) = self.client.record(app, id, timeouts).await
             && record.incarnation == *incarnation
         {
             self.record_revision = record.revision;

@@ -20,7 +20,7 @@ use crate::connections::HttpClients;
 use crate::error::{Error, Outcome, Problem, tls_problem};
 use crate::failover::Failures;
 use crate::ring::LONG_POLL_WAIT;
-use crate::timeouts::{Limits, RetryTimeout};
+use crate::timeouts::{RetryTimeout, Timeouts};
 use crate::{Client, endpoints};
 
 /// Maximum size of a response body. The largest page that nodes send is smaller.
@@ -37,9 +37,9 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Interval at which the client checks that a node is alive while the node lets a call wait.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A connection that lasted longer than this before it broke counts as served by a working node,
-/// not as a failed attempt. The backoff and the time limit for retries are then reset.
-pub(super) const SERVED_MIN: Duration = Duration::from_secs(1);
+/// A connection that lasted longer than this before it broke counts as healthy, not as a failed
+/// attempt. The backoff and the time limit for retries are then reset.
+pub(super) const HEALTHY_CONNECTION_MIN: Duration = Duration::from_secs(1);
 
 /// Characters that are not escaped in a path segment: unreserved ones of RFC 3986.
 const IN_SEGMENTS: &AsciiSet =
@@ -72,24 +72,24 @@ pub struct Call {
     query: Vec<(&'static str, String)>,
     headers: HeaderMap,
     body: Option<Bytes>,
-    repeatable: bool,
+    idempotent: bool,
     /// True if the call must not use an idle connection, which may have died silently. Calls that
-    /// are not repeatable always open a new connection.
+    /// are not idempotent always open a new connection.
     new_connection: bool,
-    limits: Option<Limits>,
+    timeouts: Option<Timeouts>,
 }
 
 impl Call {
-    fn new(method: Method, path: String, repeatable: bool) -> Self {
+    fn new(method: Method, path: String, idempotent: bool) -> Self {
         Self {
             method,
             path,
             query: Vec::new(),
             headers: HeaderMap::new(),
             body: None,
-            repeatable,
+            idempotent,
             new_connection: false,
-            limits: None,
+            timeouts: None,
         }
     }
 
@@ -113,7 +113,7 @@ impl Call {
         Self::new(Method::DELETE, path, true)
     }
 
-    /// Creates a POST request. It is not idempotent without [`Call::once`].
+    /// Creates a POST request. It is not idempotent without [`Call::idempotency_key`].
     pub fn post(path: String) -> Self {
         Self::new(Method::POST, path, false)
     }
@@ -146,7 +146,7 @@ impl Call {
         let tag = HeaderValue::try_from(format!("\"r{revision}\""));
         // The conversion cannot fail: digits and quotes are valid in a header value.
         self.headers.extend(tag.ok().map(|tag| (IF_MATCH, tag)));
-        self.not_repeatable()
+        self.not_idempotent()
     }
 
     /// Adds the precondition that the object does not exist yet (`If-None-Match: *`). Such a call
@@ -154,7 +154,7 @@ impl Call {
     #[must_use]
     pub fn if_absent(mut self) -> Self {
         self.headers.insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
-        self.not_repeatable()
+        self.not_idempotent()
     }
 
     /// Adds an idempotency key: nodes run a POST at most once per key within 10 minutes, so that it
@@ -162,24 +162,24 @@ impl Call {
     ///
     /// # Errors
     /// [`Error::Invalid`] if the key is not a valid header value.
-    pub fn once(mut self, key: &str) -> Result<Self, Error> {
+    pub fn idempotency_key(mut self, key: &str) -> Result<Self, Error> {
         let key = HeaderValue::from_str(key).map_err(|_| {
             Error::Invalid(format!("idempotency key {key:?} is not a valid header value"))
         })?;
         self.headers.insert(HeaderName::from_static("idempotency-key"), key);
-        self.repeatable = true;
+        self.idempotent = true;
         Ok(self)
     }
 
     /// Marks the call as idempotent.
-    pub fn repeatable(mut self) -> Self {
-        self.repeatable = true;
+    pub fn idempotent(mut self) -> Self {
+        self.idempotent = true;
         self
     }
 
     /// Marks the call as not idempotent.
-    pub fn not_repeatable(mut self) -> Self {
-        self.repeatable = false;
+    pub fn not_idempotent(mut self) -> Self {
+        self.idempotent = false;
         self
     }
 
@@ -193,15 +193,15 @@ impl Call {
         self
     }
 
-    pub(super) fn within(mut self, limits: Limits) -> Self {
-        self.limits = Some(limits);
+    pub(super) fn within(mut self, timeouts: Timeouts) -> Self {
+        self.timeouts = Some(timeouts);
         self
     }
 
     fn may_retry_after(&self, error: &Error) -> bool {
         match error.outcome() {
             Outcome::Nothing => error.is_retryable(),
-            Outcome::Unknown => error.is_retryable() && self.repeatable,
+            Outcome::Unknown => error.is_retryable() && self.idempotent,
         }
     }
 }
@@ -252,11 +252,11 @@ impl Client {
     /// at every node, returns the most informative failure with a summary of the others; a node's
     /// refusal ranks above a failed connection. [`Error::outcome`] covers all attempts.
     pub async fn send(&self, mut call: Call) -> Result<Answer, Error> {
-        let limits = self.limits_of(&call);
-        let mut failover = Failover::new(self, limits);
+        let timeouts = self.timeouts_of(&call);
+        let mut failover = Failover::new(self, timeouts);
         loop {
-            let begin = failover.ask();
-            let error = match self.send_to(failover.at, &call, begin, limits.each).await {
+            let begin = failover.begin_attempt();
+            let error = match self.send_to(failover.at, &call, begin, timeouts.attempt).await {
                 Ok(answer) => {
                     self.answered(failover.at);
                     return Ok(answer);
@@ -283,9 +283,10 @@ impl Client {
     /// Sends a long poll: a call that a node may leave unanswered for up to `wait`. `call` builds
     /// the request from the remaining wait, which is 0 only if `wait` is 0. The request must be
     /// idempotent, because it is sent again when the connection breaks, and after
-    /// [`LONG_POLL_WAIT`] in any case. An attempt that lasted longer than [`SERVED_MIN`] resets the
-    /// time limit for retries. With `checks_node`, the client polls the node's `/livez` during the
-    /// wait, and stays with that node for as long as it responds.
+    /// [`LONG_POLL_WAIT`] in any case. An attempt that lasted longer than
+    /// [`HEALTHY_CONNECTION_MIN`] resets the time limit for retries. With `checks_node`, the client
+    /// polls the node's `/livez` during the wait, and stays with that node for as long as it
+    /// responds.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -297,23 +298,23 @@ impl Client {
     ) -> Result<Answer, Error> {
         let begun = Instant::now();
         let until = begun + wait;
-        let mut failover = Failover::new(self, self.limits());
+        let mut failover = Failover::new(self, self.timeouts());
         // The first request asks for the whole wait, even if this thread is delayed.
         let mut first = Some(begun);
         loop {
             let asked = first.take().unwrap_or_else(Instant::now);
             let left = until.saturating_duration_since(asked).max(wait.min(WAIT_MIN));
-            let begin = left.min(LONG_POLL_WAIT) + failover.ask();
-            let call = call(left)?.repeatable().on_new_connection();
+            let begin = left.min(LONG_POLL_WAIT) + failover.begin_attempt();
+            let call = call(left)?.idempotent().on_new_connection();
             let answered =
                 self.send_to(failover.at, &call, begin, left + self.options.call_timeout);
-            let (error, served) = tokio::select! {
+            let (error, was_healthy) = tokio::select! {
                 result = answered => match result {
                     Ok(answer) => {
                         self.answered(failover.at);
                         return Ok(answer);
                     }
-                    Err(error) => (error, asked.elapsed() > SERVED_MIN),
+                    Err(error) => (error, asked.elapsed() > HEALTHY_CONNECTION_MIN),
                 },
                 silence = self.wait_until_unresponsive(failover.at), if checks_node => {
                     (silence, false)
@@ -329,8 +330,8 @@ impl Client {
                 failover.unknown = false;
                 continue;
             }
-            if served && asked < until {
-                failover.start_anew();
+            if was_healthy && asked < until {
+                failover.reset();
                 let was_sent = matches!(error, Error::NoAnswer { outcome: Outcome::Unknown, .. });
                 if checks_node && was_sent {
                     // Retry on the same node, which is alive. A disconnected waiter keeps its place
@@ -346,7 +347,7 @@ impl Client {
     /// Waits until the node no longer answers `/livez`, and returns the error.
     async fn wait_until_unresponsive(&self, at: usize) -> Error {
         let live = Call::get("/livez".into()).on_new_connection();
-        let limit = self.limits().share;
+        let limit = self.timeouts().failover;
         loop {
             sleep(LIVENESS_CHECK_INTERVAL).await;
             // Any response, even an error, shows that the process runs.
@@ -358,11 +359,11 @@ impl Client {
 
     /// Returns the time limits of a call. A call that is not idempotent cannot go to another node
     /// once it was sent, so its first node gets the whole time.
-    fn limits_of(&self, call: &Call) -> Limits {
-        let limits = call.limits.unwrap_or_else(|| self.limits());
-        match call.repeatable {
-            true => limits,
-            false => Limits { share: limits.each, ..limits },
+    fn timeouts_of(&self, call: &Call) -> Timeouts {
+        let timeouts = call.timeouts.unwrap_or_else(|| self.timeouts());
+        match call.idempotent {
+            true => timeouts,
+            false => Timeouts { failover: timeouts.attempt, ..timeouts },
         }
     }
 
@@ -443,7 +444,7 @@ impl Client {
         call: &Call,
         token: Option<HeaderValue>,
     ) -> Result<Response, Error> {
-        let http = match call.repeatable && !call.new_connection {
+        let http = match call.idempotent && !call.new_connection {
             true => &http.pooled,
             false => &http.unpooled,
         };
@@ -472,7 +473,7 @@ impl Client {
 /// The failover of one call from node to node.
 struct Failover<'a> {
     client: &'a Client,
-    limits: Limits,
+    timeouts: Timeouts,
     /// The node to ask next.
     at: usize,
     retry_timeout: RetryTimeout,
@@ -483,13 +484,13 @@ struct Failover<'a> {
 }
 
 impl<'a> Failover<'a> {
-    fn new(client: &'a Client, limits: Limits) -> Self {
+    fn new(client: &'a Client, timeouts: Timeouts) -> Self {
         let count = client.endpoints.count();
         Self {
             client,
-            limits,
+            timeouts,
             at: client.endpoints.current(),
-            retry_timeout: RetryTimeout::new(count, limits, Instant::now()),
+            retry_timeout: RetryTimeout::new(count, timeouts, Instant::now()),
             backoff: Backoff::new(client.endpoints.node_count(), &client.options),
             failures: Failures::new(count),
             unknown: false,
@@ -498,16 +499,16 @@ impl<'a> Failover<'a> {
 
     /// Resets the time limit for retries and the backoff, after a node has held a long poll open
     /// and so has shown that it works.
-    fn start_anew(&mut self) {
+    fn reset(&mut self) {
         let count = self.client.endpoints.count();
-        self.retry_timeout = RetryTimeout::new(count, self.limits, Instant::now());
+        self.retry_timeout = RetryTimeout::new(count, self.timeouts, Instant::now());
         self.backoff.reset();
         self.client.endpoints.answered();
     }
 
     /// Returns how long the next node gets to begin its response.
-    fn ask(&mut self) -> Duration {
-        self.retry_timeout.ask(Instant::now(), self.failures.is_alone(self.at))
+    fn begin_attempt(&mut self) -> Duration {
+        self.retry_timeout.begin_attempt(Instant::now(), self.failures.is_alone(self.at))
     }
 
     /// Handles a failed attempt: moves to the next node after a pause, or gives up and returns an
@@ -523,7 +524,7 @@ impl<'a> Failover<'a> {
         if error.is_retryable() {
             // Prefer another node from now on, even if this call gives up: the next call may
             // succeed there.
-            endpoints.leave(self.at);
+            endpoints.fail_over_from(self.at);
         }
         let pause = self.backoff.next(error.retry_after());
         let error = match goes_on {

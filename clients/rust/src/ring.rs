@@ -161,7 +161,7 @@ async fn follow(client: Client, app: String, shared: Arc<Shared>) {
 fn older(client: &Client, epoch: Revision, newest: Revision) -> Error {
     let at = client.endpoints.current();
     let endpoint = client.endpoints.get(at).to_string();
-    client.endpoints.leave(at);
+    client.endpoints.fail_over_from(at);
     Error::NotRoster {
         endpoint,
         detail: format!("ring epoch {epoch} is older than epoch {newest}, which was seen before"),

@@ -25,7 +25,7 @@ pub(super) struct RingHandover {
     incarnation: Incarnation,
     /// Rings by epoch: the newest stable one, if this worker has read it, and all later ones.
     views: VecDeque<Arc<View>>,
-    stable_epochs: Revision,
+    stable_epoch: Revision,
 }
 
 impl RingHandover {
@@ -36,7 +36,7 @@ impl RingHandover {
             id: id.into(),
             incarnation,
             views: VecDeque::from([view]),
-            stable_epochs: Revision(0),
+            stable_epoch: Revision(0),
         }
     }
 
@@ -52,28 +52,28 @@ impl RingHandover {
 
     /// Returns the newest stable epoch, 0 if none is known.
     pub fn stable_epoch(&self) -> Revision {
-        self.stable_epochs
+        self.stable_epoch
     }
 
     /// Adds a newer ring. From now on, no work starts on keys that this ring assigns to others.
-    pub fn ack_epoch(&mut self, view: Arc<View>) {
+    pub fn add_ring(&mut self, view: Arc<View>) {
         self.views.push_back(view);
         if self.views.len() > VIEWS_MAX {
             self.views.pop_front();
         }
-        self.forget();
+        self.prune_rings();
     }
 
     /// Records a stable epoch. Returns whether it is newer than the known one.
-    pub fn settle(&mut self, epoch: Revision) -> bool {
-        let more = epoch > self.stable_epochs;
-        self.stable_epochs = self.stable_epochs.max(epoch);
-        self.forget();
-        more
+    pub fn record_stable_epoch(&mut self, epoch: Revision) -> bool {
+        let is_newer = epoch > self.stable_epoch;
+        self.stable_epoch = self.stable_epoch.max(epoch);
+        self.prune_rings();
+        is_newer
     }
 
-    fn forget(&mut self) {
-        while self.views.get(1).is_some_and(|view| view.epoch() <= self.stable_epochs) {
+    fn prune_rings(&mut self) {
+        while self.views.get(1).is_some_and(|view| view.epoch() <= self.stable_epoch) {
             self.views.pop_front();
         }
     }
@@ -82,7 +82,7 @@ impl RingHandover {
     pub fn may_start(&self, key: &[u8]) -> bool {
         let owned = |view: &&Arc<View>| view.owner(key) == Some(&*self.id);
         let since = self.views.iter().rev().take_while(owned).last();
-        since.is_some_and(|view| view.epoch() <= self.stable_epochs)
+        since.is_some_and(|view| view.epoch() <= self.stable_epoch)
     }
 }
 
@@ -111,31 +111,31 @@ mod tests {
     fn work_under_the_first_ring_starts_once_its_epoch_is_stable() {
         let mut handover = RingHandover::new("me", Incarnation(4), owned_by("me", 5));
         assert!(!handover.may_start(b"key"));
-        handover.settle(Revision(4));
+        handover.record_stable_epoch(Revision(4));
         assert!(!handover.may_start(b"key"), "other workers may still be busy");
-        handover.settle(Revision(5));
+        handover.record_stable_epoch(Revision(5));
         assert!(handover.may_start(b"key"));
     }
 
     #[test]
     fn work_on_a_kept_key_may_start_before_the_new_epoch_is_stable() {
         let mut handover = RingHandover::new("me", Incarnation(4), owned_by("me", 5));
-        handover.settle(Revision(5));
-        handover.ack_epoch(owned_by("me", 6));
+        handover.record_stable_epoch(Revision(5));
+        handover.add_ring(owned_by("me", 6));
         assert!(handover.may_start(b"key"));
     }
 
     #[test]
     fn a_key_lost_in_between_needs_a_stable_epoch_again() {
         let mut handover = RingHandover::new("me", Incarnation(4), owned_by("me", 5));
-        handover.settle(Revision(5));
-        handover.ack_epoch(owned_by("other", 6));
+        handover.record_stable_epoch(Revision(5));
+        handover.add_ring(owned_by("other", 6));
         assert!(!handover.may_start(b"key"));
-        handover.ack_epoch(owned_by("me", 7));
+        handover.add_ring(owned_by("me", 7));
         assert!(!handover.may_start(b"key"), "the other worker may still be busy");
-        handover.settle(Revision(6));
+        handover.record_stable_epoch(Revision(6));
         assert!(!handover.may_start(b"key"), "the other worker may have started under epoch 6");
-        handover.settle(Revision(7));
+        handover.record_stable_epoch(Revision(7));
         assert!(handover.may_start(b"key"));
         assert_eq!(handover.views.len(), 1, "rings before the stable one are dropped");
     }

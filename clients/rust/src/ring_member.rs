@@ -167,7 +167,7 @@ impl RingMemberTask {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = lease.over(incarnation) => {}
+                () = lease.ended(incarnation) => {}
                 () = self.serve(incarnation) => {}
             }
             self.publish(None);
@@ -186,12 +186,12 @@ impl RingMemberTask {
             // Stable epochs of an earlier incarnation do not count.
             let state = lease.state();
             if state.incarnation == incarnation {
-                handover.settle(state.stable_epochs);
+                handover.record_stable_epoch(state.stable_epoch);
             }
             self.publish(Some(handover.clone()));
             tokio::select! {
                 () = lease.changed() => {}
-                view = self.follower.changed() => self.ack_epoch(&mut handover, view).await,
+                view = self.follower.changed() => self.switch_to_ring(&mut handover, view).await,
             }
         }
     }
@@ -211,13 +211,13 @@ impl RingMemberTask {
         }
     }
 
-    async fn ack_epoch(&self, handover: &mut RingHandover, view: Arc<View>) {
+    async fn switch_to_ring(&self, handover: &mut RingHandover, view: Arc<View>) {
         let Some(old) = handover.newest().cloned() else { return };
         if view.epoch() <= old.epoch() {
             return;
         }
         // Publish first, so that no new work starts on keys that are about to be lost.
-        handover.ack_epoch(view.clone());
+        handover.add_ring(view.clone());
         self.publish(Some(handover.clone()));
         self.work.stop_lost(&old, &view).await;
         self.keep.ack_epoch(view.epoch());

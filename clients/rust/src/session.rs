@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::heartbeat_schedule::HeartbeatSchedule;
 use crate::instance::{Renewed, span};
 use crate::lease::{BootTime, Lease, LeaseState};
-use crate::registration::heartbeat_limits;
+use crate::registration::heartbeat_timeouts;
 use crate::request::{Call, path};
 
 /// Maximum time for closing a session when the caller must stop. If the cluster does not answer in
@@ -64,7 +64,7 @@ pub fn session_number(id: &str) -> &str {
 }
 
 /// Returns a random idempotency key.
-pub fn once_key() -> String {
+pub fn new_idempotency_key() -> String {
     format!("{:016x}{:016x}", fastrand::u64(..), fastrand::u64(..))
 }
 
@@ -76,7 +76,9 @@ impl Client {
     pub async fn open_session(&self, settings: &SessionSettings) -> Result<OpenedSession, Error> {
         let ttl = settings.ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
         let body = OpenBody { name: &settings.name, ttl };
-        let call = Call::post(path(&["v1", "sessions"])?).json(&body)?.once(&once_key())?;
+        let call = Call::post(path(&["v1", "sessions"])?)
+            .json(&body)?
+            .idempotency_key(&new_idempotency_key())?;
         self.send(call).await?.json()
     }
 
@@ -156,7 +158,8 @@ impl Client {
     }
 }
 
-/// The state of a session's heartbeats, which [`KeptSession::gone`] reports when it changes.
+/// The state of a session's heartbeats, which [`KeptSession::wait_until_ended`] reports when it
+/// changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeartbeatStatus {
     /// No heartbeat was acknowledged for most of the TTL. The session may have expired.
@@ -191,14 +194,14 @@ impl KeptSession {
 
     /// Waits until the session may have ended. If heartbeats are not acknowledged, this returns a
     /// fifth of the TTL before the session can expire. Cancel safe.
-    pub async fn lost(&self) {
-        self.lease.clone().over(self.incarnation).await;
+    pub async fn lease_lost(&self) {
+        self.lease.clone().ended(self.incarnation).await;
     }
 
-    /// Waits like [`KeptSession::lost`] and returns the reason: the cluster's refusal, or that no
-    /// heartbeat was acknowledged in time.
+    /// Waits like [`KeptSession::lease_lost`] and returns the reason: the cluster's refusal, or
+    /// that no heartbeat was acknowledged in time.
     pub async fn loss_reason(&self) -> Error {
-        self.lost().await;
+        self.lease_lost().await;
         let unacknowledged = || Error::Unacknowledged { session: session_number(&self.id).into() };
         self.ended.get().cloned().unwrap_or_else(unacknowledged)
     }
@@ -206,14 +209,14 @@ impl KeptSession {
     /// Waits until the cluster reports that the session has ended, or refuses it, and returns that
     /// error. Unacknowledged heartbeats alone do not end the wait; `on_status` is called when the
     /// lease ends and when a heartbeat is acknowledged again. Cancel safe.
-    pub async fn gone(&self, mut on_status: impl FnMut(HeartbeatStatus)) -> Error {
+    pub async fn wait_until_ended(&self, mut on_status: impl FnMut(HeartbeatStatus)) -> Error {
         loop {
-            self.lost().await;
+            self.lease_lost().await;
             if let Some(why) = self.ended.get() {
                 return why.clone();
             }
             on_status(HeartbeatStatus::Unacknowledged);
-            if let Some(why) = self.gone_unless_heard().await {
+            if let Some(why) = self.wait_for_ack_or_end().await {
                 return why;
             }
             on_status(HeartbeatStatus::Acknowledged);
@@ -222,7 +225,7 @@ impl KeptSession {
 
     /// Waits until a heartbeat is acknowledged again, or returns the reason why the session has
     /// ended.
-    async fn gone_unless_heard(&self) -> Option<Error> {
+    async fn wait_for_ack_or_end(&self) -> Option<Error> {
         let mut lease = self.lease.clone();
         loop {
             if let Some(why) = self.ended.get() {
@@ -294,7 +297,7 @@ impl HeartbeatTask {
 
     async fn heartbeat(&self) -> Result<Renewed, Error> {
         let path = path(&["v1", "sessions", &self.session, "heartbeat"])?;
-        let limits = heartbeat_limits(self.schedule.every(), &self.client.options);
-        self.client.send(Call::put(path).within(limits)).await?.json()
+        let timeouts = heartbeat_timeouts(self.schedule.interval(), &self.client.options);
+        self.client.send(Call::put(path).within(timeouts)).await?.json()
     }
 }

@@ -52,10 +52,8 @@ impl AssignmentState {
                 (None, None) => steps.start.push(held.clone()),
             }
         }
-        steps.stop = self
-            .not_stopping()
-            .filter(|fencing_token| !kept.contains(&fencing_token.shard))
-            .collect();
+        steps.stop =
+            self.not_stopping().filter(|shard_token| !kept.contains(&shard_token.shard)).collect();
         steps
     }
 
@@ -69,44 +67,44 @@ impl AssignmentState {
 
     /// Returns the shards in progress that were not told to stop.
     pub fn not_stopping(&self) -> impl Iterator<Item = ShardToken> {
-        self.running().filter(|fencing_token| !self.stopping.contains(&fencing_token.shard))
+        self.running().filter(|shard_token| !self.stopping.contains(&shard_token.shard))
     }
 
     /// Records that work on a shard has started.
-    pub fn started(&mut self, fencing_token: &ShardToken) {
-        self.running.insert(fencing_token.shard.clone(), fencing_token.fencing_token);
+    pub fn started(&mut self, shard_token: &ShardToken) {
+        self.running.insert(shard_token.shard.clone(), shard_token.fencing_token);
     }
 
     /// Records that work on a shard was told to stop. The shard is neither started nor released
     /// before it has stopped.
-    pub fn stopping(&mut self, fencing_token: &ShardToken) {
-        self.stopping.insert(fencing_token.shard.clone());
+    pub fn stopping(&mut self, shard_token: &ShardToken) {
+        self.stopping.insert(shard_token.shard.clone());
     }
 
     /// Records that work on a shard has stopped.
-    pub fn stopped(&mut self, fencing_token: &ShardToken) {
-        self.stopping.remove(&fencing_token.shard);
-        self.running.remove(&fencing_token.shard);
+    pub fn stopped(&mut self, shard_token: &ShardToken) {
+        self.stopping.remove(&shard_token.shard);
+        self.running.remove(&shard_token.shard);
     }
 
     /// Records that a release was sent.
-    pub fn revoking(&mut self, fencing_tokens: &[ShardToken]) {
+    pub fn release_sent(&mut self, shard_tokens: &[ShardToken]) {
         self.released_shards
-            .extend(fencing_tokens.iter().map(|fencing_token| (fencing_token.clone(), false)));
+            .extend(shard_tokens.iter().map(|shard_token| (shard_token.clone(), false)));
     }
 
     /// Records that the cluster has confirmed a release.
-    pub fn released(&mut self, fencing_tokens: impl IntoIterator<Item = ShardToken>) {
+    pub fn release_confirmed(&mut self, shard_tokens: impl IntoIterator<Item = ShardToken>) {
         self.released_shards
-            .extend(fencing_tokens.into_iter().map(|fencing_token| (fencing_token, true)));
+            .extend(shard_tokens.into_iter().map(|shard_token| (shard_token, true)));
     }
 
     /// Forgets released shards that the view no longer contains.
-    pub fn forget(&mut self, view: &WorkerView) {
+    pub fn prune_released(&mut self, view: &WorkerView) {
         if !self.released_shards.is_empty() {
             let listed: BTreeSet<&ShardToken> =
                 view.shards.iter().map(|shard| &shard.held).collect();
-            self.released_shards.retain(|fencing_token, _| listed.contains(fencing_token));
+            self.released_shards.retain(|shard_token, _| listed.contains(shard_token));
         }
     }
 }
@@ -116,15 +114,15 @@ mod tests {
     use super::*;
     use crate::shards::WorkerShard;
 
-    fn fencing_token(shard: &str, fencing_token: u64) -> ShardToken {
+    fn shard_token(shard: &str, fencing_token: u64) -> ShardToken {
         ShardToken { shard: shard.into(), fencing_token: Revision(fencing_token) }
     }
 
     /// Builds a view from shards and their fencing tokens. A `!` marks a shard that is being
     /// revoked.
     fn view(shards: &[(&str, u64)]) -> WorkerView {
-        let shards = shards.iter().map(|(name, since)| WorkerShard {
-            held: fencing_token(name.trim_end_matches('!'), *since),
+        let shards = shards.iter().map(|(name, token)| WorkerShard {
+            held: shard_token(name.trim_end_matches('!'), *token),
             revoking: name.ends_with('!'),
         });
         WorkerView { epoch: Revision(9), shards: shards.collect() }
@@ -132,14 +130,14 @@ mod tests {
 
     fn at_work(shards: &[(&str, u64)]) -> AssignmentState {
         let mut work = AssignmentState::default();
-        shards.iter().for_each(|(name, since)| work.started(&fencing_token(name, *since)));
+        shards.iter().for_each(|(name, token)| work.started(&shard_token(name, *token)));
         work
     }
 
     #[test]
     fn a_new_shard_is_started_and_a_kept_one_left_alone() {
         let steps = at_work(&[("a/1", 5)]).steps(&view(&[("a/1", 5), ("a/2", 6)]));
-        assert_eq!(steps, Steps { start: vec![fencing_token("a/2", 6)], ..Steps::default() });
+        assert_eq!(steps, Steps { start: vec![shard_token("a/2", 6)], ..Steps::default() });
     }
 
     #[test]
@@ -148,13 +146,13 @@ mod tests {
         let asked = view(&[("a/1!", 5)]);
         assert_eq!(
             work.steps(&asked),
-            Steps { stop: vec![fencing_token("a/1", 5)], ..Steps::default() }
+            Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() }
         );
-        work.stopped(&fencing_token("a/1", 5));
-        let release = Steps { release: vec![fencing_token("a/1", 5)], ..Steps::default() };
+        work.stopped(&shard_token("a/1", 5));
+        let release = Steps { release: vec![shard_token("a/1", 5)], ..Steps::default() };
         assert_eq!(work.steps(&asked), release);
-        work.revoking(&[fencing_token("a/1", 5)]);
-        work.released([fencing_token("a/1", 5)]);
+        work.release_sent(&[shard_token("a/1", 5)]);
+        work.release_confirmed([shard_token("a/1", 5)]);
         assert_eq!(work.steps(&asked), Steps::default(), "released once");
     }
 
@@ -164,59 +162,59 @@ mod tests {
         let anew = view(&[("a/1", 8)]);
         assert_eq!(
             work.steps(&anew),
-            Steps { stop: vec![fencing_token("a/1", 5)], ..Steps::default() }
+            Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() }
         );
-        work.stopped(&fencing_token("a/1", 5));
+        work.stopped(&shard_token("a/1", 5));
         assert_eq!(
             work.steps(&anew),
-            Steps { start: vec![fencing_token("a/1", 8)], ..Steps::default() }
+            Steps { start: vec![shard_token("a/1", 8)], ..Steps::default() }
         );
     }
 
     #[test]
     fn a_stopping_shard_is_left_alone_and_delays_no_other() {
         let mut work = at_work(&[("a/1", 5), ("a/2", 6)]);
-        work.stopping(&fencing_token("a/1", 5));
+        work.stopping(&shard_token("a/1", 5));
         let asked = view(&[("a/1!", 5), ("a/2!", 6), ("a/3", 7)]);
-        let (stop, start) = (vec![fencing_token("a/2", 6)], vec![fencing_token("a/3", 7)]);
+        let (stop, start) = (vec![shard_token("a/2", 6)], vec![shard_token("a/3", 7)]);
         assert_eq!(work.steps(&asked), Steps { stop, start, ..Steps::default() });
-        for (name, since) in [("a/1!", 5), ("a/1", 5), ("a/1", 9), ("a/1!", 9)] {
-            let asked = view(&[(name, since), ("a/2", 6)]);
-            assert_eq!(work.steps(&asked), Steps::default(), "{name} {since}");
+        for (name, token) in [("a/1!", 5), ("a/1", 5), ("a/1", 9), ("a/1!", 9)] {
+            let asked = view(&[(name, token), ("a/2", 6)]);
+            assert_eq!(work.steps(&asked), Steps::default(), "{name} {token}");
         }
-        work.stopped(&fencing_token("a/1", 5));
+        work.stopped(&shard_token("a/1", 5));
         let called_off = view(&[("a/1", 5), ("a/2", 6)]);
-        assert_eq!(work.steps(&called_off).start, [fencing_token("a/1", 5)]);
+        assert_eq!(work.steps(&called_off).start, [shard_token("a/1", 5)]);
     }
 
     #[test]
     fn a_shard_that_is_no_longer_held_is_stopped_but_not_released() {
         let steps = at_work(&[("a/1", 5)]).steps(&view(&[]));
-        assert_eq!(steps, Steps { stop: vec![fencing_token("a/1", 5)], ..Steps::default() });
+        assert_eq!(steps, Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() });
     }
 
     #[test]
     fn a_cancelled_revocation_keeps_the_shard_unless_it_was_released() {
         let mut work = at_work(&[("a/1", 5)]);
-        work.stopped(&fencing_token("a/1", 5));
+        work.stopped(&shard_token("a/1", 5));
         let called_off = view(&[("a/1", 5)]);
         assert_eq!(
             work.steps(&called_off).start,
-            [fencing_token("a/1", 5)],
+            [shard_token("a/1", 5)],
             "stopped but not released"
         );
-        work.released([fencing_token("a/1", 5)]);
+        work.release_confirmed([shard_token("a/1", 5)]);
         assert_eq!(work.steps(&called_off), Steps::default(), "released");
-        work.forget(&view(&[("a/1", 9)]));
-        assert_eq!(work.steps(&view(&[("a/1", 9)])).start, [fencing_token("a/1", 9)]);
+        work.prune_released(&view(&[("a/1", 9)]));
+        assert_eq!(work.steps(&view(&[("a/1", 9)])).start, [shard_token("a/1", 9)]);
     }
 
     #[test]
     fn a_release_of_unknown_outcome_is_retried_and_never_taken_back() {
         let mut work = at_work(&[]);
-        work.revoking(&[fencing_token("a/1", 5)]);
+        work.release_sent(&[shard_token("a/1", 5)]);
         for asked in [view(&[("a/1!", 5)]), view(&[("a/1", 5)])] {
-            let release = Steps { release: vec![fencing_token("a/1", 5)], ..Steps::default() };
+            let release = Steps { release: vec![shard_token("a/1", 5)], ..Steps::default() };
             assert_eq!(work.steps(&asked), release);
         }
     }

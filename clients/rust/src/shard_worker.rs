@@ -189,8 +189,8 @@ impl ShardSetClient {
 
     /// Releases the shards in one call and returns those whose release the cluster has confirmed.
     /// [`AssignmentState::steps`] returns the remaining shards again for a retry.
-    async fn release(self: Arc<Self>, fencing_tokens: Vec<ShardToken>) -> Vec<ShardToken> {
-        match self.client.release_shards(&self.set, &self.id, &fencing_tokens).await {
+    async fn release(self: Arc<Self>, shard_tokens: Vec<ShardToken>) -> Vec<ShardToken> {
+        match self.client.release_shards(&self.set, &self.id, &shard_tokens).await {
             Ok(results) => {
                 let done = results.iter().filter(|one| one.is_done()).map(|one| &one.shard);
                 let done: BTreeSet<&String> = done.collect();
@@ -198,9 +198,9 @@ impl ShardSetClient {
                     self.error.send_replace(Some(not_released(refused)));
                     sleep(self.backoff().next(None)).await;
                 }
-                fencing_tokens
+                shard_tokens
                     .into_iter()
-                    .filter(|fencing_token| done.contains(&fencing_token.shard))
+                    .filter(|shard_token| done.contains(&shard_token.shard))
                     .collect()
             }
             Err(error) => {
@@ -289,7 +289,7 @@ impl WorkerTask {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = lease.over(incarnation) => {}
+                () = lease.ended(incarnation) => {}
                 () = self.serve(incarnation, view) => {}
             }
             // Keep `state` for the next lease: it remembers the shards whose release may still be
@@ -319,48 +319,48 @@ impl WorkerTask {
                 Ok(()) = views.changed() => {}
                 done = finished(&mut releasing) => {
                     releasing = None;
-                    self.state.released(done);
+                    self.state.release_confirmed(done);
                 }
             }
         }
     }
 
     fn apply(&mut self, incarnation: Incarnation, view: &WorkerView, releasing: &mut Releasing) {
-        self.state.forget(view);
+        self.state.prune_released(view);
         let mut steps = self.state.steps(view);
         if self.begin_stops(&steps.stop) {
             steps = self.state.steps(view);
         }
         self.start(incarnation, &steps.start);
         if releasing.is_none() && !steps.release.is_empty() {
-            let fencing_tokens: Vec<_> = steps.release.into_iter().take(RELEASES_MAX).collect();
-            self.state.revoking(&fencing_tokens);
-            *releasing = Some(self.shard_set.clone().release(fencing_tokens).boxed());
+            let shard_tokens: Vec<_> = steps.release.into_iter().take(RELEASES_MAX).collect();
+            self.state.release_sent(&shard_tokens);
+            *releasing = Some(self.shard_set.clone().release(shard_tokens).boxed());
         }
     }
 
-    fn start(&mut self, incarnation: Incarnation, fencing_tokens: &[ShardToken]) {
-        for fencing_token in fencing_tokens {
+    fn start(&mut self, incarnation: Incarnation, shard_tokens: &[ShardToken]) {
+        for shard_token in shard_tokens {
             // Check the lease here: a process that was suspended may handle an old view before it
             // notices that its lease has ended.
             if !self.lease.is_safe_in(incarnation) {
                 break;
             }
-            self.work.start(fencing_token);
-            self.state.started(fencing_token);
+            self.work.start(shard_token);
+            self.state.started(shard_token);
         }
-        if !fencing_tokens.is_empty() {
+        if !shard_tokens.is_empty() {
             self.publish();
         }
     }
 
     /// Calls [`ShardWork::stop`] for all these shards. Returns whether some have stopped already.
-    fn begin_stops(&mut self, fencing_tokens: &[ShardToken]) -> bool {
+    fn begin_stops(&mut self, shard_tokens: &[ShardToken]) -> bool {
         let before = self.stops.len();
         let margin = self.lease.state().margin;
-        for fencing_token in fencing_tokens {
-            self.state.stopping(fencing_token);
-            let stop = stop(self.work.clone(), fencing_token.clone(), margin, self.late.clone());
+        for shard_token in shard_tokens {
+            self.state.stopping(shard_token);
+            let stop = stop(self.work.clone(), shard_token.clone(), margin, self.late.clone());
             let mut stop = stop.boxed();
             // Polling each future once calls `stop` for all shards now, so that a slow one does not
             // delay the others.
@@ -369,7 +369,7 @@ impl WorkerTask {
                 None => self.stops.push(stop),
             }
         }
-        let stopped = self.stops.len() - before < fencing_tokens.len();
+        let stopped = self.stops.len() - before < shard_tokens.len();
         if stopped {
             self.publish();
         }

@@ -114,7 +114,7 @@ impl Client {
             return Err(Error::Invalid(format!("{count} shards exceed the limit of {max}")));
         }
         let call = Call::post(worker_path(set, worker, &["release"])?);
-        let call = call.json(&ReleaseBody { shards })?.repeatable();
+        let call = call.json(&ReleaseBody { shards })?.idempotent();
         let ReleaseAnswer { results } = self.send(call).await?.json()?;
         Ok(results)
     }

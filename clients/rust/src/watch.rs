@@ -15,8 +15,8 @@ use crate::error::{Error, Outcome};
 use crate::event::{Event, Message};
 use crate::failover::Failures;
 use crate::line_stream::LineStream;
-use crate::request::{Call, SERVED_MIN};
-use crate::timeouts::{Limits, RetryTimeout};
+use crate::request::{Call, HEALTHY_CONNECTION_MIN};
+use crate::timeouts::{RetryTimeout, Timeouts};
 use crate::watch_state::{Next, Rejected, WatchState};
 
 const NDJSON: &str = "application/x-ndjson";
@@ -309,16 +309,16 @@ impl WatchConnection {
     /// or if no other node will be asked.
     fn limit(&mut self) -> Duration {
         let (wait, nodes) = (self.wait(), self.client.endpoints.count());
-        let Limits { share, each, all } = self.client.limits();
+        let Timeouts { failover, attempt, total } = self.client.timeouts();
         if self.started {
-            return wait + if self.backoff.in_first_round() { share } else { each };
+            return wait + if self.backoff.in_first_round() { failover } else { attempt };
         }
-        let share = share + self.request.wait.unwrap_or_default();
-        let limits = Limits { share, each: wait + each, all };
+        let failover = failover + self.request.wait.unwrap_or_default();
+        let timeouts = Timeouts { failover, attempt: wait + attempt, total };
         let (now, is_alone) = (Instant::now(), self.failures.is_alone(self.at));
         self.start_timeout
-            .get_or_insert_with(|| RetryTimeout::new(nodes, limits, now))
-            .ask(now, is_alone)
+            .get_or_insert_with(|| RetryTimeout::new(nodes, timeouts, now))
+            .begin_attempt(now, is_alone)
     }
 
     fn may_go_on(&self) -> bool {
@@ -446,7 +446,7 @@ impl WatchConnection {
 
     /// Handles the end of a stream. The watch will reconnect.
     fn broke(&mut self, why: String) -> Result<(), Error> {
-        if self.connected.take().is_some_and(|since| since.elapsed() > SERVED_MIN) {
+        if self.connected.take().is_some_and(|since| since.elapsed() > HEALTHY_CONNECTION_MIN) {
             // The connection worked for a while, so its end does not count as a repeated failure.
             // Proxies routinely close idle connections.
             self.backoff.reset();
@@ -473,7 +473,7 @@ impl WatchConnection {
         if matches!(error, Error::NoAnswer { .. }) {
             self.client.unanswered(self.at);
         }
-        self.client.endpoints.leave(self.at);
+        self.client.endpoints.fail_over_from(self.at);
         self.at = self.client.endpoints.after(self.at);
         self.pause = self.backoff.next(error.retry_after());
         Ok(())

@@ -157,6 +157,22 @@ async fn the_only_voter_can_be_replaced_by_another_node() {
 }
 
 #[tokio::test]
+async fn removing_an_unknown_node_during_an_election_is_refused() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.kill(leader);
+    let answer = until("the new leader answers", READY_WITHIN, async || {
+        match change(&client, followers[0], Method::DELETE, "/v1/cluster/nodes/9").await {
+            Err(error) if error.code() != "unknown-node" => Err(error),
+            answer => Ok(answer),
+        }
+    })
+    .await;
+    assert_eq!(refusal(answer), "unknown-node");
+}
+
+#[tokio::test]
 async fn no_change_of_the_nodes_costs_the_majority() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();

@@ -172,7 +172,7 @@ impl Catalog {
             ttl_ms: self.session(instance.session).map_or(0, |session| session.ttl_ms()),
             now: InstanceState { instance: instance.clone(), state: self.state_of(key) },
             before: Some(InstanceState { instance, state: before }),
-            said: reason.into(),
+            override_reason: reason.into(),
         });
     }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use super::{App, Catalog, Clock, Inconsistent, Instance, Record, Session, StateHash};
 use crate::command::{LEVEL, newer_level};
+use crate::compact_map::CompactMap;
 use crate::eviction::TtlScale;
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
-use crate::packed_map::CompactMap;
 
 /// A batch of records with the sum of their hashes. Batches can be hashed in parallel.
 #[derive(Debug, Default)]
@@ -117,8 +117,8 @@ impl CatalogBuilder {
                 let is_new = !catalog.shard_sets.contains_key(&set)
                     && catalog.apps.contains_key(&value.config.workers);
                 if is_new {
-                    let group = catalog.group_of(&value);
-                    catalog.insert_shard_set(set, value, group);
+                    let table = catalog.new_shard_table(&value);
+                    catalog.insert_shard_set(set, value, table);
                 }
                 is_new
             }
@@ -146,7 +146,9 @@ impl CatalogBuilder {
                 catalog.has_scope(&scope)
                     && catalog.insert_eviction_override(scope, value).is_none()
             }
-            Record::Kept { key, part, value } => catalog.insert_kept(key, part, value).is_none(),
+            Record::Kept { key, part, value } => {
+                catalog.insert_cached_response(key, part, value).is_none()
+            }
             Record::Token { name, value } => catalog.set_token(&name, Some(value)).is_none(),
             Record::SessionKey(key) => {
                 let is_new = catalog.access.session_key.is_none();

@@ -272,8 +272,8 @@ impl Catalog {
         let state = self.state_of(key);
         let before = before.map(|instance| InstanceState { instance, state });
         let now = InstanceState { instance, state };
-        let said = SmolStr::default();
-        events.push(Event::InstancePut { key: key.clone(), now, ttl_ms, before, said });
+        let override_reason = SmolStr::default();
+        events.push(Event::InstancePut { key: key.clone(), now, ttl_ms, before, override_reason });
     }
 
     /// Stores a session that a repeated registration or a lock request has renewed, and emits the

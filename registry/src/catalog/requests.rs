@@ -1,8 +1,8 @@
-//! Idempotency keys (invariant S13). The first response to a request is kept for `IDEMPOTENCY_MS`
-//! of cluster time, and retries get that response instead of being applied. The kept responses are
-//! part of the replicated state, so a retry may go to any node.
+//! Idempotency keys (invariant S13). The first response to a request is cached for `IDEMPOTENCY_MS`
+//! of cluster time, and retries get that response instead of being applied. The cached responses
+//! are part of the replicated state, so a retry may go to any node.
 
-use super::{ApplyResult, At, Catalog, Kept};
+use super::{ApplyResult, At, CachedResponse, Catalog};
 use crate::command::{Outcome, Refusal, Request};
 use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_ENTRIES_MAX, IDEMPOTENCY_MS};
 
@@ -17,23 +17,25 @@ impl Catalog {
     ) -> Outcome {
         let here = |result| Outcome { revision: at.revision, result };
         let Some(request) = request else { return here(decide(self)) };
-        if let Some(first) = self.kept.get(&(request.key.clone(), request.part)) {
+        if let Some(first) = self.cached_responses.get(&(request.key.clone(), request.part)) {
             if first.digest != request.digest {
                 return here(Err(Refusal::KeyReused));
             }
             return first.outcome.clone();
         }
-        if self.kept.len() >= IDEMPOTENCY_ENTRIES_MAX || self.kept_bytes >= IDEMPOTENCY_BYTES_MAX {
+        if self.cached_responses.len() >= IDEMPOTENCY_ENTRIES_MAX
+            || self.cached_response_bytes >= IDEMPOTENCY_BYTES_MAX
+        {
             return here(Err(Refusal::TooManyKeys));
         }
         let outcome = here(decide(self));
-        let kept = Kept {
+        let cached = CachedResponse {
             digest: request.digest,
             bytes: request.key.as_str().len() as u64 + size_of(&outcome),
             outcome: outcome.clone(),
             until_ms: self.clock.cluster_ms.saturating_add(IDEMPOTENCY_MS),
         };
-        self.insert_kept(request.key.clone(), request.part, kept);
+        self.insert_cached_response(request.key.clone(), request.part, cached);
         outcome
     }
 }

@@ -19,7 +19,7 @@ use crate::instance_profile::PackedProfile;
 use crate::limits::SHARD_SETS_MAX;
 use crate::names::{AppName, InstanceId, InstanceKey, Revision, ShardId, ShardSetName};
 use crate::shards::scaling;
-use crate::shards::{Changed, Group, Shard, Worker};
+use crate::shards::{Changed, Shard, ShardTable, Worker};
 
 /// Seed of the hashes of shard and worker ids, the same for all shard sets.
 const SEED: u64 = 0;
@@ -46,8 +46,8 @@ impl Catalog {
                 scaling: None,
                 without_workers_since_ms: None,
             };
-            let group = self.group_of(&record);
-            self.insert_shard_set(c.set.clone(), record, group);
+            let table = self.new_shard_table(&record);
+            self.insert_shard_set(c.set.clone(), record, table);
         }
         let old = self.shard_sets.get(&c.set).map(|set| set.record.config.clone());
         let old = old.filter(|_| !created);
@@ -74,7 +74,7 @@ impl Catalog {
         let Some(deleted) = self.remove_shard_set(&c.set) else {
             return Ok(Reply::ShardSetDeleted);
         };
-        for (shard, value) in deleted.group.shards() {
+        for (shard, value) in deleted.table.shards() {
             if let Some(worker) = &value.holder {
                 events.push(Event::AssignmentEnded {
                     set: c.set.clone(),
@@ -96,9 +96,9 @@ impl Catalog {
             ReleasedBy::Worker(worker) => Some(worker),
             ReleasedBy::Operator => None,
         };
-        self.change_group(&c.set, |group| {
+        self.update_shard_table(&c.set, |table| {
             for (shard, fencing_token) in &c.shards {
-                let released = group.release(at.revision, worker, shard, *fencing_token);
+                let released = table.release(at.revision, worker, shard, *fencing_token);
                 each.push(released.map_err(|current| Refusal::StaleToken {
                     current: current.fencing_token,
                     holder: current.holder,
@@ -111,7 +111,9 @@ impl Catalog {
     pub(super) fn rebalance(&mut self, at: At, c: &Rebalance) -> Reply {
         let mut changed = 0;
         for set in &c.sets {
-            self.change_group(set, |group| changed += u64::from(group.rebalance(at.revision)));
+            self.update_shard_table(set, |table| {
+                changed += u64::from(table.rebalance(at.revision));
+            });
         }
         Reply::Rebalanced { changed }
     }
@@ -120,7 +122,7 @@ impl Catalog {
     /// take their workers from its app.
     pub(super) fn add_to_shard_sets(&mut self, key: &InstanceKey, profile: &PackedProfile) {
         for set in self.sets_that(|config| config.covers(&key.app) && config.selects(profile)) {
-            self.change_group(&set, |group| group.add(&ShardId::from(key)));
+            self.update_shard_table(&set, |table| table.add(&ShardId::from(key)));
         }
         self.update_in_shard_sets(key);
     }
@@ -142,12 +144,12 @@ impl Catalog {
             let shard = ShardId::from(key);
             let is_selected = |set: &Arc<ShardSet>| set.record.config.selects(now);
             let is_selected = self.shard_sets.get(&set).is_some_and(is_selected);
-            self.change_group(&set, |group| match is_selected {
+            self.update_shard_table(&set, |table| match is_selected {
                 true => {
-                    group.add(&shard);
-                    group.readdress(&shard);
+                    table.add(&shard);
+                    table.readdress(&shard);
                 }
-                false => group.del(&shard),
+                false => table.delete(&shard),
             });
             self.remember_address(key, before);
         }
@@ -177,7 +179,7 @@ impl Catalog {
         let Some(instance) = self.instance(key) else { return };
         let worker = worker(instance, self.state_of(key));
         for set in sets {
-            self.change_group(&set, |group| group.up(&key.id, worker.clone()));
+            self.update_shard_table(&set, |table| table.put_worker(&key.id, worker.clone()));
         }
     }
 
@@ -192,15 +194,15 @@ impl Catalog {
         let mut held = Vec::new();
         for set in self.sets_that(|config| config.covers(&key.app) && config.selects(profile)) {
             self.remember_address(key, profile);
-            let known = self.shard_sets.get(&set).and_then(|set| set.group.shard(&shard));
+            let known = self.shard_sets.get(&set).and_then(|set| set.table.shard(&shard));
             held.push(ShardHolder {
                 set: set.clone(),
                 holder: known.and_then(|known| known.holder.clone()),
             });
-            self.change_group(&set, |group| group.del(&shard));
+            self.update_shard_table(&set, |table| table.delete(&shard));
         }
         for set in self.sets_that(|config| config.workers == key.app) {
-            self.change_group(&set, |group| group.down(at.revision, &key.id));
+            self.update_shard_table(&set, |table| table.remove_worker(at.revision, &key.id));
             self.touched.ended.insert((set, key.id.clone()));
         }
         held
@@ -216,9 +218,9 @@ impl Catalog {
         for name in std::mem::take(&mut self.touched.shard_sets) {
             let Some(set) = self.shard_sets.get_mut(&name) else { continue };
             let set = Arc::make_mut(set);
-            let mut changes = set.group.finish(at.revision);
-            add_moved(&mut changes, &moved, &set.group);
-            let (epoch, counts) = (set.group.epoch(), set.group.counts());
+            let mut changes = set.table.finish(at.revision);
+            add_moved(&mut changes, &moved, &set.table);
+            let (epoch, counts) = (set.table.epoch(), set.table.counts());
             let has_no_workers = counts.unassigned > 0 && counts.available_workers == 0;
             let workers = set.record.config.workers.clone();
             for Changed { shard, before, now } in &changes {
@@ -263,7 +265,7 @@ impl Catalog {
     fn scaled(&self, set: &ShardSetName) -> Option<scaling::ScalingState> {
         let set = self.shard_sets.get(set)?;
         let policy = set.record.config.scaling.as_ref()?;
-        let shards = set.group.counts().shards as u64;
+        let shards = set.table.counts().shards as u64;
         Some(scaling::next(policy, set.record.scaling.as_ref(), shards, self.clock.cluster_ms))
     }
 
@@ -272,7 +274,7 @@ impl Catalog {
         self.touched.shard_sets.insert(set.clone());
     }
 
-    /// Applies a changed configuration to the group: the number of copies, and the app that
+    /// Applies a changed configuration to the table: the number of copies, and the app that
     /// provides the workers.
     fn reconfigure(
         &mut self,
@@ -281,15 +283,15 @@ impl Catalog {
         old: &ShardSetConfig,
         new: &ShardSetConfig,
     ) {
-        self.change_group(set, |group| group.set_copies(new.copies));
+        self.update_shard_table(set, |table| table.set_copies(new.copies));
         if old.workers == new.workers {
             return;
         }
         let workers = self.workers_in(&new.workers);
-        self.change_group(set, |group| {
-            let previous_workers: Vec<_> = group.workers().map(|(id, _)| id.clone()).collect();
-            previous_workers.iter().for_each(|id| group.down(at.revision, id));
-            workers.iter().for_each(|(id, worker)| group.up(id, worker.clone()));
+        self.update_shard_table(set, |table| {
+            let previous_workers: Vec<_> = table.workers().map(|(id, _)| id.clone()).collect();
+            previous_workers.iter().for_each(|id| table.remove_worker(at.revision, id));
+            workers.iter().for_each(|(id, worker)| table.put_worker(id, worker.clone()));
         });
         self.touched.previous_workers.insert(set.clone(), old.workers.clone());
     }
@@ -310,9 +312,9 @@ impl Catalog {
         };
         let added = self.shards_in(&apps, is_in);
         let deleted = self.shards_in(&left, |key, instance| !is_in(key, instance));
-        self.change_group(set, |group| {
-            deleted.iter().for_each(|shard| group.del(shard));
-            added.iter().for_each(|shard| group.add(shard));
+        self.update_shard_table(set, |table| {
+            deleted.iter().for_each(|shard| table.delete(shard));
+            added.iter().for_each(|shard| table.add(shard));
         });
     }
 
@@ -349,14 +351,14 @@ impl Catalog {
             .collect()
     }
 
-    /// Returns a group with the set's workers and without shards.
-    pub(super) fn group_of(&self, record: &ShardSetRecord) -> Group {
-        let mut group = Group::new(SEED, record.config.copies);
+    /// Returns a table with the set's workers and without shards.
+    pub(super) fn new_shard_table(&self, record: &ShardSetRecord) -> ShardTable {
+        let mut table = ShardTable::new(SEED, record.config.copies);
         for (id, worker) in self.workers_in(&record.config.workers) {
-            group.up(&id, worker);
+            table.put_worker(&id, worker);
         }
-        group.set_epoch(record.epoch);
-        group
+        table.set_epoch(record.epoch);
+        table
     }
 
     /// Restores a shard from a snapshot. Returns false if the set is missing or has the shard
@@ -369,12 +371,12 @@ impl Catalog {
     ) -> bool {
         self.rehash_shard(set, &shard, None, Some(&value));
         let known = self.shard_sets.get_mut(set);
-        known.is_some_and(|known| Arc::make_mut(known).group.insert_record(shard, value).is_none())
+        known.is_some_and(|known| Arc::make_mut(known).table.insert_record(shard, value).is_none())
     }
 
-    fn change_group(&mut self, set: &ShardSetName, change: impl FnOnce(&mut Group)) {
+    fn update_shard_table(&mut self, set: &ShardSetName, change: impl FnOnce(&mut ShardTable)) {
         if let Some(known) = self.shard_sets.get_mut(set) {
-            change(&mut Arc::make_mut(known).group);
+            change(&mut Arc::make_mut(known).table);
             self.touch_shard_set(set);
         }
     }
@@ -425,11 +427,11 @@ fn assignment(shard: Option<&Shard>) -> Option<(&InstanceId, Revision, bool, boo
 
 /// Adds the shards whose record is unchanged but whose instance has a new address, so that their
 /// holders are notified. `changes` must be sorted by shard.
-fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, group: &Group) {
+fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, table: &ShardTable) {
     let is_unchanged =
         |shard: &&ShardId| changes.binary_search_by(|change| change.shard.cmp(shard)).is_err();
     let moved = moved.iter().filter(is_unchanged).filter_map(|shard| {
-        let record = group.shard(shard).filter(|record| !record.deleted)?;
+        let record = table.shard(shard).filter(|record| !record.deleted)?;
         let (before, now) = (Some(record.clone()), Some(record.clone()));
         Some(Changed { shard: shard.clone(), before, now })
     });

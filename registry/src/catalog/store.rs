@@ -6,11 +6,12 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    App, AppRecord, Catalog, Clock, Document, Instance, Kept, Override, Record, Session, ShardSet,
-    ShardSetRecord, StateHash, Timer,
+    App, AppRecord, CachedResponse, Catalog, Clock, Document, Instance, Override, Record, Session,
+    ShardSet, ShardSetRecord, StateHash, Timer,
 };
 use crate::access::{Access, SessionKey, Token};
 use crate::command::ShardSetConfig;
+use crate::compact_map::CompactMap;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::instance_profile::Shapes;
 use crate::lock::{LockQueue, LockRequest};
@@ -18,11 +19,10 @@ use crate::names::{
     AppName, DocumentName, IdempotencyKey, InstanceKey, LockKey, Revision, SessionId, ShardId,
     ShardSetName, TokenName,
 };
-use crate::packed_map::CompactMap;
 use crate::records::kind;
 use crate::ring::Ring;
 use crate::shards::scaling;
-use crate::shards::{Group, Shard};
+use crate::shards::{Shard, ShardTable};
 
 /// The records do not form a valid state: an instance of an unknown app, for example.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -185,27 +185,27 @@ impl Catalog {
         self.hash.change(kind::RING, app, Some(before), Some(hashed(ring)));
     }
 
-    /// Inserts a shard set with the shards of `group`.
+    /// Inserts a shard set with the shards of `table`.
     pub(super) fn insert_shard_set(
         &mut self,
         set: ShardSetName,
         record: ShardSetRecord,
-        group: Group,
+        table: ShardTable,
     ) {
         self.hash.change_shard_set(&set, None, Some(&record));
-        for (shard, value) in group.shards() {
+        for (shard, value) in table.shards() {
             self.hash.add(kind::SHARD, &(&set, shard), value);
         }
         self.count_worker_sets(&record.config.workers, 1);
         self.move_timer(None, scaling_timer(&record), || Timer::Scaling(set.clone()));
-        self.shard_sets.insert(set, Arc::new(ShardSet { record, group }));
+        self.shard_sets.insert(set, Arc::new(ShardSet { record, table }));
     }
 
     /// Removes a shard set with all its shards.
     pub(super) fn remove_shard_set(&mut self, set: &ShardSetName) -> Option<Arc<ShardSet>> {
         let old = self.shard_sets.remove(set)?;
         self.hash.change_shard_set(set, Some(&old.record), None);
-        for (shard, value) in old.group.shards() {
+        for (shard, value) in old.table.shards() {
             self.hash.subtract(kind::SHARD, &(set, shard), value);
         }
         self.count_worker_sets(&old.record.config.workers, -1);
@@ -246,7 +246,7 @@ impl Catalog {
         self.move_timer(due_before, due_after, || Timer::Scaling(set.clone()));
     }
 
-    /// Updates the state hash for a shard that the group has changed.
+    /// Updates the state hash for a shard that the table has changed.
     pub(super) fn rehash_shard(
         &mut self,
         set: &ShardSetName,
@@ -443,23 +443,23 @@ impl Catalog {
     }
 
     /// Returns the previous response.
-    pub(super) fn insert_kept(
+    pub(super) fn insert_cached_response(
         &mut self,
         key: IdempotencyKey,
         part: u32,
-        kept: Kept,
-    ) -> Option<Arc<Kept>> {
-        self.hash.add(kind::KEPT, &(&key, part), &kept);
-        self.due.insert((kept.until_ms, Timer::Kept(key.clone(), part)));
-        self.kept_bytes += kept.bytes;
-        self.kept.insert((key, part), Arc::new(kept))
+        cached: CachedResponse,
+    ) -> Option<Arc<CachedResponse>> {
+        self.hash.add(kind::CACHED_RESPONSE, &(&key, part), &cached);
+        self.due.insert((cached.until_ms, Timer::CachedResponse(key.clone(), part)));
+        self.cached_response_bytes += cached.bytes;
+        self.cached_responses.insert((key, part), Arc::new(cached))
     }
 
-    pub(super) fn remove_kept(&mut self, key: &IdempotencyKey, part: u32) {
-        let Some(old) = self.kept.remove(&(key.clone(), part)) else { return };
-        self.hash.subtract(kind::KEPT, &(key, part), &*old);
-        self.due.remove(&(old.until_ms, Timer::Kept(key.clone(), part)));
-        self.kept_bytes -= old.bytes;
+    pub(super) fn remove_cached_response(&mut self, key: &IdempotencyKey, part: u32) {
+        let Some(old) = self.cached_responses.remove(&(key.clone(), part)) else { return };
+        self.hash.subtract(kind::CACHED_RESPONSE, &(key, part), &*old);
+        self.due.remove(&(old.until_ms, Timer::CachedResponse(key.clone(), part)));
+        self.cached_response_bytes -= old.bytes;
     }
 
     /// Returns all records, in an order that [`super::CatalogBuilder`] accepts.
@@ -488,7 +488,7 @@ impl Catalog {
             .map(|(key, value)| Record::Override { key: key.clone(), value: value.clone() });
         let sets = self.shard_sets.iter().flat_map(|(name, set)| {
             let record = Record::ShardSet { set: name.clone(), value: set.record.clone() };
-            let shards = set.group.shards().map(|(shard, value)| Record::Shard {
+            let shards = set.table.shards().map(|(shard, value)| Record::Shard {
                 set: name.clone(),
                 shard: shard.clone(),
                 value: value.clone(),
@@ -503,10 +503,10 @@ impl Catalog {
             });
             std::iter::once(record).chain(lock_requests)
         });
-        let kept = self.kept.iter().map(|((key, part), kept)| Record::Kept {
+        let cached = self.cached_responses.iter().map(|((key, part), cached)| Record::Kept {
             key: key.clone(),
             part: *part,
-            value: Kept::clone(kept),
+            value: CachedResponse::clone(cached),
         });
         let preserved_scopes = self.preserved_scopes.iter().map(|(scope, self_preservation)| {
             Record::SelfPreservation { scope: scope.clone(), value: self_preservation.clone() }
@@ -529,7 +529,7 @@ impl Catalog {
             .chain(locks)
             .chain(preserved_scopes)
             .chain(eviction_overrides)
-            .chain(kept)
+            .chain(cached)
             .chain(tokens)
             .chain(session_key)
             .chain(marks)

@@ -30,8 +30,11 @@ impl Catalog {
         self.shard_sets.iter().try_for_each(|(name, set)| self.verify_shard_set(name, set))?;
         self.verify_locks()?;
         self.verify_preserved_scopes()?;
-        let kept_bytes: u64 = self.kept.values().map(|kept| kept.bytes).sum();
-        check(self.kept_bytes == kept_bytes, || format!("kept responses have {kept_bytes} bytes"))?;
+        let cached_response_bytes: u64 =
+            self.cached_responses.values().map(|cached| cached.bytes).sum();
+        check(self.cached_response_bytes == cached_response_bytes, || {
+            format!("cached responses have {cached_response_bytes} bytes")
+        })?;
         check(self.due == self.recomputed_timers(), || "the timers do not match the records".into())
     }
 
@@ -65,7 +68,7 @@ impl Catalog {
         for (name, app) in &self.apps {
             let known_empty = app.record.empty_since_ms.is_some();
             check(app.instances.is_empty() == known_empty, || {
-                format!("app {name} is wrong about having no instances")
+                format!("app {name}: empty_since_ms must be set if and only if the app is empty")
             })?;
             verify_documents(name, app)?;
             app.ring.as_ref().map_or(Ok(()), |ring| self.verify_ring(name, app, ring))?;
@@ -128,16 +131,16 @@ impl Catalog {
     /// The workers must be the live instances of their app. The shards must be the selected
     /// instances of the covered apps, plus deleted shards that are still held.
     fn verify_shard_set(&self, name: &ShardSetName, set: &ShardSet) -> Result<(), Inconsistent> {
-        let (record, group) = (&set.record, &set.group);
-        group.verify().map_err(|why| Inconsistent(format!("shard set {name}: {why}")))?;
-        check(group.epoch() == record.epoch, || {
-            format!("shard set {name} has epoch {}, not {}", group.epoch(), record.epoch)
+        let (record, table) = (&set.record, &set.table);
+        table.verify().map_err(|why| Inconsistent(format!("shard set {name}: {why}")))?;
+        check(table.epoch() == record.epoch, || {
+            format!("shard set {name} has epoch {}, not {}", table.epoch(), record.epoch)
         })?;
         check(self.apps.contains_key(&record.config.workers), || {
             format!("shard set {name} has an unknown workers' app {}", record.config.workers)
         })?;
-        let workers = self.group_of(record);
-        check(workers.workers().eq(group.workers()), || {
+        let workers = self.new_shard_table(record);
+        check(workers.workers().eq(table.workers()), || {
             format!("the workers of shard set {name} do not match the instances of its app")
         })?;
         let live: BTreeSet<_> = self
@@ -152,7 +155,7 @@ impl Catalog {
             .map(|key| ShardId::from(&key))
             .collect();
         let shards: BTreeSet<_> =
-            group.shards().filter(|(_, shard)| !shard.deleted).map(|(id, _)| id.clone()).collect();
+            table.shards().filter(|(_, shard)| !shard.deleted).map(|(id, _)| id.clone()).collect();
         check(shards == live, || format!("shard set {name} has {} shards", shards.len()))
     }
 
@@ -202,10 +205,9 @@ impl Catalog {
     }
 
     fn recomputed_timers(&self) -> OrdSet<(u64, Timer)> {
-        let kept = self
-            .kept
-            .iter()
-            .map(|((key, part), kept)| (kept.until_ms, Timer::Kept(key.clone(), *part)));
+        let cached = self.cached_responses.iter().map(|((key, part), cached)| {
+            (cached.until_ms, Timer::CachedResponse(key.clone(), *part))
+        });
         let overrides = self
             .overrides
             .iter()
@@ -225,7 +227,8 @@ impl Catalog {
         let tokens = tokens.filter_map(|(name, token)| Some((token.due_ms()?, name.clone())));
         let tokens = tokens.map(|(when, name)| (when, Timer::Token(name)));
         let ttl_scale = ttl_scale_due(&self.clock).map(|when| (when, Timer::TtlScale));
-        kept.chain(overrides)
+        cached
+            .chain(overrides)
             .chain(apps)
             .chain(scaling)
             .chain(eviction_overrides)

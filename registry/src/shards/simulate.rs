@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Changed, Group, Shard, Worker};
+use super::{Changed, Shard, ShardTable, Worker};
 use crate::names::{InstanceId, ShardId};
 
 /// The result of a dry run: the effect of a change of workers, without applying it.
@@ -35,7 +35,7 @@ pub struct LoadChange {
     pub after: usize,
 }
 
-impl Group {
+impl ShardTable {
     /// Computes the moves of the next plan if workers left and joined now. Workers in `join` that
     /// exist already get the new properties. Moves are relative to what is planned now, so they
     /// include those that the next rebalance would make anyway.
@@ -43,10 +43,10 @@ impl Group {
         let at = self.epoch();
         let mut after = self.clone();
         for worker in leave {
-            after.down(at, worker);
+            after.remove_worker(at, worker);
         }
         for (id, worker) in join {
-            after.up(id, worker.clone());
+            after.put_worker(id, worker.clone());
         }
         let replanned = after.replanned();
         after.rebalance(at);
@@ -75,7 +75,7 @@ fn moved(changed: Changed) -> Option<Move> {
     (from != to).then_some(Move { shard: changed.shard, from, to })
 }
 
-fn load_changes(before: &Group, after: &Group) -> Vec<LoadChange> {
+fn load_changes(before: &ShardTable, after: &ShardTable) -> Vec<LoadChange> {
     let workers: BTreeSet<&InstanceId> =
         before.workers().chain(after.workers()).map(|(id, _)| id).collect();
     workers

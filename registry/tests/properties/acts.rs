@@ -526,8 +526,8 @@ impl World {
         waiting: bool,
         shards: &[(u8, Pick)],
     ) -> Release {
-        let known = self.catalog.shard_set(&set).map(|known| &known.group);
-        let workers: Vec<_> = known.into_iter().flat_map(|group| group.workers()).collect();
+        let known = self.catalog.shard_set(&set).map(|known| &known.table);
+        let workers: Vec<_> = known.into_iter().flat_map(|table| table.workers()).collect();
         let by = match worker {
             Pick::Right(n) if !workers.is_empty() => {
                 ReleasedBy::Worker(workers[usize::from(n) % workers.len()].0.clone())
@@ -537,7 +537,7 @@ impl World {
         };
         let candidates: Vec<_> = known
             .into_iter()
-            .flat_map(|group| group.shards())
+            .flat_map(|table| table.shards())
             .filter(|(_, shard)| may_release(&by, shard))
             .filter(|(_, shard)| !waiting || shard.next.is_some() || shard.deleted)
             .collect();

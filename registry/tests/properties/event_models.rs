@@ -243,7 +243,7 @@ impl Work {
         let mut tasks = BTreeMap::new();
         for (name, set) in catalog.shard_sets() {
             let app = &set.record.config.workers;
-            for (shard, value) in set.group.shards() {
+            for (shard, value) in set.table.shards() {
                 let Some(worker) = &value.holder else { continue };
                 let key = InstanceKey::new(app.clone(), worker.clone());
                 assert!(catalog.instance(&key).is_some(), "{key} holds {shard} of {name}");
@@ -258,7 +258,7 @@ impl Work {
                     Task { app, worker, fencing_token, revoking, address },
                 );
             }
-            let shards = set.group.shards().map(|(id, shard)| (id.clone(), shard.clone()));
+            let shards = set.table.shards().map(|(id, shard)| (id.clone(), shard.clone()));
             self.assigned(at, name, (set.record.epoch, shards.collect()));
         }
         assert_eq!(self.tasks, tasks);

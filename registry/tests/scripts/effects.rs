@@ -118,18 +118,22 @@ fn format_event(event: &Event) -> String {
     match event {
         Event::AppPut { app, .. } => format!("app {app} put"),
         Event::AppDeleted { app, reason } => format!("app {app} deleted: {}", why(reason)),
-        Event::InstancePut { key, now, said, .. } => {
-            let state = if now.state == State::Up { "" } else { now.state.word() };
+        Event::InstancePut { key, now, override_reason, .. } => {
+            let state = if now.state == State::Up { "" } else { now.state.as_str() };
             let put = format!("{key} put {} {state}", format_instance(&now.instance));
-            let said = if said.is_empty() { String::new() } else { format!(": {said}") };
-            format!("{}{said}", put.trim_end())
+            let override_reason = if override_reason.is_empty() {
+                String::new()
+            } else {
+                format!(": {override_reason}")
+            };
+            format!("{}{override_reason}", put.trim_end())
         }
         Event::InstanceDeleted { key, last, reason } => {
             format!("{key} deleted incarnation={}: {}", last.instance.incarnation, why(reason))
         }
         Event::ShardDeleted { key, incarnation, reason, held } => {
             let held: String = held.iter().map(format_holder).collect();
-            format!("shard {key} deleted incarnation={incarnation}: {}{held}", reason.word())
+            format!("shard {key} deleted incarnation={incarnation}: {}{held}", reason.code())
         }
         Event::SessionPut { session, ttl_ms, touched } => {
             format!("session {session} put ttl={ttl_ms}ms touched={touched}")
@@ -190,7 +194,7 @@ fn lock_requested(lock_request: &LockRequest) -> String {
     let LockRequest { by, mode, value, since, fencing_token, last_request: _ } = lock_request;
     let holds = fencing_token.map_or("waits".into(), |token| format!("holds token={token}"));
     let value = if value.is_empty() { "".into() } else { format!(" value={value}") };
-    format!("{}/{:?} {} since={since} {holds}{value}", by.session, by.owner, mode.word())
+    format!("{}/{:?} {} since={since} {holds}{value}", by.session, by.owner, mode.as_str())
 }
 
 fn format_holder(held: &ShardHolder) -> String {
@@ -217,12 +221,15 @@ fn format_ring(ring: &Ring) -> String {
 }
 
 fn why(reason: &Reason) -> String {
-    format!("{}, {}", reason.word(), reason.detail())
+    format!("{}, {}", reason.code(), reason.detail())
 }
 
 fn format_instance(instance: &Instance) -> String {
     let Instance { incarnation, session, revision, profile, .. } = instance;
-    format!("incarnation={incarnation} session={session} revision={revision}{}", said(profile))
+    format!(
+        "incarnation={incarnation} session={session} revision={revision}{}",
+        format_profile(profile)
+    )
 }
 
 fn format_document(document: &Document) -> String {
@@ -234,7 +241,7 @@ fn format_document(document: &Document) -> String {
 }
 
 /// The fields of a profile that differ from the default.
-fn said(profile: &PackedProfile) -> String {
+fn format_profile(profile: &PackedProfile) -> String {
     let mut text = String::new();
     for (name, value) in [("version", profile.version()), ("zone", profile.zone())] {
         if !value.is_empty() {
@@ -269,7 +276,7 @@ pub fn shown(catalog: &Catalog) -> String {
         let _ = writeln!(text, "= app {name} revision={revision} members_changed={members}");
         for (id, instance) in &app.instances {
             let key = InstanceKey::new(name.clone(), id.clone());
-            let state = catalog.state_of(&key).word();
+            let state = catalog.state_of(&key).as_str();
             let _ = writeln!(text, "= {key} {state} {}", format_instance(instance));
         }
         for (document, value) in &app.documents {
@@ -300,7 +307,7 @@ pub fn shown_sets(catalog: &Catalog) -> String {
 }
 
 fn shown_set(name: &ShardSetName, set: &ShardSet) -> String {
-    let (config, counts) = (&set.record.config, set.group.counts());
+    let (config, counts) = (&set.record.config, set.table.counts());
     let apps = match &config.apps {
         CoveredApps::All => "*".into(),
         CoveredApps::Apps(apps) => {
@@ -329,7 +336,7 @@ fn shown_set(name: &ShardSetName, set: &ShardSet) -> String {
         counts.deleted,
         counts.workers
     );
-    let mut shards: Vec<_> = set.group.shards().collect();
+    let mut shards: Vec<_> = set.table.shards().collect();
     shards.sort_by_key(|(shard, _)| shard.as_str());
     for (shard, Shard { holder, fencing_token, next, deleted }) in shards {
         let _ = write!(text, "= {shard} of {name}");
@@ -363,7 +370,7 @@ fn shown_preserved_scopes(catalog: &Catalog) -> String {
     }
     for (scope, word) in catalog.eviction_overrides() {
         let until = word.expires_at_ms.map_or("".into(), |ms| format!(" until={ms}ms"));
-        let _ = writeln!(text, "= eviction override of {scope:?} {}{until}", word.state.word());
+        let _ = writeln!(text, "= eviction override of {scope:?} {}{until}", word.state.as_str());
     }
     if catalog.ttl_scale() != TtlScale::default() {
         let TtlScale { advertised_percent, enforced_percent, enforced_until_ms } =

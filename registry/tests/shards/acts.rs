@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Group, Worker};
+use roster_registry::shards::{ShardTable, Worker};
 
 /// An operation of a shard set.
 #[derive(Clone, Debug)]
@@ -18,22 +18,22 @@ pub enum Op {
 }
 
 impl Op {
-    pub fn apply_op(&self, group: &mut Group, at: Revision) {
+    pub fn apply_op(&self, table: &mut ShardTable, at: Revision) {
         match self {
-            Self::Up(id, worker) => group.up(id, worker.clone()),
-            Self::Down(id) => group.down(at, id),
-            Self::Add(id) => group.add(id),
-            Self::Del(id) => group.del(id),
+            Self::Up(id, worker) => table.put_worker(id, worker.clone()),
+            Self::Down(id) => table.remove_worker(at, id),
+            Self::Add(id) => table.add(id),
+            Self::Del(id) => table.delete(id),
             Self::Release(worker, shard, fencing_token) => {
-                let _ = group.release(at, Some(worker), shard, *fencing_token);
+                let _ = table.release(at, Some(worker), shard, *fencing_token);
             }
             Self::Force(id) => {
-                let fencing_token = group.shard(id).map_or(Revision(0), |s| s.fencing_token);
-                let _ = group.release(at, None, id, fencing_token);
+                let fencing_token = table.shard(id).map_or(Revision(0), |s| s.fencing_token);
+                let _ = table.release(at, None, id, fencing_token);
             }
-            Self::Copies(copies) => group.set_copies(*copies),
+            Self::Copies(copies) => table.set_copies(*copies),
             Self::Rebalance => {
-                group.rebalance(at);
+                table.rebalance(at);
             }
         }
     }

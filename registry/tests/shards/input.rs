@@ -1,9 +1,9 @@
-//! The plan of a shard set as a function of its input, computed by a new [`Group`] each time.
+//! The plan of a shard set as a function of its input, computed by a new [`ShardTable`] each time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Group, Shard, Worker};
+use roster_registry::shards::{Shard, ShardTable, Worker};
 use smol_str::SmolStr;
 
 /// The input of [`plan`].
@@ -37,10 +37,10 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
     if input.workers.is_empty() {
         return BTreeMap::new();
     }
-    let mut group = input.group();
+    let mut table = input.table();
     // A worker outside of the plan holds the shards that others will get.
     let draining: InstanceId = "draining".parse().expect("a worker id");
-    group.up(&draining, Worker { weight: 1, zone: "".into(), available: false });
+    table.put_worker(&draining, Worker { weight: 1, zone: "".into(), available: false });
     for shard in &input.shards {
         let planned = input.planned.get(shard).filter(|id| input.workers.contains_key(*id));
         let record = match planned.cloned() {
@@ -49,10 +49,10 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
             }
             holder => Shard { holder, ..Shard::default() },
         };
-        group.insert_record(shard.clone(), record);
+        table.insert_record(shard.clone(), record);
     }
-    group.rebalance(Revision(1));
-    group
+    table.rebalance(Revision(1));
+    table
         .shards()
         .map(|(id, shard)| (id.clone(), shard.planned().expect("a plan").clone()))
         .collect()
@@ -61,18 +61,18 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
 /// The standbys of a shard, best first: `copies - 1` workers, or as many as there are, never
 /// `owner`, in as many zones as possible.
 pub fn standbys(input: &Input, shard: &ShardId, owner: Option<&InstanceId>) -> Vec<InstanceId> {
-    let mut group = input.group();
-    group.insert_record(shard.clone(), Shard { holder: owner.cloned(), ..Shard::default() });
-    group.standbys(shard)
+    let mut table = input.table();
+    table.insert_record(shard.clone(), Shard { holder: owner.cloned(), ..Shard::default() });
+    table.standbys(shard)
 }
 
 impl Input {
-    /// Returns a group with the workers and without shards.
-    fn group(&self) -> Group {
-        let mut group = Group::new(self.seed, self.copies);
+    /// Returns a table with the workers and without shards.
+    fn table(&self) -> ShardTable {
+        let mut table = ShardTable::new(self.seed, self.copies);
         for (id, Member { weight, zone }) in &self.workers {
-            group.up(id, Worker { weight: *weight, zone: zone.clone(), available: true });
+            table.put_worker(id, Worker { weight: *weight, zone: zone.clone(), available: true });
         }
-        group
+        table
     }
 }

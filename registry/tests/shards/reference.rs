@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Group, Shard, Worker};
+use roster_registry::shards::{Shard, ShardTable, Worker};
 
 use crate::acts::Op;
 use crate::input::{Input, Member, plan};
@@ -130,14 +130,14 @@ impl Reference {
         }
     }
 
-    /// Checks that `group` has the same state.
-    pub fn check(&self, group: &Group) {
-        assert_eq!(records(group), self.shards);
-        assert_eq!(group.epoch(), self.epoch);
-        assert!(group.workers().eq(&self.workers));
+    /// Checks that `table` has the same state.
+    pub fn check(&self, table: &ShardTable) {
+        assert_eq!(records(table), self.shards);
+        assert_eq!(table.epoch(), self.epoch);
+        assert!(table.workers().eq(&self.workers));
     }
 }
 
-pub fn records(group: &Group) -> BTreeMap<ShardId, Shard> {
-    group.shards().map(|(id, shard)| (id.clone(), shard.clone())).collect()
+pub fn records(table: &ShardTable) -> BTreeMap<ShardId, Shard> {
+    table.shards().map(|(id, shard)| (id.clone(), shard.clone())).collect()
 }

@@ -1,7 +1,7 @@
 //! Scenarios in which handovers, lost workers and deletions meet.
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Group, RebalanceReason, Shard, Worker};
+use roster_registry::shards::{RebalanceReason, Shard, ShardTable, Worker};
 
 fn id(text: &str) -> InstanceId {
     text.parse().expect("a worker id")
@@ -15,50 +15,50 @@ fn worker() -> Worker {
     Worker { weight: 1, zone: "".into(), available: true }
 }
 
-/// A group and the index of its newest log entry.
+/// A table and the index of its newest log entry.
 struct Set {
-    group: Group,
+    table: ShardTable,
     at: u64,
 }
 
 impl Set {
     /// Two shards that worker `a` holds, one of which should move to worker `b`.
     fn with_a_pending_move() -> Self {
-        let mut set = Self { group: Group::new(0, 1), at: 0 };
-        set.entry(|group, at| {
-            group.up(&id("a"), worker());
-            group.add(&shard("pay/1"));
-            group.add(&shard("pay/2"));
-            group.rebalance(at);
+        let mut set = Self { table: ShardTable::new(0, 1), at: 0 };
+        set.entry(|table, at| {
+            table.put_worker(&id("a"), worker());
+            table.add(&shard("pay/1"));
+            table.add(&shard("pay/2"));
+            table.rebalance(at);
         });
-        set.entry(|group, at| {
-            group.up(&id("b"), worker());
-            group.rebalance(at);
+        set.entry(|table, at| {
+            table.put_worker(&id("b"), worker());
+            table.rebalance(at);
         });
-        assert_eq!(set.group.counts().pending, 1);
+        assert_eq!(set.table.counts().pending, 1);
         set
     }
 
-    fn entry<T>(&mut self, change: impl FnOnce(&mut Group, Revision) -> T) -> T {
+    fn entry<T>(&mut self, change: impl FnOnce(&mut ShardTable, Revision) -> T) -> T {
         self.at += 1;
-        let answer = change(&mut self.group, Revision(self.at));
-        self.group.finish(Revision(self.at));
-        assert_eq!(self.group.verify(), Ok(()));
+        let answer = change(&mut self.table, Revision(self.at));
+        self.table.finish(Revision(self.at));
+        assert_eq!(self.table.verify(), Ok(()));
         answer
     }
 
     fn rebalance(&mut self) -> bool {
-        self.entry(Group::rebalance)
+        self.entry(ShardTable::rebalance)
     }
 
     /// The shard that should move.
     fn pending(&self) -> ShardId {
-        let mut moving = self.group.shards().filter(|(_, shard)| shard.next.is_some());
+        let mut moving = self.table.shards().filter(|(_, shard)| shard.next.is_some());
         moving.next().expect("a pending move").0.clone()
     }
 
     fn record(&self, shard: &ShardId) -> Shard {
-        self.group.shard(shard).expect("the shard's record").clone()
+        self.table.shard(shard).expect("the shard's record").clone()
     }
 }
 
@@ -76,10 +76,10 @@ fn a_release_hands_the_shard_over_with_a_new_fencing_token() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
     assert_eq!(set.record(&moving), held("a", 1, Some("b")));
-    let released = set.entry(|group, at| group.release(at, Some(&id("a")), &moving, Revision(1)));
+    let released = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
     assert_eq!(released, Ok(()));
     assert_eq!(set.record(&moving), held("b", 3, None));
-    assert_eq!(set.group.epoch(), Revision(3));
+    assert_eq!(set.table.epoch(), Revision(3));
     assert!(!set.rebalance());
 }
 
@@ -87,13 +87,13 @@ fn a_release_hands_the_shard_over_with_a_new_fencing_token() {
 fn a_release_with_a_stale_token_changes_nothing_and_returns_the_holder() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, at| group.release(at, Some(&id("a")), &moving, Revision(1)))
+    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)))
         .expect("it is held");
-    let again = set.entry(|group, at| group.release(at, Some(&id("a")), &moving, Revision(1)));
+    let again = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
     assert_eq!(again, Err(held("b", 3, None)));
     assert_eq!(set.record(&moving), held("b", 3, None));
     let unknown =
-        set.entry(|group, at| group.release(at, Some(&id("a")), &shard("pay/9"), Revision(1)));
+        set.entry(|table, at| table.release(at, Some(&id("a")), &shard("pay/9"), Revision(1)));
     assert_eq!(unknown, Err(Shard::default()));
 }
 
@@ -103,52 +103,52 @@ fn a_rebalance_does_not_affect_a_pending_handover() {
     let moving = set.pending();
     assert!(!set.rebalance());
     assert_eq!(set.record(&moving), held("a", 1, Some("b")));
-    assert_eq!(set.group.epoch(), Revision(2));
+    assert_eq!(set.table.epoch(), Revision(2));
 }
 
 #[test]
 fn a_new_worker_gets_a_pending_shard_rather_than_one_that_is_held() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, at| {
-        group.add(&shard("pay/3"));
-        group.add(&shard("pay/4"));
-        group.rebalance(at);
+    set.entry(|table, at| {
+        table.add(&shard("pay/3"));
+        table.add(&shard("pay/4"));
+        table.rebalance(at);
     });
-    assert_eq!((set.group.of_worker(&id("b")).len(), set.group.load(&id("b"))), (1, 2));
-    set.entry(|group, at| {
-        group.up(&id("c"), worker());
-        group.rebalance(at);
+    assert_eq!((set.table.of_worker(&id("b")).len(), set.table.load(&id("b"))), (1, 2));
+    set.entry(|table, at| {
+        table.put_worker(&id("c"), worker());
+        table.rebalance(at);
     });
     assert_eq!(set.record(&moving), held("a", 1, Some("c")));
-    assert_eq!(set.group.counts().pending, 1, "nothing else is to move");
+    assert_eq!(set.table.counts().pending, 1, "nothing else is to move");
 }
 
 #[test]
 fn the_death_of_the_holder_completes_a_pending_handover_at_once() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, at| group.down(at, &id("a")));
+    set.entry(|table, at| table.remove_worker(at, &id("a")));
     assert_eq!(set.record(&moving), held("b", 3, None));
     assert_eq!(
-        set.group.rebalance_due(),
+        set.table.rebalance_due(),
         Some(RebalanceReason::WorkerLost),
         "its other shard has nobody"
     );
-    assert_eq!(set.group.counts().unassigned, 1);
+    assert_eq!(set.table.counts().unassigned, 1);
     assert!(set.rebalance());
-    assert_eq!(set.group.of_worker(&id("b")).len(), 2);
-    assert_eq!(set.group.rebalance_due(), None);
+    assert_eq!(set.table.of_worker(&id("b")).len(), 2);
+    assert_eq!(set.table.rebalance_due(), None);
 }
 
 #[test]
 fn the_death_of_the_next_holder_cancels_a_pending_handover() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, at| group.down(at, &id("b")));
+    set.entry(|table, at| table.remove_worker(at, &id("b")));
     assert_eq!(set.record(&moving), held("a", 1, None));
     assert_eq!(
-        set.group.rebalance_due(),
+        set.table.rebalance_due(),
         Some(RebalanceReason::PlanInputChanged),
         "nothing is without a holder"
     );
@@ -159,8 +159,8 @@ fn the_death_of_the_next_holder_cancels_a_pending_handover() {
 fn a_release_after_a_cancelled_handover_counts_and_the_shard_is_assigned_again() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, at| group.down(at, &id("b")));
-    let released = set.entry(|group, at| group.release(at, Some(&id("a")), &moving, Revision(1)));
+    set.entry(|table, at| table.remove_worker(at, &id("b")));
+    let released = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
     assert_eq!(released, Ok(()));
     assert_eq!(set.record(&moving).holder, None);
     assert!(set.rebalance());
@@ -171,11 +171,11 @@ fn a_release_after_a_cancelled_handover_counts_and_the_shard_is_assigned_again()
 fn a_duplicate_release_does_not_affect_the_new_assignment() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, at| group.down(at, &id("b")));
-    set.entry(|group, at| group.release(at, Some(&id("a")), &moving, Revision(1)))
+    set.entry(|table, at| table.remove_worker(at, &id("b")));
+    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)))
         .expect("it is held");
     set.rebalance();
-    let again = set.entry(|group, at| group.release(at, Some(&id("a")), &moving, Revision(1)));
+    let again = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
     assert_eq!(again, Err(held("a", 5, None)));
     assert_eq!(set.record(&moving), held("a", 5, None));
 }
@@ -184,60 +184,60 @@ fn a_duplicate_release_does_not_affect_the_new_assignment() {
 fn a_shard_deleted_during_a_handover_stays_with_its_holder_until_released() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, _| group.del(&moving));
+    set.entry(|table, _| table.delete(&moving));
     assert_eq!(set.record(&moving), Shard { deleted: true, ..held("a", 1, None) });
-    assert_eq!(set.group.counts().shards, 1);
-    assert!(set.group.deleted().eq([&moving]));
-    assert!(set.group.of_worker(&id("a")).contains(&&moving), "it has to learn of it");
-    set.entry(|group, at| group.release(at, Some(&id("a")), &moving, Revision(1)))
+    assert_eq!(set.table.counts().shards, 1);
+    assert!(set.table.deleted().eq([&moving]));
+    assert!(set.table.of_worker(&id("a")).contains(&&moving), "it has to learn of it");
+    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)))
         .expect("it is held");
-    assert_eq!(set.group.shard(&moving), None);
+    assert_eq!(set.table.shard(&moving), None);
 }
 
 #[test]
 fn a_shard_restored_during_its_deletion_keeps_its_holder() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|group, _| group.del(&moving));
-    set.entry(|group, _| group.add(&moving));
+    set.entry(|table, _| table.delete(&moving));
+    set.entry(|table, _| table.add(&moving));
     assert_eq!(set.record(&moving), held("a", 1, None), "the fencing token is the same");
     assert!(set.rebalance());
-    assert_eq!(set.group.counts().pending, 1);
+    assert_eq!(set.table.counts().pending, 1);
 }
 
 #[test]
 fn a_shard_deleted_and_added_in_one_entry_changes_only_the_epoch() {
     let mut set = Set::with_a_pending_move();
-    let kept = set.group.of_worker(&id("a"))[0].clone();
+    let kept = set.table.of_worker(&id("a"))[0].clone();
     let at = Revision(set.at + 1);
-    let before = set.group.shard(&kept).cloned();
-    set.group.del(&kept);
-    set.group.add(&kept);
-    let changes = set.group.finish(at);
+    let before = set.table.shard(&kept).cloned();
+    set.table.delete(&kept);
+    set.table.add(&kept);
+    let changes = set.table.finish(at);
     let called_off = before.is_some_and(|shard| shard.next.is_some());
     assert_eq!(changes.len(), usize::from(called_off));
-    assert_eq!(set.group.epoch(), at);
+    assert_eq!(set.table.epoch(), at);
 }
 
 #[test]
 fn a_draining_worker_keeps_its_shards_until_it_releases_them() {
     let mut set = Set::with_a_pending_move();
-    set.entry(|group, at| {
-        group.up(&id("a"), Worker { available: false, ..worker() });
-        group.rebalance(at);
+    set.entry(|table, at| {
+        table.put_worker(&id("a"), Worker { available: false, ..worker() });
+        table.rebalance(at);
     });
-    assert_eq!(set.group.of_worker(&id("a")).len(), 2);
-    assert_eq!(set.group.share(&id("b")).incoming, 2);
-    assert_eq!(set.group.load(&id("a")), 0);
-    assert_eq!(set.group.imbalance(), 2, "`b` lacks both");
+    assert_eq!(set.table.of_worker(&id("a")).len(), 2);
+    assert_eq!(set.table.share(&id("b")).incoming, 2);
+    assert_eq!(set.table.load(&id("a")), 0);
+    assert_eq!(set.table.imbalance(), 2, "`b` lacks both");
 }
 
 #[test]
 fn a_rebalance_is_due_after_loading_a_snapshot() {
     let set = Set::with_a_pending_move();
-    assert_eq!(set.group.rebalance_due(), None);
-    let mut read = Group::new(0, 1);
-    for (id, shard) in set.group.shards() {
+    assert_eq!(set.table.rebalance_due(), None);
+    let mut read = ShardTable::new(0, 1);
+    for (id, shard) in set.table.shards() {
         read.insert_record(id.clone(), shard.clone());
     }
     assert_eq!(read.rebalance_due(), Some(RebalanceReason::PlanInputChanged));
@@ -246,12 +246,12 @@ fn a_rebalance_is_due_after_loading_a_snapshot() {
 #[test]
 fn without_available_workers_handovers_are_cancelled() {
     let mut set = Set::with_a_pending_move();
-    set.entry(|group, at| {
-        group.up(&id("a"), Worker { available: false, ..worker() });
-        group.up(&id("b"), Worker { available: false, ..worker() });
-        group.rebalance(at);
+    set.entry(|table, at| {
+        table.put_worker(&id("a"), Worker { available: false, ..worker() });
+        table.put_worker(&id("b"), Worker { available: false, ..worker() });
+        table.rebalance(at);
     });
-    let counts = set.group.counts();
+    let counts = set.table.counts();
     assert_eq!((counts.pending, counts.assigned, counts.available_workers), (0, 2, 0));
 }
 
@@ -259,32 +259,32 @@ fn without_available_workers_handovers_are_cancelled() {
 fn an_operator_can_take_a_shard_from_a_worker() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    let released = set.entry(|group, at| group.release(at, None, &moving, Revision(1)));
+    let released = set.entry(|table, at| table.release(at, None, &moving, Revision(1)));
     assert_eq!(released, Ok(()));
     assert_eq!(set.record(&moving), held("b", 3, None));
-    let unknown = set.entry(|group, at| group.release(at, None, &shard("pay/9"), Revision(1)));
+    let unknown = set.entry(|table, at| table.release(at, None, &shard("pay/9"), Revision(1)));
     assert_eq!(unknown, Err(Shard::default()));
 }
 
 #[test]
 fn a_worker_with_weight_0_counts_as_weight_1() {
     let mut set = Set::with_a_pending_move();
-    set.entry(|group, at| {
-        group.up(&id("b"), Worker { weight: 0, ..worker() });
-        group.rebalance(at);
+    set.entry(|table, at| {
+        table.put_worker(&id("b"), Worker { weight: 0, ..worker() });
+        table.rebalance(at);
     });
-    assert_eq!(set.group.load(&id("b")), 1);
+    assert_eq!(set.table.load(&id("b")), 1);
 }
 
 #[test]
 fn workers_that_cost_the_fewest_moves_are_stopped_first() {
     let mut set = Set::with_a_pending_move();
-    set.entry(|group, at| {
-        group.add(&shard("pay/3"));
-        group.rebalance(at);
-        group.up(&id("c"), Worker { available: false, ..worker() });
-        group.up(&id("d"), worker());
+    set.entry(|table, at| {
+        table.add(&shard("pay/3"));
+        table.rebalance(at);
+        table.put_worker(&id("c"), Worker { available: false, ..worker() });
+        table.put_worker(&id("d"), worker());
     });
-    assert_eq!(set.group.victims(3), [id("c"), id("d"), id("b")]);
-    assert_eq!(set.group.victims(9).len(), 4);
+    assert_eq!(set.table.victims(3), [id("c"), id("d"), id("b")]);
+    assert_eq!(set.table.victims(9).len(), 4);
 }

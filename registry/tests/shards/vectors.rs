@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Group, Shard, Worker};
+use roster_registry::shards::{Shard, ShardTable, Worker};
 use serde::Deserialize;
 
 use crate::input::{Input, Member, plan, standbys};
@@ -85,7 +85,7 @@ fn plans_and_standbys_match_the_vectors() {
     }
 }
 
-fn apply_op(group: &mut Group, at: Revision, op: &serde_json::Value) {
+fn apply_op(table: &mut ShardTable, at: Revision, op: &serde_json::Value) {
     let text = |n: usize| op[n].as_str().expect("a text");
     let worker = |n| text(n).parse::<InstanceId>().expect("a worker");
     let shard = |n| text(n).parse::<ShardId>().expect("a shard");
@@ -93,16 +93,16 @@ fn apply_op(group: &mut Group, at: Revision, op: &serde_json::Value) {
     match text(0) {
         "up" => {
             let weight = u16::try_from(number(2)).expect("a weight");
-            group.up(&worker(1), Worker { weight, zone: text(3).into(), available: true });
+            table.put_worker(&worker(1), Worker { weight, zone: text(3).into(), available: true });
         }
-        "down" => group.down(at, &worker(1)),
-        "add" => group.add(&shard(1)),
-        "del" => group.del(&shard(1)),
+        "down" => table.remove_worker(at, &worker(1)),
+        "add" => table.add(&shard(1)),
+        "del" => table.delete(&shard(1)),
         "release" => {
-            let _ = group.release(at, Some(&worker(1)), &shard(2), Revision(number(3)));
+            let _ = table.release(at, Some(&worker(1)), &shard(2), Revision(number(3)));
         }
         "rebalance" => {
-            group.rebalance(at);
+            table.rebalance(at);
         }
         other => panic!("there is no operation {other:?}"),
     }
@@ -113,23 +113,23 @@ fn groups_match_the_vectors_at_each_step() {
     let vectors = vectors();
     assert!(!vectors.groups.is_empty());
     for (n, vector) in vectors.groups.into_iter().enumerate() {
-        let mut group = Group::new(vector.seed, vector.copies);
+        let mut table = ShardTable::new(vector.seed, vector.copies);
         for step in vector.steps {
             let at = step.index;
             for op in &step.ops {
-                apply_op(&mut group, at, op);
+                apply_op(&mut table, at, op);
             }
-            group.finish(at);
-            assert_eq!(group.epoch(), step.epoch, "epoch of group {n} at {at}");
-            assert_eq!(records(&group), step.shards, "records of group {n} at {at}");
-            assert_eq!(group.verify(), Ok(()), "group {n} at {at}");
+            table.finish(at);
+            assert_eq!(table.epoch(), step.epoch, "epoch of group {n} at {at}");
+            assert_eq!(records(&table), step.shards, "records of group {n} at {at}");
+            assert_eq!(table.verify(), Ok(()), "group {n} at {at}");
         }
     }
 }
 
-fn records(group: &Group) -> BTreeMap<ShardId, Record> {
+fn records(table: &ShardTable) -> BTreeMap<ShardId, Record> {
     let record = |shard: &Shard| {
         (shard.holder.clone(), shard.fencing_token, shard.next.clone(), shard.deleted)
     };
-    group.shards().map(|(id, shard)| (id.clone(), record(shard))).collect()
+    table.shards().map(|(id, shard)| (id.clone(), record(shard))).collect()
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Group, Worker};
+use roster_registry::shards::{ShardTable, Worker};
 
 use crate::acts::{Op, decision, some_worker, up, worker};
 
@@ -61,19 +61,19 @@ struct Message {
 
 #[derive(Default)]
 struct World {
-    group: Group,
+    table: ShardTable,
     /// The state after each log entry.
-    versions: Vec<Group>,
+    versions: Vec<ShardTable>,
     running: BTreeMap<InstanceId, Process>,
     under_way: Vec<Message>,
 }
 
 impl World {
-    fn entry(&mut self, change: impl FnOnce(&mut Group, Revision)) {
+    fn entry(&mut self, change: impl FnOnce(&mut ShardTable, Revision)) {
         let at = Revision(self.versions.len() as u64 + 1);
-        change(&mut self.group, at);
-        self.group.finish(at);
-        self.versions.push(self.group.clone());
+        change(&mut self.table, at);
+        self.table.finish(at);
+        self.versions.push(self.table.clone());
     }
 
     fn happens(&mut self, act: Act) {
@@ -83,10 +83,10 @@ impl World {
                 self.running.remove(&id);
             }
             Act::Declare(id) if !self.running.contains_key(&id) => {
-                self.entry(|group, at| group.down(at, &id));
+                self.entry(|table, at| table.remove_worker(at, &id));
             }
             Act::Declare(_) => {}
-            Act::Decide(op) => self.entry(|group, at| op.apply_op(group, at)),
+            Act::Decide(op) => self.entry(|table, at| op.apply_op(table, at)),
             Act::Learn(id, lag) => self.learn(&id, lag),
             Act::Deliver(n, again) => self.deliver(n, again),
         }
@@ -94,8 +94,8 @@ impl World {
 
     /// Starts a worker. The id of a stopped one can only be used after the cluster removed it.
     fn start(&mut self, id: InstanceId, worker: Worker) {
-        if self.running.contains_key(&id) == self.group.worker(&id).is_some() {
-            self.entry(|group, _| group.up(&id, worker));
+        if self.running.contains_key(&id) == self.table.worker(&id).is_some() {
+            self.entry(|table, _| table.put_worker(&id, worker));
             let seen = self.versions.len() - 1;
             self.running.entry(id).or_insert(Process {
                 seen,
@@ -119,9 +119,9 @@ impl World {
             return;
         }
         let message = self.under_way.remove(n % self.under_way.len());
-        self.entry(|group, at| {
+        self.entry(|table, at| {
             for (shard, fencing_token) in &message.let_go {
-                let _ = group.release(at, Some(&message.from), shard, *fencing_token);
+                let _ = table.release(at, Some(&message.from), shard, *fencing_token);
             }
         });
         if again {
@@ -137,7 +137,7 @@ impl World {
             for (shard, fencing_token) in &process.acting {
                 let other = acting.insert(shard, id);
                 prop_assert_eq!(other, None, "{} and another act on {}", id, shard);
-                let record = self.group.shard(shard);
+                let record = self.table.shard(shard);
                 let holds = record.is_some_and(|r| {
                     r.holder.as_ref() == Some(id) && r.fencing_token == *fencing_token
                 });
@@ -150,7 +150,7 @@ impl World {
 
 impl Process {
     /// Applies a version of the state to a worker, and returns the shards that it releases.
-    fn follow(&mut self, id: &InstanceId, version: &Group) -> Vec<(ShardId, Revision)> {
+    fn follow(&mut self, id: &InstanceId, version: &ShardTable) -> Vec<(ShardId, Revision)> {
         let mut acting = BTreeMap::new();
         let mut let_go = Vec::new();
         for shard in version.of_worker(id) {
@@ -188,11 +188,11 @@ proptest! {
             world.happens(act);
         }
         deliver_everything(&mut world);
-        let available = world.group.workers().any(|(_, worker)| worker.available);
+        let available = world.table.workers().any(|(_, worker)| worker.available);
         if available {
             let acted: BTreeSet<&ShardId> =
                 world.running.values().flat_map(|process| process.acting.keys()).collect();
-            prop_assert!(acted.into_iter().eq(all_shards(&world.group)));
+            prop_assert!(acted.into_iter().eq(all_shards(&world.table)));
         }
     }
 }
@@ -213,6 +213,6 @@ fn deliver_everything(world: &mut World) {
     }
 }
 
-fn all_shards(group: &Group) -> BTreeSet<&ShardId> {
-    group.shards().map(|(id, _)| id).collect()
+fn all_shards(table: &ShardTable) -> BTreeSet<&ShardId> {
+    table.shards().map(|(id, _)| id).collect()
 }

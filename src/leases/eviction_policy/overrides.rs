@@ -26,7 +26,7 @@ impl EvictionPolicy {
         own.or_else(|| self.overrides.get(&Scope::All)).copied()
     }
 
-    pub(super) fn is_released(&self, scope: &Scope) -> bool {
+    pub(super) fn is_eviction_allowed(&self, scope: &Scope) -> bool {
         let override_mode = match scope {
             Scope::All | Scope::Node(_) => self.override_mode(None),
             Scope::App(app) => self.override_mode(Some(app)),
@@ -37,8 +37,8 @@ impl EvictionPolicy {
     /// Returns the number of expired instances whose eviction an operator allowed. They do not
     /// count as a loss of the whole registry.
     pub(super) fn expired_and_allowed(&self) -> u64 {
-        let released = self.overrides.iter().filter(|(_, mode)| **mode == EvictionMode::Allow);
-        let tallies = released.filter_map(|(scope, _)| self.losses(scope.app()?));
+        let allowed = self.overrides.iter().filter(|(_, mode)| **mode == EvictionMode::Allow);
+        let tallies = allowed.filter_map(|(scope, _)| self.losses(scope.app()?));
         tallies.map(|losses| losses.overdue).sum()
     }
 }

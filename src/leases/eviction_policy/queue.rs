@@ -49,18 +49,18 @@ impl EvictionQueue {
         }
     }
 
-    /// Examines up to `limit` groups, starting at a random one. Returns those for which `may_go` is
-    /// true, in random order.
+    /// Examines up to `limit` groups, starting at a random one. Returns those for which `may_evict`
+    /// is true, in random order.
     pub fn random_groups(
         &self,
         rng: &mut Rng,
         limit: usize,
-        may_go: impl Fn(&Group) -> bool,
+        may_evict: impl Fn(&Group) -> bool,
     ) -> Vec<Group> {
         let groups = || self.queues.keys();
         let start = rng.usize(..=groups().len());
         let looked_at = groups().skip(start).chain(groups().take(start)).take(limit);
-        let mut groups: Vec<_> = looked_at.filter(|group| may_go(group)).cloned().collect();
+        let mut groups: Vec<_> = looked_at.filter(|group| may_evict(group)).cloned().collect();
         rng.shuffle(&mut groups);
         groups
     }

@@ -32,7 +32,7 @@ impl Bucket {
     }
 
     /// Skips the time until `now` without adding tokens.
-    pub fn wait(&mut self, now: u64) {
+    pub fn skip_refill(&mut self, now: u64) {
         self.at = now.max(self.at);
     }
 

@@ -19,10 +19,10 @@ struct World {
     step: u64,
     live: BTreeMap<AppName, u64>,
     /// Expired sessions that were neither renewed nor evicted.
-    missing: BTreeMap<SessionId, ExpiredSession>,
+    expired: BTreeMap<SessionId, ExpiredSession>,
     down: BTreeMap<NodeId, u64>,
     /// Evicted sessions with their times.
-    went: Vec<(u64, ExpiredSession)>,
+    evicted: Vec<(u64, ExpiredSession)>,
     turns: Vec<(u64, Transition)>,
     marked: BTreeSet<SessionId>,
     last_session: u64,
@@ -58,9 +58,9 @@ impl World {
             now: 0,
             step: TICK,
             live: apps.iter().map(|(name, count)| (app(name), *count)).collect(),
-            missing: BTreeMap::new(),
+            expired: BTreeMap::new(),
             down: BTreeMap::new(),
-            went: Vec::new(),
+            evicted: Vec::new(),
             turns: Vec::new(),
             marked: BTreeSet::new(),
             last_session: 0,
@@ -82,29 +82,29 @@ impl World {
         let heard = self.now.saturating_sub(TTL);
         let touched = Revision(session.0);
         let by = via.map_or(LastSignOfLife::NoneYet, LastSignOfLife::Node);
-        let missing = ExpiredSession { session, touched, ttl_ms: TTL, heard, by, instances_by_app };
-        self.missing.insert(session, missing.clone());
-        assert!(self.self_preservation.take(missing, self.now));
+        let expired = ExpiredSession { session, touched, ttl_ms: TTL, heard, by, instances_by_app };
+        self.expired.insert(session, expired.clone());
+        assert!(self.self_preservation.add_expired(expired, self.now));
     }
 
     fn tick(&mut self) {
         self.now += self.step;
-        self.self_preservation.reach(&self.down, self.now);
-        let turns = self.self_preservation.judge(&self.live, self.now);
+        self.self_preservation.set_unreachable(&self.down, self.now);
+        let turns = self.self_preservation.update_scopes(&self.live, self.now);
         self.turns.extend(turns.into_iter().map(|turn| (self.now, turn)));
-        for session in self.self_preservation.release(&mut self.rng, self.now) {
-            let gone = self.missing.remove(&session).expect("an evicted session was expired");
+        for session in self.self_preservation.choose_evictions(&mut self.rng, self.now) {
+            let gone = self.expired.remove(&session).expect("an evicted session was expired");
             for (app, count) in &gone.instances_by_app {
                 *self.live.get_mut(app).expect("an app") -= count;
             }
-            self.self_preservation.gone(session);
+            self.self_preservation.on_ended(session);
             self.marked.remove(&session);
-            self.went.push((self.now, gone));
+            self.evicted.push((self.now, gone));
         }
         for mark in self.marks() {
             assert_ne!(self.marked.contains(&mark.session), mark.suspect, "marked twice");
             if mark.suspect {
-                assert!(self.missing.contains_key(&mark.session), "marked, but not expired");
+                assert!(self.expired.contains_key(&mark.session), "marked, but not expired");
                 self.marked.insert(mark.session);
             } else {
                 self.marked.remove(&mark.session);
@@ -116,7 +116,7 @@ impl World {
     fn marks(&mut self) -> Vec<SuspectChange> {
         let known =
             |session: SessionId| Some((Revision(session.0), self.marked.contains(&session)));
-        self.self_preservation.marks(1_000, known)
+        self.self_preservation.suspect_changes(1_000, known)
     }
 
     fn pass(&mut self, ms: u64) {
@@ -125,14 +125,14 @@ impl World {
 
     /// Renews all expired sessions of an app.
     fn recover(&mut self, name: &str) {
-        let is_of = |missing: &ExpiredSession| {
-            missing.instances_by_app.iter().any(|(of, _)| *of == app(name))
+        let is_of = |expired: &ExpiredSession| {
+            expired.instances_by_app.iter().any(|(of, _)| *of == app(name))
         };
-        for (session, missing) in std::mem::take(&mut self.missing) {
-            if is_of(&missing) {
-                self.self_preservation.heard(session);
+        for (session, expired) in std::mem::take(&mut self.expired) {
+            if is_of(&expired) {
+                self.self_preservation.on_renewed(session);
             } else {
-                self.missing.insert(session, missing);
+                self.expired.insert(session, expired);
             }
         }
     }
@@ -140,7 +140,7 @@ impl World {
     fn gone_of(&self, name: &str) -> usize {
         let of =
             |gone: &ExpiredSession| gone.instances_by_app.iter().any(|(of, _)| *of == app(name));
-        self.went.iter().filter(|(_, gone)| of(gone)).count()
+        self.evicted.iter().filter(|(_, gone)| of(gone)).count()
     }
 
     fn preserved_scopes(&self) -> Vec<Scope> {
@@ -155,7 +155,7 @@ impl World {
         self.turns.iter().filter_map(reason).collect()
     }
 
-    fn say(&mut self, overrides: &[(Option<&str>, EvictionMode)]) {
+    fn set_overrides(&mut self, overrides: &[(Option<&str>, EvictionMode)]) {
         self.self_preservation
             .set_overrides(overrides.iter().map(|(name, mode)| (about(*name), *mode)).collect());
     }
@@ -167,7 +167,7 @@ fn small_losses_are_evicted_at_once_whatever_their_share() {
     world.stop("pay", 10);
     world.stop("search", 10);
     world.pass(100);
-    assert_eq!(world.went.len(), 20);
+    assert_eq!(world.evicted.len(), 20);
     assert_eq!(world.preserved_scopes(), []);
 }
 
@@ -177,7 +177,7 @@ fn the_loss_of_most_of_an_app_is_evicted_slowly_and_self_preservation_ends_by_it
     world.stop("pay", 90);
     world.pass(100);
     assert_eq!(world.preserved_scopes(), [Scope::App(app("pay"))]);
-    assert_eq!(world.went.len(), 0);
+    assert_eq!(world.evicted.len(), 0);
     assert_eq!(world.marked.len(), 90, "all are suspect");
     world.pass(MINUTE);
     assert!((5..=7).contains(&world.gone_of("pay")), "{}", world.gone_of("pay"));
@@ -193,10 +193,10 @@ fn renewed_sessions_are_no_longer_suspect_and_self_preservation_ends() {
     let mut world = World::new(&[("pay", 100)]);
     world.stop("pay", 100);
     world.pass(1_000);
-    let lost = world.went.len();
+    let lost = world.evicted.len();
     world.recover("pay");
     world.pass(3 * MINUTE);
-    assert_eq!(world.went.len(), lost, "a renewed session was evicted");
+    assert_eq!(world.evicted.len(), lost, "a renewed session was evicted");
     assert!(world.marked.is_empty());
     assert_eq!(world.preserved_scopes(), []);
     assert!(world.reasons().contains(&SelfPreservationEnd::Recovered));
@@ -209,7 +209,7 @@ fn evictions_within_the_window_count_and_deregistrations_do_not() {
         world.stop("pay", 5);
         world.pass(5_000);
     }
-    assert_eq!(world.went.len(), 50, "half is not more than half");
+    assert_eq!(world.evicted.len(), 50, "half is not more than half");
     world.stop("pay", 5);
     world.pass(100);
     assert_eq!(world.preserved_scopes(), [Scope::App(app("pay"))]);
@@ -218,7 +218,7 @@ fn evictions_within_the_window_count_and_deregistrations_do_not() {
     *leaving.live.get_mut(&app("pay")).expect("an app") = 30;
     leaving.stop("pay", 12);
     leaving.pass(100);
-    assert_eq!(leaving.went.len(), 12, "70 left by themselves");
+    assert_eq!(leaving.evicted.len(), 12, "70 left by themselves");
 }
 
 #[test]
@@ -253,7 +253,11 @@ fn a_small_loss_in_each_of_many_apps_is_a_mass_loss_too() {
     world.pass(1_000);
     assert_eq!(world.preserved_scopes(), [Scope::All]);
     let min_instances = world.self_preservation.settings.min_instances_of_all() as usize;
-    assert!((min_instances..min_instances + 3).contains(&world.went.len()), "{}", world.went.len());
+    assert!(
+        (min_instances..min_instances + 3).contains(&world.evicted.len()),
+        "{}",
+        world.evicted.len()
+    );
 }
 
 #[test]
@@ -269,10 +273,14 @@ fn sessions_of_an_unreachable_node_are_kept_until_one_ttl_after_its_return() {
     world.stop_by("pay", 199, Some(2));
     world.stop_by("pay", 1, Some(3));
     world.pass(1_000);
-    assert_eq!(world.went.len(), 1, "only the session of the other node");
+    assert_eq!(world.evicted.len(), 1, "only the session of the other node");
     world.down.clear();
     world.pass(TTL - 1_000);
-    assert!(world.went.len() <= 6, "only at the slow rate, but {} were evicted", world.went.len());
+    assert!(
+        world.evicted.len() <= 6,
+        "only at the slow rate, but {} were evicted",
+        world.evicted.len()
+    );
     world.recover("pay");
     world.pass(1_000);
     assert_eq!(world.preserved_scopes(), []);
@@ -288,7 +296,7 @@ fn sessions_that_do_not_return_with_their_node_are_evicted() {
     world.pass(1_000);
     world.down.clear();
     world.pass(TTL + 2_000);
-    assert_eq!(world.went.len(), 200);
+    assert_eq!(world.evicted.len(), 200);
 }
 
 #[test]
@@ -298,7 +306,7 @@ fn a_few_services_that_die_with_their_node_are_evicted_at_once() {
     world.tick();
     world.stop_by("pay", 5, Some(2));
     world.pass(100);
-    assert_eq!(world.went.len(), 5);
+    assert_eq!(world.evicted.len(), 5);
 }
 
 #[test]
@@ -309,8 +317,8 @@ fn a_new_leader_attributes_missing_heartbeats_to_the_unreachable_node() {
     world.stop_by("pay", 500, None);
     world.pass(10_000);
     assert_eq!(world.preserved_scopes(), [Scope::Node(1)]);
-    assert!(world.went.len() <= 6, "{} were evicted", world.went.len());
-    assert_eq!(world.marked.len() + world.went.len(), 500);
+    assert!(world.evicted.len() <= 6, "{} were evicted", world.evicted.len());
+    assert_eq!(world.marked.len() + world.evicted.len(), 500);
 }
 
 #[test]
@@ -318,7 +326,7 @@ fn an_override_allows_evictions_at_the_ordinary_rate() {
     let mut world = World::new(&[("pay", 1_000), ("search", 10_000)]);
     world.stop("pay", 900);
     world.pass(1_000);
-    world.say(&[(Some("pay"), EvictionMode::Allow)]);
+    world.set_overrides(&[(Some("pay"), EvictionMode::Allow)]);
     world.pass(1_000);
     assert_eq!(world.gone_of("pay"), 900);
     assert!(world.reasons().contains(&SelfPreservationEnd::Released));
@@ -327,16 +335,16 @@ fn an_override_allows_evictions_at_the_ordinary_rate() {
 #[test]
 fn an_override_suspends_evictions_and_an_apps_own_override_comes_first() {
     let mut world = World::new(&[("pay", 1_000), ("search", 1_000)]);
-    world.say(&[(None, EvictionMode::Suspend), (Some("search"), EvictionMode::Allow)]);
+    world.set_overrides(&[(None, EvictionMode::Suspend), (Some("search"), EvictionMode::Allow)]);
     world.stop("pay", 3);
     world.stop("search", 3);
     world.pass(20 * MINUTE);
     assert_eq!((world.gone_of("pay"), world.gone_of("search")), (0, 3));
     assert_eq!(world.marked.len(), 3, "suspended sessions are suspect");
-    world.say(&[(None, EvictionMode::Allow), (Some("pay"), EvictionMode::Suspend)]);
+    world.set_overrides(&[(None, EvictionMode::Allow), (Some("pay"), EvictionMode::Suspend)]);
     world.pass(1_000);
     assert_eq!(world.gone_of("pay"), 0);
-    world.say(&[]);
+    world.set_overrides(&[]);
     world.tick();
     assert_eq!(world.gone_of("pay"), 3);
 }
@@ -366,17 +374,17 @@ fn a_session_with_most_of_an_app_is_evicted_last() {
     let mut world = World::new(&[("pay", 1_000), ("other", 100_000)]);
     world.stop_session(vec![(app("pay"), 900)], Some(1));
     world.pass(14 * MINUTE);
-    assert_eq!(world.went.len(), 0);
+    assert_eq!(world.evicted.len(), 0);
     world.pass(2 * MINUTE);
-    assert_eq!(world.went.len(), 1);
+    assert_eq!(world.evicted.len(), 1);
 }
 
 #[test]
 fn a_new_leader_continues_self_preservation_and_keeps_the_suspects() {
     let mut world = World::new(&[("pay", 1_000), ("other", 10_000)]);
     let pay = Scope::App(app("pay"));
-    world.self_preservation.resume(pay.clone(), Loss { missing: 700, peak: 900, of: 1_000 }, 0);
-    let missing = |session| ExpiredSession {
+    world.self_preservation.resume(pay.clone(), Loss { expired: 700, peak: 900, total: 1_000 }, 0);
+    let expired = |session| ExpiredSession {
         session: SessionId(session),
         touched: Revision(session),
         ttl_ms: TTL,
@@ -384,31 +392,32 @@ fn a_new_leader_continues_self_preservation_and_keeps_the_suspects() {
         by: LastSignOfLife::NoneYet,
         instances_by_app: vec![(app("pay"), 1)],
     };
-    (1..=700).for_each(|session| world.self_preservation.expect(missing(session), 0));
+    (1..=700)
+        .for_each(|session| world.self_preservation.add_inherited_suspect(expired(session), 0));
     world.pass(TTL);
-    assert_eq!(world.went.len(), 0, "evicted before this leader found it expired");
+    assert_eq!(world.evicted.len(), 0, "evicted before this leader found it expired");
     assert_eq!(world.preserved_scopes(), std::slice::from_ref(&pay));
     // The old leader is down, but that is not why these sessions expired.
     world.down.insert(1, 700);
     world.tick();
     for session in 1..=700 {
-        world.missing.insert(SessionId(session), missing(session));
+        world.expired.insert(SessionId(session), expired(session));
         world.marked.insert(SessionId(session));
-        assert!(world.self_preservation.take(missing(session), world.now));
+        assert!(world.self_preservation.add_expired(expired(session), world.now));
     }
     world.pass(MINUTE);
     assert_eq!(world.preserved_scopes(), [pay]);
-    assert!((50..=80).contains(&world.went.len()), "{} were evicted", world.went.len());
+    assert!((50..=80).contains(&world.evicted.len()), "{} were evicted", world.evicted.len());
 }
 
 #[test]
 fn evictions_that_were_not_proposed_are_no_loss() {
     let mut world = World::new(&[("pay", 100)]);
     world.stop("pay", 10);
-    world.self_preservation.judge(&world.live, 100);
-    let released = world.self_preservation.release(&mut world.rng, 100);
-    assert_eq!(released.len(), 10);
-    released.into_iter().for_each(|session| world.self_preservation.not_proposed(session));
+    world.self_preservation.update_scopes(&world.live, 100);
+    let chosen = world.self_preservation.choose_evictions(&mut world.rng, 100);
+    assert_eq!(chosen.len(), 10);
+    chosen.into_iter().for_each(|session| world.self_preservation.on_not_proposed(session));
     assert_eq!(world.self_preservation.of_all.lost(), 0);
     assert!(world.self_preservation.under_way.is_empty());
 }
@@ -424,11 +433,13 @@ fn evictions_that_were_not_proposed_do_not_raise_the_rate() {
     let mut not_proposed = 0;
     for _ in 0..3_000 {
         world.now += TICK;
-        world.self_preservation.judge(&world.live, world.now);
-        for session in world.self_preservation.release(&mut world.rng, world.now) {
+        world.self_preservation.update_scopes(&world.live, world.now);
+        for session in world.self_preservation.choose_evictions(&mut world.rng, world.now) {
             not_proposed += 1;
-            world.self_preservation.not_proposed(session);
-            assert!(world.self_preservation.take(world.missing[&session].clone(), world.now));
+            world.self_preservation.on_not_proposed(session);
+            assert!(
+                world.self_preservation.add_expired(world.expired[&session].clone(), world.now)
+            );
         }
     }
     assert!(not_proposed > 1_000, "only {not_proposed} were chosen");
@@ -442,19 +453,19 @@ fn a_pause_of_evictions_does_not_end_in_a_burst() {
     let mut world = World::new(&[("pay", 1_000)]);
     world.stop("pay", 900);
     world.pass(1_000);
-    let before = world.went.len();
+    let before = world.evicted.len();
     for _ in 0..10 * MINUTE / TICK {
         world.now += TICK;
-        world.self_preservation.judge(&world.live, world.now);
-        world.self_preservation.wait(world.now);
+        world.self_preservation.update_scopes(&world.live, world.now);
+        world.self_preservation.skip_refill(world.now);
     }
     world.pass(MINUTE);
-    let in_a_minute = world.went.len() - before;
+    let in_a_minute = world.evicted.len() - before;
     assert!((55..=65).contains(&in_a_minute), "{in_a_minute} were evicted");
 }
 
 #[test]
-fn all_sessions_of_a_node_that_is_back_are_released_some_in_each_turn() {
+fn all_sessions_of_a_node_that_is_back_are_examined_some_in_each_turn() {
     let count = 3 * EXAMINED_PER_TURN as u64 + 1;
     let mut world = World::new(&[("pay", 100 * count)]);
     world.down.insert(2, count);
@@ -464,12 +475,12 @@ fn all_sessions_of_a_node_that_is_back_are_released_some_in_each_turn() {
     world.tick();
     assert_eq!(world.self_preservation.fault_ends.len(), EXAMINED_PER_TURN);
     world.pass(4 * TICK);
-    assert_eq!(world.self_preservation.fault_ends.len() + world.went.len(), count as usize);
+    assert_eq!(world.self_preservation.fault_ends.len() + world.evicted.len(), count as usize);
     world.pass(TTL - 10 * TICK);
-    assert!((world.went.len() as u64) < count / 10, "only at the slow rate");
+    assert!((world.evicted.len() as u64) < count / 10, "only at the slow rate");
     world.step = TICK;
     world.pass(1_000 + 10 * TICK);
-    assert_eq!(world.went.len() as u64, count);
+    assert_eq!(world.evicted.len() as u64, count);
 }
 
 #[test]
@@ -484,15 +495,15 @@ fn groups_that_no_rate_allows_to_evict_are_not_examined() {
         let self_preservation = &world.self_preservation;
         self_preservation
             .waiting
-            .random_groups(&mut world.rng, 1_000, |group| self_preservation.may_go(group))
+            .random_groups(&mut world.rng, 1_000, |group| self_preservation.may_evict(group))
             .len()
     };
     assert_eq!(groups(&mut world), 0);
-    world.say(&[(Some("app-1"), EvictionMode::Allow)]);
+    world.set_overrides(&[(Some("app-1"), EvictionMode::Allow)]);
     assert_eq!(groups(&mut world), 100);
-    let before = world.went.len();
+    let before = world.evicted.len();
     world.tick();
-    assert!(world.went.len() >= before + 19, "allowed evictions wait for no rate");
+    assert!(world.evicted.len() >= before + 19, "allowed evictions wait for no rate");
 }
 
 #[test]
@@ -501,13 +512,13 @@ fn a_session_that_expires_again_while_its_mark_is_removed_is_marked_again() {
     world.stop("pay", 100);
     assert_eq!(world.marks(), [], "no self-preservation yet");
     world.pass(1_000);
-    let (session, missing) = world.missing.first_key_value().expect("one is expired");
-    let (session, again) = (*session, missing.clone());
-    world.self_preservation.heard(session);
+    let (session, expired) = world.expired.first_key_value().expect("one is expired");
+    let (session, again) = (*session, expired.clone());
+    world.self_preservation.on_renewed(session);
     let taken_off = world.marks();
     assert!(taken_off.iter().all(|mark| mark.session == session && !mark.suspect));
     assert_eq!(taken_off.len(), 1);
-    assert!(world.self_preservation.take(again, world.now));
+    assert!(world.self_preservation.add_expired(again, world.now));
     // Simulates that the removal of the suspect mark is applied now.
     world.marked.remove(&session);
     let marks = world.marks();
@@ -519,12 +530,12 @@ fn a_mark_that_was_lost_or_left_behind_is_corrected_once_it_is_checked() {
     let mut world = World::new(&[("pay", 100)]);
     world.stop("pay", 100);
     world.pass(1_000);
-    let session = *world.missing.first_key_value().expect("one is expired").0;
+    let session = *world.expired.first_key_value().expect("one is expired").0;
     let nobody = SessionId(0);
     world.marked.remove(&session);
     world.marked.insert(nobody);
     assert_eq!(world.marks(), []);
-    world.self_preservation.check_marks([session, nobody]);
+    world.self_preservation.recheck_suspects([session, nobody]);
     let marks: Vec<_> = world.marks().iter().map(|mark| (mark.session, mark.suspect)).collect();
     assert_eq!(marks, [(nobody, false), (session, true)]);
 }
@@ -575,14 +586,14 @@ impl Any {
         match act {
             Act::Stop { app: at, count, via } => {
                 let (name, _) = APPS[at];
-                let left = world.live[&app(name)] - missing_of(world, &app(name));
+                let left = world.live[&app(name)] - expired_of(world, &app(name));
                 world.stop_by(name, count.min(left), via);
             }
             Act::StopLarge { apps, count } => {
                 let apps: BTreeSet<_> = apps.into_iter().map(|at| app(APPS[at].0)).collect();
                 let instances_by_app: Vec<_> = apps
                     .into_iter()
-                    .filter(|app| world.live[app] - missing_of(world, app) >= count)
+                    .filter(|app| world.live[app] - expired_of(world, app) >= count)
                     .map(|app| (app, count))
                     .collect();
                 world.stop_session(instances_by_app, Some(1));
@@ -607,9 +618,9 @@ impl Any {
     }
 
     fn tick(&mut self) {
-        let before = self.world.went.len();
+        let before = self.world.evicted.len();
         self.world.tick();
-        for (_, gone) in &self.world.went[before..] {
+        for (_, gone) in &self.world.evicted[before..] {
             for app in gone.apps() {
                 let override_mode =
                     app.and_then(|app| self.overrides.get(&Scope::App(app.clone())));
@@ -617,24 +628,24 @@ impl Any {
                 assert_ne!(override_mode, Some(&EvictionMode::Suspend), "an operator holds it");
             }
         }
-        let held: Vec<_> = self.world.self_preservation.held_after(None).collect();
-        let missing: Vec<_> = self.world.missing.keys().copied().collect();
-        assert_eq!(held, missing, "an expired session either waits or is evicted");
+        let pending: Vec<_> = self.world.self_preservation.pending_after(None).collect();
+        let expired: Vec<_> = self.world.expired.keys().copied().collect();
+        assert_eq!(pending, expired, "an expired session either waits or is evicted");
     }
 
     /// Checks that the evictions within each second do not exceed the ordinary rate by more than
     /// one session. That much excess is allowed because all instances of a session are evicted
     /// together.
     fn went_at_the_ordinary_rate(&self) {
-        let went = &self.world.went;
-        let heaviest = went.iter().map(|(_, gone)| gone.weight()).max().unwrap_or(0);
+        let evicted = &self.world.evicted;
+        let heaviest = evicted.iter().map(|(_, gone)| gone.weight()).max().unwrap_or(0);
         let rate = self.world.self_preservation.settings.rate;
         let mut first = 0;
         let mut sum = 0;
-        for (at, gone) in went {
+        for (at, gone) in evicted {
             sum += gone.weight();
-            while went[first].0 + 1_000 < *at {
-                sum -= went[first].1.weight();
+            while evicted[first].0 + 1_000 < *at {
+                sum -= evicted[first].1.weight();
                 first += 1;
             }
             let most = rate * (1_000 + ORDINARY_BURST_MS + TICK) / 1_000 + heaviest;
@@ -643,16 +654,16 @@ impl Any {
     }
 }
 
-fn missing_of(world: &World, app: &AppName) -> u64 {
-    let of = |missing: &ExpiredSession| {
-        missing
+fn expired_of(world: &World, app: &AppName) -> u64 {
+    let of = |expired: &ExpiredSession| {
+        expired
             .instances_by_app
             .iter()
             .filter(|(of, _)| of == app)
             .map(|(_, count)| count)
             .sum::<u64>()
     };
-    world.missing.values().map(of).sum()
+    world.expired.values().map(of).sum()
 }
 
 proptest! {

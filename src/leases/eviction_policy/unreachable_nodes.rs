@@ -27,7 +27,7 @@ pub struct Fault {
 impl EvictionPolicy {
     /// Updates the unreachable members. `down` has, for each of them, the number of sessions that
     /// missed a heartbeat and sent their last one to this member, or have sent none to this leader.
-    pub fn reach(&mut self, down: &BTreeMap<NodeId, u64>, now: u64) {
+    pub fn set_unreachable(&mut self, down: &BTreeMap<NodeId, u64>, now: u64) {
         for (node, late) in down {
             let fault = self.faults.entry(*node).or_default();
             (fault.back, fault.late) = (None, *late);
@@ -53,8 +53,8 @@ impl EvictionPolicy {
     }
 
     /// Returns the unreachable member that may have kept a session's heartbeats from the leader.
-    pub(super) fn fault_in(&self, missing: &ExpiredSession, now: u64) -> Option<NodeId> {
-        let by = |node: NodeId| match missing.by {
+    pub(super) fn fault_in(&self, expired: &ExpiredSession, now: u64) -> Option<NodeId> {
+        let by = |node: NodeId| match expired.by {
             LastSignOfLife::Node(by) => by == node,
             LastSignOfLife::Registration => false,
             LastSignOfLife::NoneYet => true,
@@ -63,23 +63,24 @@ impl EvictionPolicy {
             by(node)
                 && fault
                     .back
-                    .is_none_or(|back| missing.heard <= back && now < back + missing.ttl_ms)
+                    .is_none_or(|back| expired.heard <= back && now < back + expired.ttl_ms)
         };
         self.faults.iter().find(|(node, fault)| may_be(**node, fault)).map(|(node, _)| *node)
     }
 
     /// Gives each expired session of a member that is reachable again one TTL to send a heartbeat,
-    /// counted from the member's return. [`Self::take`] does the same for sessions that expire
-    /// later.
+    /// counted from the member's return. [`Self::add_expired`] does the same for sessions that
+    /// expire later.
     fn schedule_fault_ends(&mut self) {
         use std::ops::Bound::{Excluded, Unbounded};
         for (node, after) in std::mem::take(&mut self.returned_nodes) {
             let Some(back) = self.faults.get(&node).and_then(|fault| fault.back) else { continue };
             let from = after.map_or(Unbounded, Excluded);
-            let mut piece = self.held.range((from, Unbounded)).take(EXAMINED_PER_TURN).peekable();
-            while let Some((session, held)) = piece.next() {
-                if held.fault_of == Some(node) {
-                    self.fault_ends.insert((back + held.missing.ttl_ms, *session));
+            let mut piece =
+                self.pending.range((from, Unbounded)).take(EXAMINED_PER_TURN).peekable();
+            while let Some((session, pending)) = piece.next() {
+                if pending.fault_of == Some(node) {
+                    self.fault_ends.insert((back + pending.expired.ttl_ms, *session));
                 }
                 if piece.peek().is_none() {
                     self.returned_nodes.insert(node, Some(*session));
@@ -97,15 +98,15 @@ impl EvictionPolicy {
             self.fault_ends.pop_first();
             // The entry may be outdated: the member may have failed again since, and even come back
             // a second time. So check its latest return.
-            let is_over = |held: &PendingEviction| {
-                let fault = held.fault_of.and_then(|node| self.faults.get(&node));
+            let is_over = |pending: &PendingEviction| {
+                let fault = pending.fault_of.and_then(|node| self.faults.get(&node));
                 let back = fault.and_then(|fault| fault.back);
-                back.is_some_and(|back| back + held.missing.ttl_ms <= now)
+                back.is_some_and(|back| back + pending.expired.ttl_ms <= now)
             };
-            if self.held.get(&session).is_some_and(is_over)
-                && let Some(held) = self.drop_held(session)
+            if self.pending.get(&session).is_some_and(is_over)
+                && let Some(pending) = self.remove_pending(session)
             {
-                self.hold(PendingEviction { fault_of: None, ..held });
+                self.add_pending(PendingEviction { fault_of: None, ..pending });
             }
         }
     }

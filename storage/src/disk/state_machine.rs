@@ -230,7 +230,7 @@ fn apply_entry(
         }
     };
     version.applied = Some(id);
-    version.catalog.passed(id.index);
+    version.catalog.mark_applied(id.index);
     Ok(outcome)
 }
 

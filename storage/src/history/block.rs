@@ -82,7 +82,7 @@ impl Builder {
     }
 
     /// Extends the covered range up to a revision, without changes.
-    pub fn pass(&mut self, upto: Revision) {
+    pub fn advance_to(&mut self, upto: Revision) {
         self.upto = self.upto.max(upto);
     }
 
@@ -187,7 +187,9 @@ impl Checked<'_> {
             let change = decode(&mut rest).map_err(|e| format!("a change cannot be read: {e}"))?;
             let revision = change.at.revision;
             if revision <= last || revision > self.upto {
-                return Err(format!("revision {revision} is out of place"));
+                return Err(format!(
+                    "revision {revision} is out of order or outside the block's range"
+                ));
             }
             last = revision;
             changes.push(Arc::new(change));
@@ -260,7 +262,7 @@ mod tests {
             encode(change, &mut encoded).expect("it is small");
             builder.push(change, &encoded);
         }
-        builder.pass(Revision(9));
+        builder.advance_to(Revision(9));
         builder.finish(&sizes)
     }
 

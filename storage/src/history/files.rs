@@ -51,7 +51,7 @@ struct Open {
     /// True if the file grew since the last sync.
     grew: bool,
     /// True once the directory entry of the file is synced.
-    named: bool,
+    dir_synced: bool,
 }
 
 impl Files {
@@ -74,7 +74,7 @@ impl Files {
                 let number = self.numbers.last().map_or(1, |newest| newest + 1);
                 let file = File::create_new(path(&self.folder, number))?;
                 self.numbers.push(number);
-                self.open.insert(Open { number, file, bytes: 0, grew: false, named: false })
+                self.open.insert(Open { number, file, bytes: 0, grew: false, dir_synced: false })
             }
         };
         open.file.write_all(bytes)?;
@@ -91,9 +91,9 @@ impl Files {
             open.file.sync_data()?;
             open.grew = false;
         }
-        if !open.named {
+        if !open.dir_synced {
             fsync_dir(&self.folder).map_err(io::Error::other)?;
-            open.named = true;
+            open.dir_synced = true;
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl Files {
     /// Returns whether all appended blocks are durable.
     #[cfg(test)]
     pub fn is_synced(&self) -> bool {
-        self.open.as_ref().is_none_or(|open| open.named && !open.grew)
+        self.open.as_ref().is_none_or(|open| open.dir_synced && !open.grew)
     }
 }
 

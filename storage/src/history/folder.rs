@@ -32,7 +32,7 @@ pub(super) struct Contents {
     pub store: Store,
     pub files: Files,
     pub rows: Vec<Row>,
-    pub names: Vec<(Revision, GapRecord)>,
+    pub gap_records: Vec<(Revision, GapRecord)>,
     /// The blocks whose index row is unreadable, each identified by its first revision. The next
     /// sync deletes them.
     pub lost: Vec<Revision>,
@@ -94,7 +94,7 @@ fn read(
     sizes: Sizes,
     notes: &mut Vec<String>,
 ) -> Result<Contents, StoreError> {
-    let (mut rows, mut names, mut lost) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());
     let mut unreadable = |what: &str, key: &[u8], why: &str| {
         notes.push(format!("{what} {key:02x?} of the history in {} {why}", folder.display()));
     };
@@ -112,12 +112,12 @@ fn read(
     }
     for (key, value) in store.all(&Key::all_gap_records())? {
         match GapRecord::read(&key, &value) {
-            Ok(name) => names.push(name),
+            Ok(record) => gap_records.push(record),
             Err(why) => unreadable("the gap at", &key, why),
         }
     }
     let files = Files::open(folder, sizes.file_bytes).map_err(|e| StoreError::Io(e.to_string()))?;
-    Ok(Contents { store, files, rows, names, lost })
+    Ok(Contents { store, files, rows, gap_records, lost })
 }
 
 fn first_of(key: &[u8]) -> Option<Revision> {

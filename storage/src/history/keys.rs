@@ -31,7 +31,7 @@ pub(super) const FORMAT: u8 = 1;
 /// The first bytes of keys. Never change them.
 mod kind {
     pub const PART: u8 = b'B';
-    pub const NAME: u8 = b'G';
+    pub const GAP_RECORD: u8 = b'G';
     pub const ROW: u8 = b'R';
 }
 
@@ -48,7 +48,7 @@ impl Key {
         let (kind, first) = match self {
             Self::Part { first, .. } => (kind::PART, first),
             Self::Row { first } => (kind::ROW, first),
-            Self::GapRecord { first } => (kind::NAME, first),
+            Self::GapRecord { first } => (kind::GAP_RECORD, first),
         };
         let mut bytes = vec![kind];
         bytes.extend(first.0.to_be_bytes());
@@ -68,7 +68,7 @@ impl Key {
                 Some(Self::Part { first, part: u32::from_be_bytes(rest.try_into().ok()?) })
             }
             (kind::ROW, []) => Some(Self::Row { first }),
-            (kind::NAME, []) => Some(Self::GapRecord { first }),
+            (kind::GAP_RECORD, []) => Some(Self::GapRecord { first }),
             (_unknown, _) => None,
         }
     }
@@ -85,7 +85,7 @@ impl Key {
     }
 
     pub fn all_gap_records() -> [u8; 1] {
-        [kind::NAME]
+        [kind::GAP_RECORD]
     }
 }
 
@@ -310,10 +310,10 @@ mod tests {
             \0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\
             \0\0\0\0\0\0\0\x05\0\0\0\x02\0\0\0\x06\0\0\0\x07";
         assert_eq!(row().value().split_last_chunk::<8>().expect("a sum").0, expected);
-        let name = GapRecord { upto: Revision(9), reason: GapReason::Damaged };
+        let record = GapRecord { upto: Revision(9), reason: GapReason::Damaged };
         let key = Key::GapRecord { first: Revision(8) }.bytes();
         assert_eq!(key, b"G\0\0\0\0\0\0\0\x08");
-        let value = name.value(&key);
+        let value = record.value(&key);
         assert_eq!(value.split_last_chunk::<8>().expect("a sum").0, b"\x01\0\0\0\0\0\0\0\x09\x03");
         assert_eq!(Mark::of(&AppName::new("pay").expect("a name")), Mark(0xda4c_b113));
         let lock = |kind| LockKey::new(kind, "pay".parse().expect("a name"));
@@ -325,8 +325,8 @@ mod tests {
     fn every_stored_reason_can_be_read_back() {
         for reason in GapReason::ALL {
             let key = Key::GapRecord { first: Revision(8) }.bytes();
-            let name = GapRecord { upto: Revision(9), reason };
-            assert_eq!(GapRecord::read(&key, &name.value(&key)), Ok((Revision(8), name)));
+            let record = GapRecord { upto: Revision(9), reason };
+            assert_eq!(GapRecord::read(&key, &record.value(&key)), Ok((Revision(8), record)));
         }
     }
 

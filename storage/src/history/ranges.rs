@@ -13,7 +13,7 @@ pub(super) struct Coverage {
     /// The metadata of the blocks, by the revision after which each begins. Blocks never overlap.
     rows: BTreeMap<Revision, Arc<Row>>,
     /// The reasons for gaps, by the first missing revision.
-    names: BTreeMap<Revision, GapRecord>,
+    gap_records: BTreeMap<Revision, GapRecord>,
     /// The size of all blocks.
     bytes: u64,
 }
@@ -51,20 +51,24 @@ impl Coverage {
     }
 
     /// Records the reason for a gap that begins at `first`.
-    pub fn name(&mut self, first: Revision, name: GapRecord) {
-        self.names.insert(first, name);
+    pub fn insert_gap_record(&mut self, first: Revision, record: GapRecord) {
+        self.gap_records.insert(first, record);
     }
 
     /// Removes the reasons for these gaps.
     pub fn remove_gap_records(&mut self, firsts: &[Revision]) {
         for first in firsts {
-            self.names.remove(first);
+            self.gap_records.remove(first);
         }
     }
 
     /// The first revisions of the gaps that end at `floor` or before.
     pub fn gap_records_before(&self, floor: Revision) -> Vec<Revision> {
-        self.names.iter().filter(|(_, name)| name.upto <= floor).map(|(first, _)| *first).collect()
+        self.gap_records
+            .iter()
+            .filter(|(_, record)| record.upto <= floor)
+            .map(|(first, _)| *first)
+            .collect()
     }
 
     /// Returns the row of the block that begins directly after revision `from`.
@@ -94,7 +98,7 @@ impl Coverage {
             Some(_) | None => match self.rows.range(revision..).next() {
                 Some((from, _)) => Lookup::Missing(self.gap(revision, *from)),
                 None => match self.gap_record_at(after(revision)) {
-                    Some(name) => Lookup::Missing(self.gap(revision, name.upto)),
+                    Some(record) => Lookup::Missing(self.gap(revision, record.upto)),
                     None => Lookup::End,
                 },
             },
@@ -137,7 +141,7 @@ impl Coverage {
             // The range lies after the newest block. If a recorded gap contains it, it is missing
             // for good; otherwise it may still be written.
             let never = self.gap_record_at(upto).filter(|_| self.end().is_some());
-            never.map_or(GapReason::NotYet, |name| name.reason)
+            never.map_or(GapReason::NotYet, |record| record.reason)
         } else {
             self.reason_within(after, upto)
         };
@@ -146,16 +150,16 @@ impl Coverage {
 
     /// The recorded gap that contains this revision.
     fn gap_record_at(&self, revision: Revision) -> Option<&GapRecord> {
-        let (_, name) = self.names.range(..=revision).next_back()?;
-        (name.upto >= revision).then_some(name)
+        let (_, record) = self.gap_records.range(..=revision).next_back()?;
+        (record.upto >= revision).then_some(record)
     }
 
     /// Returns the recorded reason for a gap between two blocks. If none was recorded, a block must
     /// have been lost, so the reason is damage.
     fn reason_within(&self, after: Revision, upto: Revision) -> GapReason {
-        let mut names = self.names.range(..=upto).rev();
-        let named = names.find(|(_, name)| name.upto > after);
-        named.map_or(GapReason::Damaged, |(_, name)| name.reason)
+        let mut gap_records = self.gap_records.range(..=upto).rev();
+        let found = gap_records.find(|(_, record)| record.upto > after);
+        found.map_or(GapReason::Damaged, |(_, record)| record.reason)
     }
 }
 
@@ -191,14 +195,20 @@ mod tests {
         assert_eq!(ranges, [(6, 12), (21, 30)]);
         let gap = |reason| Gap { after: Revision(12), upto: Revision(20), reason };
         assert_eq!(coverage.gaps(), [gap(GapReason::Damaged)]);
-        coverage.name(Revision(13), GapRecord { upto: Revision(20), reason: GapReason::Overflow });
+        coverage.insert_gap_record(
+            Revision(13),
+            GapRecord { upto: Revision(20), reason: GapReason::Overflow },
+        );
         assert_eq!(coverage.gaps(), [gap(GapReason::Overflow)]);
     }
 
     #[test]
     fn a_gap_after_all_rows_is_reported_and_later_revisions_may_follow() {
         let mut coverage = coverage(&[(5, 10)]);
-        coverage.name(Revision(11), GapRecord { upto: Revision(20), reason: GapReason::Overflow });
+        coverage.insert_gap_record(
+            Revision(11),
+            GapRecord { upto: Revision(20), reason: GapReason::Overflow },
+        );
         let gap =
             |after, upto, reason| Gap { after: Revision(after), upto: Revision(upto), reason };
         let visible = |place| match place {

@@ -196,7 +196,7 @@ async fn rings_and_shard_sets_are_the_same_on_every_node_and_after_a_restart() {
     assert_same(&version, &one_by_one.published().load());
     assert_same(&version, &restarted.published().load());
     let set = version.catalog.shard_set(&"metrics".parse().expect("a name")).expect("it is there");
-    let counts = set.group.counts();
+    let counts = set.table.counts();
     assert!(counts.assigned > 0 && counts.unassigned > 0 && counts.deleted > 0, "{counts:?}");
 }
 

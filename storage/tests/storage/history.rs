@@ -146,9 +146,13 @@ fn a_wall_time_finds_the_last_revision_before_it() {
     let all = crate::model::visible(0, 300, &interest(None));
     for wall in (wall_ms(1)..wall_ms(300) + 100).step_by(7) {
         let expected = all.iter().rev().find(|change| change.at.stamp.wall_ms < wall);
-        assert_eq!(history.revision_at(wall), expected.map(|change| change.at.revision), "{wall}");
+        assert_eq!(
+            history.last_revision_before(wall),
+            expected.map(|change| change.at.revision),
+            "{wall}"
+        );
     }
-    assert_eq!(history.revision_at(0), None);
+    assert_eq!(history.last_revision_before(0), None);
 }
 
 /// Leaders' clocks may be minutes apart: the changes since a time include all that came later.
@@ -193,7 +197,7 @@ fn a_block_with_lock_events_only_is_found_by_its_locks() {
     assert!(visible(&only).contains(last));
     assert!(visible(&only).iter().all(|change| lock_of(change) == lock_of(last)));
     let newest = last.at;
-    assert_eq!(history.revision_at(newest.stamp.wall_ms + 1), Some(newest.revision));
+    assert_eq!(history.last_revision_before(newest.stamp.wall_ms + 1), Some(newest.revision));
 }
 
 /// A row is one value in sled, however many locks its block is about, and several share a page.
@@ -308,7 +312,7 @@ fn readers_get_correct_changes_during_writing_and_trimming() {
         done.store(true, Ordering::Relaxed);
     });
     assert_eq!(history.take_log_messages(), Vec::<String>::new());
-    assert_eq!(history.covered().len(), 1);
+    assert_eq!(history.covered_ranges().len(), 1);
 }
 
 /// An operation on a history.

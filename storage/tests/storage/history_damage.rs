@@ -59,7 +59,7 @@ type Ranges = Vec<(u64, u64)>;
 fn look_at(folder: &Path, newest: u64) -> (Ranges, Ranges) {
     let history = open(folder, UNLIMITED, SMALL);
     read_all(&history, newest);
-    if history.working().is_err() {
+    if history.check_enabled().is_err() {
         drop(history);
         let history = open(folder, UNLIMITED, SMALL);
         assert_eq!(covered(&history), [], "it was set aside");
@@ -73,7 +73,7 @@ fn look_at(folder: &Path, newest: u64) -> (Ranges, Ranges) {
     drop(history);
     let history = open(folder, UNLIMITED, SMALL);
     read_all(&history, newest + 100);
-    if history.working().is_err() {
+    if history.check_enabled().is_err() {
         return (ranges, Vec::new());
     }
     (ranges, assert_right(&history, newest + 100, 50))
@@ -264,7 +264,7 @@ proptest! {
         let history = open(&folder, UNLIMITED, SMALL);
         original.flip(&folder, &places);
         read_all(&history, original.range.1);
-        if history.working().is_ok() {
+        if history.check_enabled().is_ok() {
             assert_right(&history, original.range.1, 50);
         }
     }
@@ -392,7 +392,7 @@ fn power_cut(cut: PowerCut, strict: bool) {
     let mut history = open(&other, limits, SMALL);
     read_all(&history, newest);
     let mut notes = history.take_log_messages();
-    if history.working().is_err() {
+    if history.check_enabled().is_err() {
         // sled failed while reading: the history is disabled and reports it.
         assert_eq!(covered(&history), [], "nothing can be read of it");
         assert!(notes.iter().any(|note| note.contains("sets the folder aside")), "{notes:?}");

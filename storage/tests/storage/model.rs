@@ -120,7 +120,7 @@ fn make(revision: u64) -> Option<Arc<Change>> {
         now: seen(revision),
         ttl_ms: 15_000,
         before: revision.is_multiple_of(2).then(|| seen(revision - 1)),
-        said: if revision.is_multiple_of(3) { "rack 7".into() } else { "".into() },
+        override_reason: if revision.is_multiple_of(3) { "rack 7".into() } else { "".into() },
     };
     let reason = Reason::Expired { silent_ms: revision };
     let events = match revision % 5 {
@@ -262,7 +262,7 @@ fn join_down(ranges: &mut Vec<(u64, u64)>, (from, upto): (u64, u64)) {
 
 /// The covered ranges, in the form that the readers above return.
 pub fn covered(history: &History) -> Vec<(u64, u64)> {
-    history.covered().iter().map(|(first, last)| (first.0 - 1, last.0)).collect()
+    history.covered_ranges().iter().map(|(first, last)| (first.0 - 1, last.0)).collect()
 }
 
 /// Reads everything in both directions, for all apps and locks and for some. All changes must be

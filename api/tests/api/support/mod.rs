@@ -76,7 +76,7 @@ pub struct SingleNode {
     /// Number of entries by which the leader is ahead of this node in its answers to heartbeats.
     pub ahead: AtomicU64,
     /// Background jobs, with their behaviour when the pool is busy.
-    pub aside: Mutex<Vec<IfBusy>>,
+    pub background_calls: Mutex<Vec<IfBusy>>,
     /// Error returned for new background jobs, to simulate a busy pool.
     pub busy: Mutex<Option<Unavailable>>,
     pub log: Arc<FeedItem>,
@@ -105,7 +105,7 @@ impl FeedItem {
     pub fn forget(&self) {
         let mut log = self.log.lock();
         let newest = log.newest();
-        log.jump(newest);
+        log.reset_to(newest);
     }
 
     pub fn stop(&self) {
@@ -123,7 +123,7 @@ struct CacheReader {
 
 #[async_trait]
 impl Feed for CacheReader {
-    async fn next(&mut self, patience: Duration) -> roster_api::registry::FeedItem {
+    async fn next(&mut self, max_wait: Duration) -> roster_api::registry::FeedItem {
         use roster_api::registry::FeedItem as Next;
         loop {
             let grown = self.told.grown.notified();
@@ -137,7 +137,7 @@ impl Feed for CacheReader {
             };
             // The position also moves past log entries without events.
             self.position = upto;
-            if changes.is_empty() && tokio::time::timeout(patience, grown).await.is_err() {
+            if changes.is_empty() && tokio::time::timeout(max_wait, grown).await.is_err() {
                 return Next::UpTo(self.position);
             }
             changes.retain(|change| self.interest.matches_change(change));
@@ -161,7 +161,7 @@ impl SingleNode {
     }
 
     fn renew(&self, catalog: &Catalog, heartbeat: Heartbeat) -> Result<Renewed, HeartbeatError> {
-        let Heartbeat { target, mark, acked_epochs, sender: _ } = heartbeat;
+        let Heartbeat { target, heartbeat_version: mark, acked_epochs, sender: _ } = heartbeat;
         let is_observed = matches!(target, HeartbeatTarget::Observed { .. });
         let session = match target {
             HeartbeatTarget::Session(session) => session,
@@ -300,20 +300,20 @@ impl Registry for SingleNode {
         Ok(Box::new(CacheReader { told, interest, position: after }))
     }
 
-    async fn past(&self, past: Past) -> Result<HistoryPage, Unavailable> {
+    async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable> {
         let log = self.log.log.lock();
-        let (mut changes, reached) = match past.newest_first {
-            true => log.before(Revision(past.upto.0 + 1), 1),
-            false => log.after(past.after.max(log.floor()), 1).expect("it is kept"),
+        let (mut changes, reached) = match query.newest_first {
+            true => log.before(Revision(query.upto.0 + 1), 1),
+            false => log.after(query.after.max(log.floor()), 1).expect("it is kept"),
         };
         changes.retain(|change| {
-            change.at.revision > past.after
-                && change.at.revision <= past.upto
-                && past.interest.matches_change(change)
+            change.at.revision > query.after
+                && change.at.revision <= query.upto
+                && query.interest.matches_change(change)
         });
-        let reached = match past.newest_first {
-            true => reached.max(past.after),
-            false => reached.min(past.upto),
+        let reached = match query.newest_first {
+            true => reached.max(query.after),
+            false => reached.min(query.upto),
         };
         Ok(HistoryPage { changes, reached })
     }
@@ -370,20 +370,20 @@ impl Node for SingleNode {
         Some(self.version().catalog.access().clone())
     }
 
-    async fn covered(&self) -> Vec<(Revision, Revision)> {
+    async fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
         let log = self.log.log.lock();
         vec![(Revision(log.floor().0 + 1), log.newest())]
     }
 
-    async fn revision_since(&self, wall_ms: u64) -> Revision {
+    async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
         let log = self.log.log.lock();
         let (changes, _) = log.after(log.floor(), usize::MAX).expect("they are kept");
         let mut since = Since::new(wall_ms);
-        changes.iter().for_each(|change| since.take(change));
+        changes.iter().for_each(|change| since.observe(change));
         since.after()
     }
 
-    async fn revision_at(&self, wall_ms: u64) -> Revision {
+    async fn last_revision_before(&self, wall_ms: u64) -> Revision {
         let (changes, _) = self.log.log.lock().before(Revision(u64::MAX), usize::MAX);
         let found = changes.iter().find(|change| change.at.stamp.wall_ms < wall_ms);
         found.map(|change| change.at.revision).unwrap_or_default()
@@ -408,7 +408,7 @@ impl Node for SingleNode {
         work: BoxFuture<'static, ()>,
         if_busy: IfBusy,
     ) -> Result<(), Unavailable> {
-        self.aside.lock().push(if_busy);
+        self.background_calls.lock().push(if_busy);
         if let (Some(why), IfBusy::Refuse) = (self.busy.lock().clone(), if_busy) {
             return Err(why);
         }

@@ -86,7 +86,7 @@ async fn any_call_is_retried_if_it_has_not_taken_effect() {
 async fn a_post_with_an_idempotency_key_is_retried_with_the_same_key() {
     let first = Scripted::start([Act::Broken]).await;
     let second = Scripted::start([done()]).await;
-    let call = Call::post("/v1/sessions".into()).once("k-1").expect("a key");
+    let call = Call::post("/v1/sessions".into()).idempotency_key("k-1").expect("a key");
     client(&[&first, &second]).send(call).await.expect("the second takes it");
     for node in [first, second] {
         assert_eq!(node.received()[0].headers["idempotency-key"], "k-1");

@@ -169,14 +169,14 @@ fn registered_as(incarnation: u64, ttl: &str) -> Act {
 }
 
 /// Acknowledges every heartbeat, with the present stable epoch.
-fn renewed(stable_epochs: &Arc<AtomicU64>) -> Act {
-    let stable_epochs = stable_epochs.clone();
+fn renewed(stable_epoch: &Arc<AtomicU64>) -> Act {
+    let stable_epoch = stable_epoch.clone();
     Act::Always(Box::new(move || {
-        let stable_epochs = stable_epochs.load(Ordering::SeqCst);
+        let stable_epoch = stable_epoch.load(Ordering::SeqCst);
         Act::Answer(
             200,
             json!({"ttl": "60s", "heartbeat_interval": "50ms", "revision": 9,
-                "stable_epochs": {"pay": stable_epochs}}),
+                "stable_epochs": {"pay": stable_epoch}}),
         )
     }))
 }
@@ -204,10 +204,10 @@ async fn until_it_may_start(member: &mut RingMember, key: &str) {
 #[tokio::test]
 async fn a_member_acks_an_epoch_after_stopping_lost_keys_and_starts_new_keys_once_it_is_stable() {
     let (first, second) = keys();
-    let stable_epochs = Arc::new(AtomicU64::new(0));
+    let stable_epoch = Arc::new(AtomicU64::new(0));
     let both = vec![answer(ring(5, [0, 1])), answer(ring(5, [0, 1]))];
     let topics = [
-        (HEARTBEATS, vec![renewed(&stable_epochs)]),
+        (HEARTBEATS, vec![renewed(&stable_epoch)]),
         (POLLS, vec![]),
         (READS, both),
         (REGISTRATIONS, vec![registered("60s")]),
@@ -219,7 +219,7 @@ async fn a_member_acks_an_epoch_after_stopping_lost_keys_and_starts_new_keys_onc
     let mut member = joining.await.expect("a member");
     node.wait_for_requests_with("acked_epoch=5", 2).await;
     assert!(!member.may_start(first.as_bytes()), "epoch 5 is not stable");
-    stable_epochs.store(5, Ordering::SeqCst);
+    stable_epoch.store(5, Ordering::SeqCst);
     until_it_may_start(&mut member, &first).await;
     assert!(!member.may_start(second.as_bytes()), "another worker owns it");
 
@@ -231,7 +231,7 @@ async fn a_member_acks_an_epoch_after_stopping_lost_keys_and_starts_new_keys_onc
     work.may_return.add_permits(1);
     node.wait_for_requests_with("acked_epoch=9", 2).await;
     assert!(!member.may_start(second.as_bytes()), "the other worker may still be busy with it");
-    stable_epochs.store(9, Ordering::SeqCst);
+    stable_epoch.store(9, Ordering::SeqCst);
     until_it_may_start(&mut member, &second).await;
     assert_eq!(*work.epochs.lock(), [(5, 9)]);
 }

@@ -256,7 +256,7 @@ impl HeartbeatLoad {
             match self.heartbeat(&members).await {
                 Ok(answer) => {
                     self.answered(&members, &answer, sent);
-                    rhythm.answered(answer.every().unwrap_or(rhythm.every()), sent.elapsed());
+                    rhythm.answered(answer.every().unwrap_or(rhythm.interval()), sent.elapsed());
                 }
                 Err(failed) => rhythm.failed(failed.problem().retry_after),
             }

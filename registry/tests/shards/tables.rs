@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Changed, Group, Shard, Worker};
+use roster_registry::shards::{Changed, Shard, ShardTable, Worker};
 
 use crate::acts::{Op, decision, shard, some_shard, some_worker, up, worker};
 use crate::reference::{Reference, records};
@@ -31,10 +31,10 @@ fn entries() -> impl Strategy<Value = Vec<Vec<(Op, bool)>>> {
     vec(vec(op(), 1..=4), 1..60)
 }
 
-/// Adapts the operation to the state of `group`.
-fn fitted((op, fit): (Op, bool), group: &Group) -> Op {
+/// Adapts the operation to the state of `table`.
+fn fitted((op, fit): (Op, bool), table: &ShardTable) -> Op {
     match op {
-        Op::Release(worker, shard, fencing_token) if fit => match group.shard(&shard) {
+        Op::Release(worker, shard, fencing_token) if fit => match table.shard(&shard) {
             Some(record) => {
                 Op::Release(record.holder.clone().unwrap_or(worker), shard, record.fencing_token)
             }
@@ -44,22 +44,22 @@ fn fitted((op, fit): (Op, bool), group: &Group) -> Op {
     }
 }
 
-/// Applies one log entry to the group and to the reference implementation. Returns the changes of
-/// the group.
+/// Applies one log entry to the table and to the reference implementation. Returns the changes of
+/// the table.
 fn apply(
-    group: &mut Group,
+    table: &mut ShardTable,
     reference: &mut Reference,
     at: Revision,
     ops: Vec<(Op, bool)>,
 ) -> Vec<Changed> {
     let mut fitted_ops = Vec::new();
     for op in ops {
-        let op = fitted(op, group);
-        op.apply_op(group, at);
+        let op = fitted(op, table);
+        op.apply_op(table, at);
         fitted_ops.push(op);
     }
     reference.apply(at, &fitted_ops);
-    group.finish(at)
+    table.finish(at)
 }
 
 /// The differences between two states, found by comparing all shards.
@@ -77,40 +77,40 @@ fn difference(before: &BTreeMap<ShardId, Shard>, now: &BTreeMap<ShardId, Shard>)
         .collect()
 }
 
-/// The group after writing it to a snapshot and reading it back.
-fn reopened(group: &Group) -> Group {
-    let mut read = Group::new(group.seed(), group.copies());
-    for (id, shard) in group.shards() {
+/// The table after writing it to a snapshot and reading it back.
+fn reopened(table: &ShardTable) -> ShardTable {
+    let mut read = ShardTable::new(table.seed(), table.copies());
+    for (id, shard) in table.shards() {
         let bytes = rmp_serde::to_vec_named(shard).expect("a record encodes");
         read.insert_record(id.clone(), rmp_serde::from_slice(&bytes).expect("it decodes"));
     }
-    for (id, worker) in group.workers() {
-        read.up(id, worker.clone());
+    for (id, worker) in table.workers() {
+        read.put_worker(id, worker.clone());
     }
-    read.set_epoch(group.epoch());
+    read.set_epoch(table.epoch());
     read
 }
 
 /// The state after these entries, each with an index of its own.
-fn after(entries: Vec<Vec<(Op, bool)>>, seed: u64) -> (Group, Reference, Revision) {
-    let (mut group, mut reference) = (Group::new(seed, 2), Reference::new(seed, 2));
+fn after(entries: Vec<Vec<(Op, bool)>>, seed: u64) -> (ShardTable, Reference, Revision) {
+    let (mut table, mut reference) = (ShardTable::new(seed, 2), Reference::new(seed, 2));
     let mut at = Revision(0);
     for entry in entries {
         at.0 += 1;
-        apply(&mut group, &mut reference, at, entry);
+        apply(&mut table, &mut reference, at, entry);
     }
     at.0 += 1;
-    (group, reference, at)
+    (table, reference, at)
 }
 
 /// Releases every shard that a worker must release.
-fn release_all(group: &mut Group, at: Revision) {
+fn release_all(table: &mut ShardTable, at: Revision) {
     let leaving = |(_, shard): &(&ShardId, &Shard)| shard.deleted || shard.next.is_some();
     let pending: Vec<_> =
-        group.shards().filter(leaving).map(|(id, s)| (id.clone(), s.clone())).collect();
+        table.shards().filter(leaving).map(|(id, s)| (id.clone(), s.clone())).collect();
     for (id, shard) in pending {
         let holder = shard.holder.expect("somebody has to let it go");
-        group.release(at, Some(&holder), &id, shard.fencing_token).expect("it is held");
+        table.release(at, Some(&holder), &id, shard.fencing_token).expect("it is held");
     }
 }
 
@@ -118,40 +118,40 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_group_matches_the_reference_implementation(entries in entries(), seed in 0..3_u64) {
-        let (mut group, mut reference) = (Group::new(seed, 1), Reference::new(seed, 1));
+    fn a_shard_table_matches_the_reference_implementation(entries in entries(), seed in 0..3_u64) {
+        let (mut table, mut reference) = (ShardTable::new(seed, 1), Reference::new(seed, 1));
         for (n, entry) in entries.into_iter().enumerate() {
             let before = reference.shards.clone();
-            let changes = apply(&mut group, &mut reference, Revision(n as u64 + 1), entry);
-            reference.check(&group);
+            let changes = apply(&mut table, &mut reference, Revision(n as u64 + 1), entry);
+            reference.check(&table);
             prop_assert_eq!(changes, difference(&before, &reference.shards));
-            prop_assert_eq!(group.verify(), Ok(()));
+            prop_assert_eq!(table.verify(), Ok(()));
         }
     }
 
     #[test]
     fn data_per_worker_matches_the_records(entries in entries()) {
-        let (group, reference, _) = after(entries, 0);
+        let (table, reference, _) = after(entries, 0);
         for n in 0..5 {
             let id = worker(n);
             let all = |is: &dyn Fn(&Shard) -> bool| -> Vec<&ShardId> {
                 reference.shards.iter().filter(|(_, s)| is(s)).map(|(id, _)| id).collect()
             };
-            prop_assert_eq!(group.of_worker(&id), all(&|s| s.holder.as_ref() == Some(&id)));
-            prop_assert_eq!(group.share(&id).incoming, all(&|s| s.next.as_ref() == Some(&id)).len());
+            prop_assert_eq!(table.of_worker(&id), all(&|s| s.holder.as_ref() == Some(&id)));
+            prop_assert_eq!(table.share(&id).incoming, all(&|s| s.next.as_ref() == Some(&id)).len());
             let planned = all(&|s| !s.deleted && s.planned() == Some(&id));
-            prop_assert_eq!(group.load(&id), planned.len());
+            prop_assert_eq!(table.load(&id), planned.len());
         }
         let count = |is: &dyn Fn(&Shard) -> bool| {
             reference.shards.values().filter(|shard| is(shard)).count()
         };
-        let counts = group.counts();
+        let counts = table.counts();
         prop_assert_eq!(counts.shards, count(&|s| !s.deleted));
         prop_assert_eq!(counts.assigned, count(&|s| !s.deleted && s.holder.is_some()));
         prop_assert_eq!(counts.pending, count(&|s| s.next.is_some()));
         prop_assert_eq!(counts.unassigned, count(&|s| s.holder.is_none()));
         prop_assert_eq!(counts.deleted, count(&|s| s.deleted));
-        prop_assert_eq!(group.deleted().count(), counts.deleted);
+        prop_assert_eq!(table.deleted().count(), counts.deleted);
         prop_assert_eq!(counts.workers, reference.workers.len());
         let available = reference.workers.values().filter(|worker| worker.available).count();
         prop_assert_eq!(counts.available_workers, available);
@@ -163,25 +163,25 @@ proptest! {
         later in entries(),
         seed in 0..3_u64,
     ) {
-        let (mut group, mut reference, at) = after(before, seed);
-        let mut read = reopened(&group);
-        prop_assert!(read == group);
+        let (mut table, mut reference, at) = after(before, seed);
+        let mut read = reopened(&table);
+        prop_assert!(read == table);
         prop_assert_eq!(read.verify(), Ok(()));
         for (n, entry) in later.into_iter().enumerate() {
             let at = Revision(at.0 + n as u64);
             let other = apply(&mut read, &mut reference.clone(), at, entry.clone());
-            prop_assert_eq!(apply(&mut group, &mut reference, at, entry), other);
+            prop_assert_eq!(apply(&mut table, &mut reference, at, entry), other);
         }
-        prop_assert!(read == group);
+        prop_assert!(read == table);
     }
 
     #[test]
     fn fencing_tokens_of_a_shard_rise_and_name_one_holder(entries in entries()) {
-        let (mut group, mut reference) = (Group::new(0, 1), Reference::new(0, 1));
+        let (mut table, mut reference) = (ShardTable::new(0, 1), Reference::new(0, 1));
         let mut newest: BTreeMap<ShardId, (Revision, InstanceId)> = BTreeMap::new();
         for (n, entry) in entries.into_iter().enumerate() {
             let at = Revision(n as u64 + 1);
-            for changed in apply(&mut group, &mut reference, at, entry) {
+            for changed in apply(&mut table, &mut reference, at, entry) {
                 let Some(Shard { holder: Some(holder), fencing_token, .. }) = changed.now else { continue };
                 if let Some((before, of)) = newest.get(&changed.shard) {
                     prop_assert!(fencing_token > *before || (fencing_token == *before && holder == *of));
@@ -195,30 +195,30 @@ proptest! {
     /// available worker and the loads are balanced.
     #[test]
     fn without_further_changes_every_shard_reaches_its_planned_worker(entries in entries()) {
-        let (mut group, _, at) = after(entries, 1);
-        prop_assume!(group.counts().available_workers > 0);
+        let (mut table, _, at) = after(entries, 1);
+        prop_assume!(table.counts().available_workers > 0);
         for round in 0..2 {
             let at = Revision(at.0 + 2 * round);
-            group.rebalance(at);
-            release_all(&mut group, Revision(at.0 + 1));
+            table.rebalance(at);
+            release_all(&mut table, Revision(at.0 + 1));
         }
-        let counts = group.counts();
+        let counts = table.counts();
         prop_assert_eq!((counts.pending, counts.deleted, counts.unassigned), (0, 0, 0));
-        prop_assert_eq!(group.imbalance(), 0);
-        let available = |id: &InstanceId| group.worker(id).is_some_and(|worker| worker.available);
-        prop_assert!(group.shards().all(|(_, shard)| shard.holder.as_ref().is_some_and(available)));
+        prop_assert_eq!(table.imbalance(), 0);
+        let available = |id: &InstanceId| table.worker(id).is_some_and(|worker| worker.available);
+        prop_assert!(table.shards().all(|(_, shard)| shard.holder.as_ref().is_some_and(available)));
     }
 
     #[test]
     fn a_rebalance_with_nothing_to_do_changes_nothing(entries in entries()) {
-        let (mut group, _, at) = after(entries, 1);
-        group.rebalance(at);
-        group.finish(at);
-        let before = group.clone();
+        let (mut table, _, at) = after(entries, 1);
+        table.rebalance(at);
+        table.finish(at);
+        let before = table.clone();
         let later = Revision(at.0 + 1);
-        prop_assert!(!group.rebalance(later));
-        prop_assert_eq!(group.finish(later), vec![]);
-        prop_assert!(group == before, "the epoch too");
+        prop_assert!(!table.rebalance(later));
+        prop_assert_eq!(table.finish(later), vec![]);
+        prop_assert!(table == before, "the epoch too");
     }
 
     #[test]
@@ -227,19 +227,19 @@ proptest! {
         copies in 1..=3_u8,
     ) {
         let build = |order: &[usize]| {
-            let mut group = Group::new(7, copies);
+            let mut table = ShardTable::new(7, copies);
             for n in order {
                 let zone = ["", "a", "b"][n % 3].into();
                 let weight = 1 + u16::try_from(n % 4).expect("small");
                 if *n < 8 {
-                    group.up(&worker(*n), Worker { weight, zone, available: n % 5 != 0 });
+                    table.put_worker(&worker(*n), Worker { weight, zone, available: n % 5 != 0 });
                 } else {
-                    group.add(&shard(*n));
+                    table.add(&shard(*n));
                 }
             }
-            group.rebalance(Revision(1));
-            group.finish(Revision(1));
-            group
+            table.rebalance(Revision(1));
+            table.finish(Revision(1));
+            table
         };
         let sorted: Vec<usize> = (0..40).collect();
         prop_assert!(build(&order) == build(&sorted));
@@ -248,12 +248,12 @@ proptest! {
     /// `rebalance_due` is reliable: without it, a rebalance changes nothing.
     #[test]
     fn a_needed_rebalance_is_always_reported(entries in entries()) {
-        let (mut group, mut reference) = (Group::new(0, 1), Reference::new(0, 1));
+        let (mut table, mut reference) = (ShardTable::new(0, 1), Reference::new(0, 1));
         for (n, entry) in entries.into_iter().enumerate() {
             let at = Revision(n as u64 + 1);
-            apply(&mut group, &mut reference, at, entry);
-            if group.rebalance_due().is_none() {
-                let mut planned = group.clone();
+            apply(&mut table, &mut reference, at, entry);
+            if table.rebalance_due().is_none() {
+                let mut planned = table.clone();
                 prop_assert!(!planned.rebalance(at));
             }
         }
@@ -265,7 +265,7 @@ proptest! {
         join in vec(up(), 0..3),
         leave in vec(some_worker(), 0..3),
     ) {
-        let (mut group, _, at) = after(entries, 0);
+        let (mut table, _, at) = after(entries, 0);
         let joins: Vec<_> = join
             .iter()
             .filter_map(|op| match op {
@@ -273,18 +273,18 @@ proptest! {
                 _ => None,
             })
             .collect();
-        let simulation = group.simulate(&joins, &leave);
+        let simulation = table.simulate(&joins, &leave);
         prop_assert_eq!(simulation.voluntary, simulation.fewest);
 
-        let before = records(&group);
+        let before = records(&table);
         for id in &leave {
-            group.down(at, id);
+            table.remove_worker(at, id);
         }
         for op in &join {
-            op.apply_op(&mut group, at);
+            op.apply_op(&mut table, at);
         }
-        group.rebalance(at);
-        let now = records(&group);
+        table.rebalance(at);
+        let now = records(&table);
         let planned = |records: &BTreeMap<ShardId, Shard>, id| {
             records.get(id).and_then(Shard::planned).cloned()
         };
@@ -295,7 +295,7 @@ proptest! {
             prop_assert!(told.is_none_or(|m| m.from == from && m.to == to));
         }
         for load in &simulation.loads {
-            prop_assert_eq!(load.after, group.load(&load.worker));
+            prop_assert_eq!(load.after, table.load(&load.worker));
         }
     }
 }

@@ -22,9 +22,9 @@ pub struct WatchCacheLimits {
 /// The error for a revision before the start of the cache: some changes after that revision are no
 /// longer in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Forgotten {
+pub struct Compacted {
     /// The cache has all changes after this revision.
-    pub kept_after: Revision,
+    pub floor: Revision,
 }
 
 /// A sequence of changes without gaps: all after [`Self::floor`] up to [`Self::newest`]. Entries
@@ -89,13 +89,13 @@ impl WatchCache {
     }
 
     /// Advances [`Self::newest`] to `revision`, for log entries that had no events.
-    pub fn pass(&mut self, revision: Revision) {
+    pub fn advance_to(&mut self, revision: Revision) {
         self.newest = self.newest.max(revision);
     }
 
     /// Clears the cache after the state was loaded or replaced by a snapshot: the changes up to
     /// this revision are unknown.
-    pub fn jump(&mut self, revision: Revision) {
+    pub fn reset_to(&mut self, revision: Revision) {
         *self = Self::starting_after(revision, self.limits);
     }
 
@@ -105,12 +105,12 @@ impl WatchCache {
         &self,
         revision: Revision,
         count: usize,
-    ) -> Result<(Vec<Arc<Change>>, Revision), Forgotten> {
+    ) -> Result<(Vec<Arc<Change>>, Revision), Compacted> {
         if revision < self.floor {
-            return Err(Forgotten { kept_after: self.floor });
+            return Err(Compacted { floor: self.floor });
         }
         let from = self.changes.partition_point(|change| change.at.revision <= revision);
-        let changes = some(self.changes.range(from..), count);
+        let changes = take_limited(self.changes.range(from..), count);
         let complete = from + changes.len() == self.changes.len();
         let upto = match changes.last() {
             Some(last) if !complete => last.at.revision,
@@ -123,7 +123,7 @@ impl WatchCache {
     /// the result has every change above that bound and below `revision`.
     pub fn before(&self, revision: Revision, count: usize) -> (Vec<Arc<Change>>, Revision) {
         let end = self.changes.partition_point(|change| change.at.revision < revision);
-        let changes = some(self.changes.range(..end).rev(), count);
+        let changes = take_limited(self.changes.range(..end).rev(), count);
         let downto = match changes.last() {
             Some(last) if changes.len() < end => Revision(last.at.revision.0 - 1),
             Some(_) | None => self.floor,
@@ -134,7 +134,10 @@ impl WatchCache {
 
 /// Takes at most `count` changes and at most [`READ_BYTES_MAX`]. The first change is taken whatever
 /// its size.
-fn some<'a>(changes: impl Iterator<Item = &'a Arc<Change>>, count: usize) -> Vec<Arc<Change>> {
+fn take_limited<'a>(
+    changes: impl Iterator<Item = &'a Arc<Change>>,
+    count: usize,
+) -> Vec<Arc<Change>> {
     let mut bytes = 0;
     let fits = |change: &&Arc<Change>| {
         let first = bytes == 0;
@@ -161,11 +164,11 @@ mod tests {
         ))
     }
 
-    fn silent(revision: u64) -> Arc<Change> {
+    fn without_events(revision: u64) -> Arc<Change> {
         Arc::new(Change::new(change(revision).at, Vec::new()))
     }
 
-    fn log(changes_max: usize) -> WatchCache {
+    fn cache_of(changes_max: usize) -> WatchCache {
         let limits = WatchCacheLimits { changes_max, bytes_max: u64::MAX };
         WatchCache::starting_after(Revision(10), limits)
     }
@@ -176,63 +179,63 @@ mod tests {
 
     #[test]
     fn changes_after_a_revision_are_read_in_order_and_in_pieces() {
-        let mut log = log(10);
+        let mut cache = cache_of(10);
         for revision in [12, 13, 17] {
-            log.push(change(revision));
+            cache.push(change(revision));
         }
-        log.push(silent(20));
-        let (changes, upto) = log.after(Revision(10), 2).expect("kept");
+        cache.push(without_events(20));
+        let (changes, upto) = cache.after(Revision(10), 2).expect("kept");
         assert_eq!((revisions(&changes), upto), (vec![12, 13], Revision(13)));
-        let (changes, upto) = log.after(Revision(13), 2).expect("kept");
+        let (changes, upto) = cache.after(Revision(13), 2).expect("kept");
         assert_eq!((revisions(&changes), upto), (vec![17], Revision(20)));
-        let (changes, upto) = log.after(Revision(99), 2).expect("kept");
+        let (changes, upto) = cache.after(Revision(99), 2).expect("kept");
         assert_eq!((revisions(&changes), upto), (vec![], Revision(99)));
     }
 
     #[test]
     fn reading_dropped_changes_fails() {
-        let mut log = log(2);
+        let mut cache = cache_of(2);
         for revision in [11, 12, 13, 14] {
-            log.push(change(revision));
+            cache.push(change(revision));
         }
-        assert_eq!(log.after(Revision(11), 9), Err(Forgotten { kept_after: Revision(12) }));
-        assert_eq!(revisions(&log.after(Revision(12), 9).expect("kept").0), vec![13, 14]);
-        log.jump(Revision(30));
-        assert_eq!(log.after(Revision(29), 9), Err(Forgotten { kept_after: Revision(30) }));
-        assert_eq!(log.after(Revision(30), 9), Ok((vec![], Revision(30))));
+        assert_eq!(cache.after(Revision(11), 9), Err(Compacted { floor: Revision(12) }));
+        assert_eq!(revisions(&cache.after(Revision(12), 9).expect("kept").0), vec![13, 14]);
+        cache.reset_to(Revision(30));
+        assert_eq!(cache.after(Revision(29), 9), Err(Compacted { floor: Revision(30) }));
+        assert_eq!(cache.after(Revision(30), 9), Ok((vec![], Revision(30))));
     }
 
     #[test]
     fn the_oldest_changes_are_dropped_beyond_the_size_limit() {
         let limits = WatchCacheLimits { changes_max: 100, bytes_max: 2_000 };
-        let mut log = WatchCache::starting_after(Revision(0), limits);
+        let mut cache = WatchCache::starting_after(Revision(0), limits);
         for revision in 1..=100 {
-            log.push(change(revision));
+            cache.push(change(revision));
         }
-        assert!(log.floor() >= Revision(95), "{:?}", log.floor());
-        assert!(log.after(log.floor(), 100).is_ok_and(|(changes, _)| !changes.is_empty()));
+        assert!(cache.floor() >= Revision(95), "{:?}", cache.floor());
+        assert!(cache.after(cache.floor(), 100).is_ok_and(|(changes, _)| !changes.is_empty()));
     }
 
     #[test]
     fn a_change_larger_than_the_cache_is_kept_until_the_next_one() {
         let limits = WatchCacheLimits { changes_max: 100, bytes_max: 1 };
-        let mut log = WatchCache::starting_after(Revision(0), limits);
-        log.push(change(1));
-        assert_eq!(revisions(&log.after(Revision(0), 9).expect("kept").0), vec![1]);
-        log.push(change(2));
-        assert_eq!(log.after(Revision(0), 9), Err(Forgotten { kept_after: Revision(1) }));
-        assert_eq!(revisions(&log.after(Revision(1), 9).expect("kept").0), vec![2]);
+        let mut cache = WatchCache::starting_after(Revision(0), limits);
+        cache.push(change(1));
+        assert_eq!(revisions(&cache.after(Revision(0), 9).expect("kept").0), vec![1]);
+        cache.push(change(2));
+        assert_eq!(cache.after(Revision(0), 9), Err(Compacted { floor: Revision(1) }));
+        assert_eq!(revisions(&cache.after(Revision(1), 9).expect("kept").0), vec![2]);
     }
 
     #[test]
     fn changes_before_a_revision_are_read_newest_first_in_pieces() {
-        let mut log = log(3);
+        let mut cache = cache_of(3);
         for revision in [11, 12, 13, 14] {
-            log.push(change(revision));
+            cache.push(change(revision));
         }
-        let (changes, downto) = log.before(Revision(14), 1);
+        let (changes, downto) = cache.before(Revision(14), 1);
         assert_eq!((revisions(&changes), downto), (vec![13], Revision(12)));
-        let (changes, downto) = log.before(Revision(13), 9);
+        let (changes, downto) = cache.before(Revision(13), 9);
         assert_eq!((revisions(&changes), downto), (vec![12], Revision(11)));
     }
 }

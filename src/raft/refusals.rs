@@ -23,7 +23,8 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    pub fn note(&self, why: String) {
+    /// Stores the reason for a refusal, and logs it the first time.
+    pub fn record(&self, why: String) {
         let mut logged = self.logged.lock();
         if logged.len() < LOGGED_MAX && logged.insert(why.clone()) {
             tracing::warn!("{why}");
