@@ -10,7 +10,18 @@ from typing import Any, Dict, List
 
 import pytest
 
-from roster_client import Call, Client, Forbidden, InvalidRequest, Outcome, Untrusted
+from roster_client import (
+    Call,
+    Client,
+    Forbidden,
+    InvalidRequest,
+    OpenedSession,
+    Outcome,
+    Registered,
+    Registration,
+    Untrusted,
+)
+from roster_client.transport import Answer
 
 from .scripted_server import (
     TIMEOUT_SECONDS,
@@ -40,6 +51,11 @@ class Node:
         return Reply(SESSION)
 
 
+def plain(*nodes: ScriptedServer) -> List[str]:
+    """Returns endpoints that get a token without TLS."""
+    return [f"http://{node.endpoint}" for node in nodes]
+
+
 @pytest.fixture
 def token_file(tmp_path: Path) -> Path:
     file = tmp_path / "token"
@@ -50,8 +66,8 @@ def token_file(tmp_path: Path) -> Path:
 def test_every_call_carries_the_token(token_file: Path) -> None:
     with ScriptedServer(Node(OLD)) as node:
         for client in (
-            Client(node.endpoint, token=OLD),
-            Client(node.endpoint, token_file=str(token_file)),
+            Client(f"http://{node.endpoint}", token=OLD),
+            Client(f"http://{node.endpoint}", token_file=str(token_file)),
         ):
             assert client.session("3") == SESSION
         assert len(node.requests) == 2
@@ -65,7 +81,7 @@ def test_a_refused_call_is_repeated_once_if_the_file_has_another_token(
 ) -> None:
     accepts = Node(NEW)
     with ScriptedServer(accepts) as node, ScriptedServer(unexpected) as other:
-        client = Client([node.endpoint, other.endpoint], token_file=str(token_file))
+        client = Client(plain(node, other), token_file=str(token_file))
         with pytest.raises(Forbidden):
             client.session("3")
         assert len(node.requests) == 1
@@ -109,11 +125,41 @@ def test_a_port_without_tls_is_reported() -> None:
         Client(f"https://{node.endpoint}").session("3")
 
 
+def test_with_a_token_an_endpoint_without_a_scheme_uses_tls() -> None:
+    with ScriptedServer(Node(OLD)) as node, pytest.raises(Untrusted, match="does not use TLS"):
+        Client(node.endpoint, token=OLD).session("3")
+    assert not node.requests
+
+
+def test_a_host_name_in_the_common_name_alone_is_refused(tmp_path: Path) -> None:
+    certificate, key = tmp_path / "tls.crt", tmp_path / "tls.key"
+    create = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost".split()
+    subprocess.run([*create, "-out", certificate, "-keyout", key], check=True)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificate, key)
+    with ScriptedServer(lambda _: Reply(SESSION), tls=tls) as node:
+        endpoint = node.endpoint.replace("127.0.0.1", "https://localhost")
+        with pytest.raises(Untrusted, match="Hostname mismatch"):
+            Client(endpoint, ca_file=str(certificate)).session("3")
+
+
+def test_a_repr_does_not_show_the_secret_of_a_session() -> None:
+    session = "3.secret"
+    values = [
+        OpenedSession(session, 30, 10),
+        Registration("10.0.0.1", 1, session=session),
+        Registered("pay", "a", 1, session, 30, 10, 1),
+        Call("PUT", f"/v1/sessions/{session}", [("session", session)], session.encode()),
+        Answer(200, 1, session.encode(), "a:1"),
+    ]
+    assert "secret" not in repr(values)
+
+
 @pytest.mark.parametrize(("status", "code"), [(401, "unauthenticated"), (403, "forbidden")])
 def test_a_refusal_is_final_and_says_what_to_do(status: int, code: str) -> None:
     with ScriptedServer(lambda _: problem(status, code)) as node:
         with ScriptedServer(unexpected) as other, pytest.raises(Forbidden) as raised:
-            Client([node.endpoint, other.endpoint], token=OLD).open_session()
+            Client(plain(node, other), token=OLD).open_session()
     error = raised.value
     assert (error.status, error.code, error.outcome) == (status, code, Outcome.NONE)
     for part in (node.endpoint, f"detail of {code}", "token_file"):
@@ -128,6 +174,7 @@ def test_errors_do_not_show_the_token(tmp_path: Path) -> None:
         {"endpoints": "a:1", "token": f"{OLD}\n{OLD}"},
         {"endpoints": "a:1", "token": OLD, "token_file": str(unusable)},
         {"endpoints": "a:1", "token_file": str(unusable)},
+        {"endpoints": "a:1", "token_file": OLD},
         {"endpoints": f"https://{OLD}@a:1"},
         {"endpoints": f"https://a:1/?token={OLD}"},
     ]
@@ -147,7 +194,7 @@ def test_invalid_settings_are_refused(tmp_path: Path) -> None:
         f"ca_file '{missing}': .*No such file": {"ca_file": missing},
         "cannot read the CA certificates": {"ca_file": str(no_certificate)},
         "all endpoints must begin with https://": {"endpoints": "https://a:1,b:1"},
-        "ca_file requires endpoints that begin with https": {"endpoints": "a:1", "ca_file": "/x"},
+        "ca_file requires TLS": {"endpoints": "http://a:1", "ca_file": "/x"},
     }
     for why, wrong in settings.items():
         with pytest.raises(InvalidRequest, match=why):
@@ -170,7 +217,7 @@ def test_a_watch_resumes_once_with_the_next_token(token_file: Path) -> None:
         return Stream([*lines, {"event": "forbidden", "revision": revision + 1}])
 
     with ScriptedServer(script) as node, ScriptedServer(unexpected) as other:
-        client = Client([node.endpoint, other.endpoint], token_file=str(token_file))
+        client = Client(plain(node, other), token_file=str(token_file))
         watch = client.watch(from_revision=4)
         assert [next(watch).revision, next(watch).revision] == [5, 6]
         with pytest.raises(Forbidden, match=f"{node.endpoint} .*token_file"):

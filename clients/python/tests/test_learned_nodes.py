@@ -137,7 +137,7 @@ def test_no_call_waits_for_a_silent_member(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_token_never_goes_unencrypted_to_a_learned_address() -> None:
     with ScriptedServer(lambda _: Reply({})) as other:
         with ScriptedServer(lambda _: Reply(REGISTERED), members(other.endpoint)) as node:
-            Client(node.endpoint, token="rst_secret").register("pay", "a", HERE)
+            Client(f"http://{node.endpoint}", token="rst_secret").register("pay", "a", HERE)
             Client(node.endpoint).register("pay", "a", HERE)
             wait_until(lambda: other.requests, "a request without a token")
         assert not any("authorization" in request.headers for request in other.requests)

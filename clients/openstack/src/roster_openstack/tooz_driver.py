@@ -71,10 +71,11 @@ class RosterDriver(
                          with its locks and leaderships; 1 to 86400
     namespace            prefix of the names of groups and locks in Roster, which separates
                          deployments that share a cluster
-    tls         false    ``true`` uses TLS and trusts the system's CAs
+    tls                  ``true`` uses TLS and trusts the system's CAs; the default is
+                         ``true`` with a token, otherwise ``false``
     ca_file              file with the trusted CA certificates; turns TLS on
     token_file           file with the token of a secured cluster. It is read again when a
-                         node refuses the token
+                         node refuses the token. Turns TLS on, unless ``tls=false``
     ==========  =======  ===================================================================
     """
 

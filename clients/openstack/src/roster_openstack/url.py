@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from dataclasses import dataclass
 from typing import Any, Mapping, Optional, Tuple
 from urllib.parse import SplitResult
@@ -26,13 +27,16 @@ _NAMESPACE_BYTES_MAX = 256
 
 _OPTIONS = frozenset(("ca_file", "executor", "namespace", "timeout", "tls", "token_file"))
 
+# Names of options that suggest TLS, such as ``ssl`` and ``ca_cert`` of other drivers.
+_LIKE_TLS = re.compile(r"ssl|tls|https|cert|secure|verify|^ca($|[_-]|file|path)", re.IGNORECASE)
+
 
 @dataclass(frozen=True)
 class Settings:
     """The validated settings of a URL and its options."""
 
     endpoints: Tuple[str, ...]
-    """``host:port`` of each node, or ``https://host:port`` with TLS."""
+    """``host:port`` of each node, with ``https://`` for TLS, or ``http://`` for a token without."""
     timeout: float
     """Time in seconds without a heartbeat after which a member expires, with its locks."""
     namespace: str
@@ -72,7 +76,7 @@ def parse_url(url: Any, options: Mapping[str, Any]) -> Settings:
             f"{_NAMESPACE_BYTES_MAX} bytes"
         )
     ca_file, token_file = options.get("ca_file"), options.get("token_file")
-    endpoints = _endpoints(url, tls=_flag("tls", options) or bool(ca_file))
+    endpoints = _endpoints(url, _scheme(options))
     try:
         # Validates the addresses and reads the files, without opening a connection.
         Client(endpoints, ca_file=ca_file, token_file=token_file).close()
@@ -95,13 +99,28 @@ def invalid_url(why: str) -> coordination.ToozConnectionError:
     )
 
 
-def _endpoints(url: Any, tls: bool) -> Tuple[str, ...]:
+def _scheme(options: Mapping[str, Any]) -> str:
+    """Returns the prefix of the endpoints. Only ``tls=false`` sends a token in the clear."""
+    if _flag("tls", options) or options.get("ca_file"):
+        return "https://"
+    if options.get("token_file"):
+        return "http://" if "tls" in options else "https://"
+    for name in options:
+        if "tls" not in options and name not in _OPTIONS and _LIKE_TLS.search(name):
+            raise invalid_url(
+                f"{name}= is unknown and does not turn TLS on; use tls=true or ca_file=, or "
+                "tls=false to connect without TLS"
+            )
+    return ""
+
+
+def _endpoints(url: Any, scheme: str) -> Tuple[str, ...]:
     if "@" in url.netloc:
         raise invalid_url("it contains a user name, which Roster does not support")
     endpoints = tuple(_endpoint(text.strip()) for text in url.netloc.split(",") if text.strip())
     if not endpoints:
         raise invalid_url("it has no host")
-    return tuple(f"https://{endpoint}" for endpoint in endpoints) if tls else endpoints
+    return tuple(scheme + endpoint for endpoint in endpoints)
 
 
 def _endpoint(text: str) -> str:

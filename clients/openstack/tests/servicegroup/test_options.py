@@ -34,10 +34,12 @@ def test_an_address_without_a_port_gets_the_default_port(given: str, expected: s
         ({"tls": True}, ("https://a:7400", "https://b:1")),
         ({"ca_file": "/ca.crt"}, ("https://a:7400", "https://b:1")),
         ({"ca_file": "/ca.crt", "endpoints": ["https://a:1"]}, ("https://a:1",)),
+        ({"token_file": "/token"}, ("https://a:7400", "https://b:1")),
+        ({"token_file": "/token", "endpoints": ["http://a"]}, ("http://a:7400",)),
         ({}, ("a:7400", "b:1")),
     ],
 )
-def test_tls_or_a_ca_file_turns_tls_on(given: Any, expected: Tuple[str, ...]) -> None:
+def test_tls_a_ca_file_or_a_token_turns_tls_on(given: Any, expected: Tuple[str, ...]) -> None:
     conf = cfg.ConfigOpts()
     conf.register_opts([cfg.IntOpt("service_down_time", default=60), cfg.IntOpt("report_interval")])
     options.register(conf)

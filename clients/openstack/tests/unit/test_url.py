@@ -41,6 +41,13 @@ def test_an_option_turns_tls_on() -> None:
     assert settings("roster://a/?tls=false").endpoints == ("a:7400",)
 
 
+def test_a_token_turns_tls_on_unless_the_url_turns_it_off(tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.write_text("rst_ci_secret")
+    assert settings(f"roster://a/?token_file={file}").endpoints == ("https://a:7400",)
+    assert settings(f"roster://a/?token_file={file}&tls=false").endpoints == ("http://a:7400",)
+
+
 def test_a_token_in_the_url_is_refused_and_not_shown(tmp_path: Path) -> None:
     for url in ("roster://a/?token=rst_ci_secret", "roster://rst_ci_secret@a"):
         with pytest.raises(coordination.ToozConnectionError) as raised:
@@ -72,6 +79,8 @@ def test_a_token_in_the_url_is_refused_and_not_shown(tmp_path: Path) -> None:
         ("roster://a:1/?timeout=nan", "timeout=nan must be a number of seconds"),
         ("roster://a:1/?ca_file=/no/such/file", "ca_file '/no/such/file': .*No such file"),
         ("roster://a:1/?token_file=/no/such/file", "token_file '/no/such/file': .*No such file"),
+        ("roster://a:1/?ssl=true", "ssl= is unknown and does not turn TLS on"),
+        ("roster://a:1/?ca=/ca.crt", "ca= is unknown and does not turn TLS on"),
         ("roster://a:1/?tls=maybe", "tls=maybe must be true or false"),
         ("roster://a:1/?token=rst_ci_x", "token= is not allowed, .* use token_file="),
     ],

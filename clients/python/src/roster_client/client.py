@@ -44,7 +44,8 @@ class Client:
       ``"host1:7401,host2:7402"``, or ``"https://host1:7401,https://host2:7402"`` for TLS. If a node
       does not answer or cannot serve, the next one is asked. With a single address, which may be
       that of a load balancer, that address is asked again. If no address answers, calls go to other
-      nodes, whose addresses the client has learned from the cluster.
+      nodes, whose addresses the client has learned from the cluster. With a token or ``ca_file``,
+      an address without a scheme uses TLS; only ``http://`` sends a token in the clear.
     - ``timeout``: time for which a call is retried on one node after the other
     - ``node_timeout_min``: minimum time that one node gets to answer
     - ``ca_file``: PEM file with the CA certificates that the client trusts; default: the system's.

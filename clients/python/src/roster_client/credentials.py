@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 import ssl
 from typing import Mapping, Optional
@@ -28,14 +29,16 @@ _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 def tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
     """Returns the TLS settings for servers whose certificates are issued by a CA of this PEM file;
-    without a file, by one that the system trusts. Raises :class:`InvalidRequest` if the file cannot
-    be used."""
+    without a file, by one that the system trusts. A certificate must have the server's name among
+    its subject alternative names. Raises :class:`InvalidRequest` if the file cannot be used."""
     try:
-        return ssl.create_default_context(cafile=ca_file or None)
+        context = ssl.create_default_context(cafile=ca_file or None)
     except (OSError, ValueError) as error:
         raise InvalidRequest(
             f"cannot read the CA certificates of ca_file {ca_file!r}: {error}"
         ) from error
+    context.hostname_checks_common_name = False
+    return context
 
 
 def trust_new_cas(context: ssl.SSLContext, ca_file: str, known: Mapping[str, int]) -> bool:
@@ -97,6 +100,11 @@ class Token:
 
 
 def _headers_from(file: str) -> Mapping[str, str]:
+    if str(file).strip().startswith("rst_") and not os.path.exists(file):
+        raise InvalidRequest(
+            "token_file looks like a token, not a path; write the token to a file and set "
+            "token_file to its path"
+        )
     try:
         # Bytes that are not ASCII are replaced. A decoding error would contain the whole text of
         # the file, and so the token.

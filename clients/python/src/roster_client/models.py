@@ -1,4 +1,4 @@
-"""Requests and responses as plain values."""
+"""Requests and responses as plain values. No ``repr`` shows the secret id of a session."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Registration:
     ttl: Optional[float] = None
     """Time in seconds without a heartbeat after which the instance expires, 1 s to 24 h; default
     from the app. Cannot be combined with ``session``."""
-    session: Optional[str] = None
+    session: Optional[str] = field(default=None, repr=False)
     """The session that keeps the instance alive; by default the instance gets one of its own."""
 
     def body(self) -> Dict[str, Any]:
@@ -64,7 +64,7 @@ class Registered:
     id: str
     incarnation: int
     """The incarnation that the registration created or updated: the revision of its creation."""
-    session: str
+    session: str = field(repr=False)
     """The id of the session, as in :class:`OpenedSession`."""
     ttl: float
     heartbeat_interval: float
@@ -90,7 +90,7 @@ class Renewed:
 class OpenedSession:
     """The response to opening a session. Times are in seconds."""
 
-    session: str
+    session: str = field(repr=False)
     """The id, with a secret code. See :func:`session_number`."""
     ttl: float
     heartbeat_interval: float

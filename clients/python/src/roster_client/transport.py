@@ -161,12 +161,12 @@ def _shut_down(connection: socket.socket) -> None:
 
 @dataclass(frozen=True)
 class Call:
-    """A request."""
+    """A request. Its ``repr`` omits the parts that may contain the secret id of a session."""
 
     method: str
-    path: str
-    query: Query = ()
-    body: Optional[bytes] = None
+    path: str = field(repr=False)
+    query: Query = field(default=(), repr=False)
+    body: Optional[bytes] = field(default=None, repr=False)
     headers: Mapping[str, str] = field(default_factory=dict)
     repeatable: bool = True
     """Whether the request is idempotent, so that it may be retried after an unknown outcome."""
@@ -214,7 +214,7 @@ class Answer:
 
     status: int
     revision: Optional[int]
-    body: bytes
+    body: bytes = field(repr=False)
     endpoint: str
 
     def json(self) -> Dict[str, Any]:
@@ -459,7 +459,7 @@ def _use_tls(endpoints: Sequence[str], ca_file: Optional[str]) -> bool:
     if any(secure) and not all(secure):
         raise InvalidRequest("all endpoints must begin with https://, or none")
     if ca_file and not any(secure):
-        raise InvalidRequest("ca_file requires endpoints that begin with https://")
+        raise InvalidRequest("ca_file requires TLS; use endpoints that begin with https://")
     return any(secure)
 
 
@@ -476,8 +476,11 @@ class Transport:
     ) -> None:
         given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         texts = [text.strip() for text in given if text.strip()]
-        tls = tls_context(ca_file) if _use_tls(texts, ca_file) else None
         self.token = Token() if token is None else token
+        if ca_file or self.token.headers:
+            # TLS is the default here, so that no token is sent in the clear by mistake.
+            texts = [text if "://" in text else f"https://{text}" for text in texts]
+        tls = tls_context(ca_file) if _use_tls(texts, ca_file) else None
         self._new_node = functools.partial(Node, tls=tls, ca_file=ca_file, token=self.token)
         self._configured = [self._new_node(text) for text in texts]
         if not 1 <= len(self._configured) <= ENDPOINTS_MAX:

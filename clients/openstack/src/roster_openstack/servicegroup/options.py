@@ -35,7 +35,8 @@ OPTIONS: List[Any] = [
     cfg.StrOpt(
         "token_file",
         help="File with the token of a secured cluster. It is read again when a node refuses the "
-        "token, so the token can be replaced while the service runs.",
+        "token, so the token can be replaced while the service runs. Turns TLS on, except for "
+        "endpoints that begin with http://.",
     ),
     cfg.StrOpt(
         "prefix",
@@ -108,7 +109,7 @@ def read(conf: Any) -> Settings:
             "servicegroup_driver = roster requires the addresses of the Roster nodes: set "
             "endpoints in [roster], such as endpoints = 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400"
         )
-    tls = given.pop("tls") or bool(given["ca_file"])
+    tls = given.pop("tls") or bool(given["ca_file"] or given["token_file"])
     addresses = map(with_port, given["endpoints"])
     given["endpoints"] = tuple(
         f"https://{address}" if tls and "://" not in address else address for address in addresses

@@ -40,6 +40,11 @@ final class Credentials {
         return file == null || file.trim().isEmpty() ? null : Paths.get(file.trim());
     }
 
+    /** Returns whether there is neither a token nor a CA file. */
+    boolean isEmpty() {
+        return tokenFile == null && caFile == null;
+    }
+
     /** Returns the token, or null if none is configured. */
     String token() throws IOException {
         if (token == null && tokenFile != null) {
@@ -61,6 +66,10 @@ final class Credentials {
     }
 
     private String readToken() throws IOException {
+        if (tokenFile.toString().startsWith("rst_") && !Files.exists(tokenFile)) {
+            throw new IOException("roster.token-file looks like a token, not a path; write the token to a file and "
+                + "set roster.token-file to its path");
+        }
         String text;
         try {
             text = new String(Files.readAllBytes(tokenFile), StandardCharsets.UTF_8).trim();

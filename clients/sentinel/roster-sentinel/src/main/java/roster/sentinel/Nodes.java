@@ -47,25 +47,32 @@ public final class Nodes {
     }
 
     /**
-     * @param addresses the nodes, separated by commas: {@code https://host:port}, or {@code host:port} without TLS
+     * @param addresses the nodes, separated by commas: {@code https://host:port}, or {@code http://host:port} without
+     *                  TLS. An address without a scheme uses TLS if there is a token or a CA file
      * @param tokenFile file with the token; null for none
      * @param caFile    PEM file with the CAs of the nodes' certificates; null for the JVM's trust store
-     * @throws IllegalArgumentException if there is no address
+     * @throws IllegalArgumentException if there is no address, or if only some addresses use TLS
      */
     public Nodes(String addresses, String tokenFile, String caFile) {
         credentials = new Credentials(tokenFile, caFile);
+        // TLS is the default with credentials, so that no token is sent in the clear by mistake.
+        String scheme = credentials.isEmpty() ? "http://" : "https://";
         for (String address : addresses == null ? new String[0] : addresses.split(",")) {
             String trimmed = address.trim().replaceAll("/+$", "");
             if (!trimmed.isEmpty()) {
-                configured.add(trimmed.contains("://") ? trimmed : "http://" + trimmed);
+                configured.add(trimmed.contains("://") ? trimmed : scheme + trimmed);
             }
         }
         if (configured.isEmpty()) {
             throw new IllegalArgumentException("no Roster node is configured; set for example host1:7400,host2:7400");
         }
+        long secure = configured.stream().filter(url -> url.startsWith("https://")).count();
+        if (secure > 0 && secure < configured.size()) {
+            throw new IllegalArgumentException("only some Roster nodes use TLS; begin all addresses with https://");
+        }
     }
 
-    /** A response with any status below 500. */
+    /** A response with a status below 500 that is not a redirect. */
     public static final class Response {
         public final int status;
         public final String body;
@@ -91,7 +98,8 @@ public final class Nodes {
     }
 
     /**
-     * Sends a request to one node after the other, until one answers with a status below 500.
+     * Sends a request to one node after the other, until one answers with a status below 500. A redirect is not
+     * followed, and counts as a failure of the node.
      *
      * @param timeoutMs maximum time for each node to answer
      * @param body      may be null
@@ -110,7 +118,8 @@ public final class Nodes {
                 HttpURLConnection connection = ask(url, method, path, timeoutMs, contentType, body, headers);
                 int status = connection.getResponseCode();
                 String text = read(status < 400 ? connection.getInputStream() : connection.getErrorStream());
-                if (status < 500) {
+                boolean isRedirect = status / 100 == 3;
+                if (status < 500 && !isRedirect) {
                     current = node;
                     readMembersIfDue(url);
                     return new Response(status, text, connection.getHeaderField("Roster-Revision"));
@@ -246,6 +255,8 @@ public final class Nodes {
             connection.setConnectTimeout(Math.min(CONNECT_TIMEOUT_MS, timeoutMs));
             connection.setReadTimeout(timeoutMs);
             connection.setUseCaches(false);
+            // Redirects could send the token to another server.
+            connection.setInstanceFollowRedirects(false);
             for (int i = 0; i < headers.length; i += 2) {
                 connection.setRequestProperty(headers[i], headers[i + 1]);
             }

@@ -1,6 +1,9 @@
 package roster.sentinel;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.sun.net.httpserver.HttpServer;
 import com.sun.net.httpserver.HttpsConfigurator;
@@ -102,6 +105,46 @@ class NodesTest {
         } finally {
             node.stop(0);
         }
+    }
+
+    @Test
+    void with_a_token_or_a_ca_file_an_address_without_a_scheme_uses_tls() {
+        assertEquals("https://a:1,https://b:1", new Nodes("https://a:1,b:1", "token", null).toString());
+        assertEquals("https://a:1", new Nodes("a:1", null, "ca.crt").toString());
+        assertEquals("http://a:1", new Nodes("http://a:1", "token", null).toString());
+        assertEquals("http://a:1", new Nodes("a:1", "", "").toString());
+    }
+
+    @Test
+    void addresses_with_and_without_tls_cannot_be_mixed() {
+        assertThrows(IllegalArgumentException.class, () -> new Nodes("https://a:1,b:1"));
+        assertThrows(IllegalArgumentException.class, () -> new Nodes("a:1,http://b:1", "token", null));
+    }
+
+    @Test
+    void a_redirect_is_not_followed() throws Exception {
+        HttpServer other = node(2, "");
+        HttpServer configured = node(1, "");
+        configured.createContext("/moved", exchange -> {
+            exchange.getResponseHeaders().set("Location", "http://" + address(other) + "/");
+            exchange.sendResponseHeaders(305, -1);
+            exchange.close();
+        });
+        try {
+            Nodes nodes = new Nodes(address(configured));
+            String message = assertThrows(IOException.class, () -> nodes.send("GET", "/moved", 2_000)).getMessage();
+            assertTrue(message.contains("HTTP 305"), message);
+        } finally {
+            configured.stop(0);
+            other.stop(0);
+        }
+    }
+
+    @Test
+    void a_token_in_place_of_its_file_is_not_shown() {
+        Nodes nodes = new Nodes("127.0.0.1:1", "rst_ci_secret", null);
+        String message = assertThrows(IOException.class, () -> nodes.send("GET", "/", 2_000)).getMessage();
+        assertFalse(message.contains("secret"), message);
     }
 
     @Test
