@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use roster_cli::event_lines::escaped;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Connection, Request};
@@ -43,7 +44,7 @@ impl Measured {
     /// Describes the failures for the end of a line; empty if there were none.
     pub fn failures(&self) -> String {
         match &self.failure {
-            Some(first) => format!("   {} failed, first error: {first}", self.failed),
+            Some(first) => format!("   {} failed, first error: {}", self.failed, escaped(first)),
             None => String::new(),
         }
     }

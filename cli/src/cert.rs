@@ -2,7 +2,9 @@
 
 mod show;
 
-use std::fs;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
 };
 use roster_registry::names::NodeId;
+use rustix::process::geteuid;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use time::OffsetDateTime;
@@ -173,13 +176,7 @@ impl Ca {
         if !crt.exists() && !key.exists() {
             return Ok(None);
         }
-        let read = |file: &Path| {
-            fs::read_to_string(file).map_err(|e| {
-                let (file, folder) = (file.display(), folder.display());
-                format!("cannot read {file}, which {folder} needs to add nodes: {e}")
-            })
-        };
-        let (pem, key_pem) = (read(&crt)?, read(&key)?);
+        let (pem, key_pem) = (read_ca_file(folder, &crt)?, read_ca_file(folder, &key)?);
         let (crt, key_file) = (crt.display(), key.display());
         let key = KeyPair::from_pem(&key_pem).map_err(|e| format!("{key_file}: {e}"))?;
         for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
@@ -245,6 +242,23 @@ impl Ca {
         let end = params.not_after.date();
         Ok(format!("{}: {what} certificate, valid until {end}", own.display()))
     }
+}
+
+/// Reads a file of the CA in `folder`. Refuses a file that belongs to neither this user nor root,
+/// since its owner may have planted it to get a CA that the nodes trust.
+fn read_ca_file(folder: &Path, path: &Path) -> Result<String, String> {
+    let (name, folder) = (path.display(), folder.display());
+    let unreadable =
+        |e: io::Error| format!("cannot read {name}, which {folder} needs to add nodes: {e}");
+    let file = File::open(path).map_err(unreadable)?;
+    let owner = file.metadata().map_err(unreadable)?.uid();
+    if owner != 0 && owner != geteuid().as_raw() {
+        return Err(format!(
+            "{name} belongs to another user (uid {owner}). If that is you, run the command \
+             without sudo; otherwise use another folder, or chown the file if you trust it"
+        ));
+    }
+    io::read_to_string(file).map_err(unreadable)
 }
 
 fn new_key() -> Result<KeyPair, String> {

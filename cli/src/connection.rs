@@ -89,12 +89,9 @@ impl ConnectionOptions {
         let (endpoints, token) = (given.or(known), token.or(login_token));
         let is_default = endpoints.is_none();
         let endpoints = endpoints.unwrap_or_else(|| DEV_ENDPOINTS.into());
-        Ok(Connection {
-            is_default,
-            endpoints: if token.is_some() { with_tls(&endpoints) } else { endpoints },
-            ca_file: self.ca.file().or(login_ca),
-            token,
-        })
+        let options = Options { ca_file: self.ca.file().or(login_ca), token, ..Options::default() };
+        let endpoints = options.with_schemes(&endpoints);
+        Ok(Connection { endpoints, is_default, ca_file: options.ca_file, token: options.token })
     }
 }
 
@@ -137,6 +134,11 @@ impl Connection {
         all.map(str::to_owned).collect()
     }
 
+    /// Returns true if the connection goes through the admin socket of a node.
+    pub(crate) fn is_admin_socket(&self) -> bool {
+        self.endpoints.trim_start().starts_with("unix://")
+    }
+
     /// Creates a client.
     ///
     /// # Errors
@@ -154,16 +156,6 @@ impl Connection {
         let (ca_file, token) = (self.ca_file.clone(), self.token.clone());
         Client::with(&self.endpoints, Options { ca_file, token, ..options })
     }
-}
-
-/// Adds https:// to addresses without a scheme, so that no token is sent in the clear by mistake.
-pub(crate) fn with_tls(endpoints: &str) -> String {
-    let nodes = endpoints.split(',').map(str::trim).filter(|node| !node.is_empty());
-    let with_scheme = |node: &str| match node.contains("://") {
-        true => node.to_owned(),
-        false => format!("https://{node}"),
-    };
-    nodes.map(with_scheme).collect::<Vec<_>>().join(",")
 }
 
 /// Adds `http://` to an address without a scheme.

@@ -104,7 +104,7 @@ fn of_lock_request(lock_request: &Value, action: Action) -> String {
 fn ring_details(ring: &Value) -> String {
     let workers = ring["workers"].as_array().map_or(0, Vec::len);
     let counted = if workers == 1 { "worker" } else { "workers" };
-    format!("epoch={}  {workers} {counted}", ring["epoch"])
+    format!("epoch={}  {workers} {counted}", escaped(&ring["epoch"].to_string()))
 }
 
 fn token_details(token: &Value) -> String {

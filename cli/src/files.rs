@@ -6,10 +6,14 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use rustix::process::geteuid;
 use tempfile::NamedTempFile;
 
 /// Mode of files with secrets: only their owner can read them.
 pub(crate) const PRIVATE: u32 = 0o600;
+
+/// Mode bits that let the group or everyone write.
+const WRITABLE_BY_OTHERS: u32 = 0o022;
 
 /// A file that is completely written, but still has a temporary name.
 pub(crate) struct StagedFile<'a> {
@@ -26,10 +30,9 @@ impl<'a> StagedFile<'a> {
             return Err(format!("{} exists already", path.display()));
         }
         let write = || {
-            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
             let mut file = tempfile::Builder::new()
                 .permissions(Permissions::from_mode(mode))
-                .tempfile_in(folder.unwrap_or(Path::new(".")))?;
+                .tempfile_in(folder_of(path))?;
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
             Ok(file)
@@ -39,11 +42,25 @@ impl<'a> StagedFile<'a> {
     }
 
     /// Copies the owner, group and mode from the file that will be replaced, if there is one, so
-    /// that everyone who could read the old file can read the new one.
+    /// that everyone who could read the old file can read the new one. In a folder that others can
+    /// write to, refuses a link or a file of another user, since either may have been planted.
     pub fn with_access_of_replaced(self) -> Result<Self, String> {
-        if let Ok(replaced) = fs::metadata(self.path) {
-            copy_access(&replaced, self.file.as_file()).map_err(|e| problem(self.path, &e))?;
+        let folder = fs::metadata(folder_of(self.path)).map_err(|e| problem(self.path, &e))?;
+        let is_shared = folder.mode() & WRITABLE_BY_OTHERS != 0;
+        let replaced = match is_shared {
+            true => fs::symlink_metadata(self.path),
+            false => fs::metadata(self.path),
+        };
+        let Ok(replaced) = replaced else { return Ok(self) };
+        let is_link = replaced.is_symlink() || replaced.nlink() > 1;
+        if is_shared && (is_link || replaced.uid() != geteuid().as_raw()) {
+            return Err(format!(
+                "{} is a link or belongs to another user, and others can write to its folder; \
+                 remove it, or use a folder that only its owner can write to",
+                self.path.display()
+            ));
         }
+        copy_access(&replaced, self.file.as_file()).map_err(|e| problem(self.path, &e))?;
         Ok(self)
     }
 
@@ -55,6 +72,10 @@ impl<'a> StagedFile<'a> {
         };
         persisted.map(drop).map_err(|e| problem(self.path, &e.error))
     }
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 fn copy_access(from: &Metadata, to: &File) -> io::Result<()> {
@@ -108,5 +129,27 @@ mod tests {
         file.with_access_of_replaced().and_then(StagedFile::persist).expect("replaced");
         let mode = fs::metadata(&path).expect("a file").permissions().mode();
         assert_eq!((mode & 0o777, fs::read_to_string(&path).expect("text")), (0o640, "new".into()));
+    }
+
+    #[test]
+    fn a_planted_file_is_refused_in_a_folder_that_others_can_write_to() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let set_mode = |mode| fs::set_permissions(folder.path(), Permissions::from_mode(mode));
+        let is_taken = |path: &Path| {
+            let file = StagedFile::write(path, PRIVATE, "new", true).expect("written");
+            file.with_access_of_replaced().is_ok()
+        };
+        let [path, link] = ["token", "link"].map(|name| folder.path().join(name));
+        write(&path, PRIVATE, "old", false).expect("written");
+        std::os::unix::fs::symlink(&path, &link).expect("a link");
+        set_mode(0o1777).expect("a mode");
+        assert!(is_taken(&path) && !is_taken(&link));
+        // Only root can give a file away.
+        if geteuid().is_root() {
+            std::os::unix::fs::chown(&path, Some(1), None).expect("another owner");
+            assert!(!is_taken(&path));
+            set_mode(0o755).expect("a mode");
+            assert!(is_taken(&path));
+        }
     }
 }

@@ -472,7 +472,7 @@ impl Heartbeat {
         let name = self.which.name()?;
         let text = |renewed: Value| {
             let [ttl, every] =
-                ["ttl", "heartbeat_interval"].map(|field| str_or_dash(&renewed[field]));
+                ["ttl", "heartbeat_interval"].map(|field| escaped(str_or_dash(&renewed[field])));
             let name = escaped(&name);
             format!("heartbeat for instance {name} accepted; TTL {ttl}, heartbeat interval {every}")
         };

@@ -4,11 +4,11 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use roster_client::{Call, Error, Token};
+use roster_client::{Call, Error, Token, with_tls};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::connection::{CaOptions, Connection, with_tls};
+use crate::connection::{CaOptions, Connection};
 use crate::event_lines::escaped;
 use crate::files::{self, PRIVATE};
 use crate::output::{CommandError, note, print};

@@ -6,6 +6,7 @@ use roster_client::{Answer, Call, Client, Error, Options, Outcome};
 use serde::Deserialize;
 
 use crate::connection::Connection;
+use crate::output::note;
 
 #[derive(Deserialize)]
 struct Cluster {
@@ -48,23 +49,38 @@ fn expensive_work_order(node: &Member) -> u8 {
     }
 }
 
+/// Returns a connection to the members that may be asked, or to the given nodes if there are none.
 fn to_members(connection: &Connection, cluster: Cluster) -> Result<Connection, Error> {
-    let scheme = match connection.endpoints.trim_start() {
-        socket if socket.starts_with("unix://") => return Ok(connection.clone()),
-        secured if secured.starts_with("https://") => "https://",
-        _ => "",
-    };
-    match cluster.nodes.len() {
-        0 => Err(Error::NoAnswer {
+    if cluster.nodes.is_empty() && !connection.is_admin_socket() {
+        return Err(Error::NoAnswer {
             endpoint: connection.endpoints.clone(),
             detail: "it belongs to no cluster yet".into(),
             outcome: Outcome::Nothing,
-        }),
-        _ => {
-            let all = cluster.nodes.into_iter().map(|node| format!("{scheme}{}", node.api));
-            Ok(connection.at(all.collect::<Vec<_>>().join(",")))
+        });
+    }
+    let all = member_endpoints(connection, cluster.nodes.iter().map(|node| &node.api))?;
+    Ok(if all.is_empty() { connection.clone() } else { connection.at(all.join(",")) })
+}
+
+/// Returns the endpoints for addresses that the cluster reports. Leaves out those that
+/// [`Client::member_endpoint`] refuses, and tells the user why. Returns none for an admin socket,
+/// through which only its own node can be reached.
+pub(crate) fn member_endpoints<'a>(
+    connection: &Connection,
+    addresses: impl IntoIterator<Item = &'a String>,
+) -> Result<Vec<String>, Error> {
+    if connection.is_admin_socket() {
+        return Ok(Vec::new());
+    }
+    let client = connection.client()?;
+    let mut endpoints = Vec::new();
+    for api in addresses {
+        match client.member_endpoint(api) {
+            Ok(endpoint) => endpoints.push(endpoint),
+            Err(e) => note(&e.to_string()),
         }
     }
+    Ok(endpoints)
 }
 
 /// Reads `/v1/cluster`. A node that is starting or has a new disk answers with an empty list of

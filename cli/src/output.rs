@@ -238,8 +238,14 @@ fn code_of(error: &Error) -> u8 {
     }
 }
 
-/// Prints a line to standard output and flushes it.
+/// Prints a line to standard output and flushes it. On a terminal, the control characters U+0080 to
+/// U+009F are escaped: a JSON value that is formatted as text, such as a revision, may hold them.
 pub fn print(line: &str) -> Result<(), CommandError> {
+    let is_c1 = |c: char| c.is_control() && !c.is_ascii();
+    if line.contains(is_c1) && io::stdout().is_terminal() {
+        let safe = |c: char| if is_c1(c) { c.escape_debug().to_string() } else { c.to_string() };
+        return Ok(write_line(&line.chars().map(safe).collect::<String>())?);
+    }
     Ok(write_line(line)?)
 }
 

@@ -8,6 +8,7 @@ use roster_client::{Answer, Call, Error, Options};
 use serde::Deserialize;
 
 use crate::connection::Connection;
+use crate::nodes::member_endpoints;
 
 /// Time limit of each request. It is long enough for a node to answer that it cannot reach the
 /// others.
@@ -128,17 +129,13 @@ impl Survey {
         let given = connection.nodes();
         let ask = |node: &String| Report::of(connection.at(node.clone()));
         let mut reports = join_all(given.iter().map(ask)).await;
-        let scheme = match connection.endpoints.trim_start() {
-            // Through an admin socket, only its own node can be reached.
-            socket if socket.starts_with("unix://") => return Self(reports),
-            secured if secured.starts_with("https://") => "https://",
-            _ => "",
-        };
         let answered: BTreeSet<_> = reports.iter().filter_map(Report::id).collect();
         let members = reports.iter().flat_map(Report::members);
         let others = members.filter(|member| !answered.contains(member.id.as_str()));
-        let others = others.map(|member| format!("{scheme}{}", member.api));
-        let others: BTreeSet<_> = others.filter(|node| !given.contains(node)).collect();
+        let others: BTreeSet<_> = others.map(|member| &member.api).collect();
+        // If the connection itself is not valid, only the given nodes are reported.
+        let mut others = member_endpoints(connection, others).unwrap_or_default();
+        others.retain(|node| !given.contains(node));
         reports.extend(join_all(others.iter().map(ask)).await);
         Self(reports)
     }
@@ -231,7 +228,7 @@ impl Survey {
                  {api}, must be an address that clients reach",
                 reason(why)
             )),
-            // This node was not asked: through an admin socket, only its own node can be reached.
+            // This node was not asked; see `member_endpoints`.
             (Some(_), None) => None,
         }
     }

@@ -96,11 +96,12 @@ impl Create {
         }
         file.as_file().sync_all().map_err(|e| problem(file.path(), &e))?;
         let summary = disk::Backup::open(file.path()).map_err(unusable)?.summary;
-        let path = folder.join(file_name(summary));
+        let name = file_name(summary);
+        let path = folder.join(&name);
         persist(file, &path)?;
         print(&format!("{}\n{}", escaped(&path.display().to_string()), described(summary)))?;
         match self.keep {
-            Some(keep) => delete_older(folder, keep as usize),
+            Some(keep) => delete_older(folder, &name, keep as usize),
             None => Ok(()),
         }
     }
@@ -175,15 +176,16 @@ fn is_backup(name: &str) -> bool {
     parts.is_some_and(|parts| parts.into_iter().all(is_number))
 }
 
-/// Deletes all backups except the `keep` newest ones, and the unfinished files of interrupted
-/// backups.
-fn delete_older(folder: &Path, keep: usize) -> Result<(), CommandError> {
+/// Deletes backups older than the one named `new`, so that `keep` remain including that one, and
+/// the unfinished files of interrupted backups. Names later than `new`, which a wrong clock may
+/// have caused, are neither counted nor deleted.
+fn delete_older(folder: &Path, new: &str, keep: usize) -> Result<(), CommandError> {
     let delete = || {
         let mut backups = Vec::new();
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if is_backup(&name) {
+            if is_backup(&name) && name.as_str() <= new {
                 backups.push(name);
             } else if name.starts_with(PREFIX) && name.ends_with(UNFINISHED) {
                 let changed = entry.metadata()?.modified()?;
@@ -226,7 +228,7 @@ mod tests {
         for name in kept.iter().chain(&old) {
             fs::write(folder.path().join(name), "").expect("written");
         }
-        delete_older(folder.path(), 1).expect("deleted");
+        delete_older(folder.path(), kept[1], 1).expect("deleted");
         let left = fs::read_dir(folder.path()).expect("readable");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();
@@ -234,5 +236,17 @@ mod tests {
             left,
             ["roster-20261224T020000Z-9.backup", "roster-notes.backup", "roster.toml"]
         );
+    }
+
+    #[test]
+    fn backups_with_later_names_are_neither_counted_nor_deleted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let names = [21, 22, 23, 24, 25].map(|day| format!("roster-202612{day}T020000Z-7.backup"));
+        for name in &names {
+            fs::write(folder.path().join(name), "").expect("written");
+        }
+        delete_older(folder.path(), &names[2], 2).expect("deleted");
+        let exists = names.map(|name| folder.path().join(name).exists());
+        assert_eq!(exists, [false, true, true, true, true]);
     }
 }

@@ -82,6 +82,21 @@ async fn a_ca_that_cannot_sign_is_refused() {
 }
 
 #[tokio::test]
+async fn a_ca_key_of_another_user_is_refused() {
+    // Only root can give a file away.
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    assert_eq!(create(folder.path(), &["1=a.example"]).await.code, Some(0));
+    std::os::unix::fs::chown(folder.path().join("ca.key"), Some(1), None).expect("another owner");
+    let refused = create(folder.path(), &["2=b.example"]).await;
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.error.contains("ca.key belongs to another user"), "{refused:?}");
+    assert!(!folder.path().join("2").exists());
+}
+
+#[tokio::test]
 async fn wrong_nodes_and_files_are_named() {
     let folder = tempfile::tempdir().expect("a folder");
     for (node, named) in [

@@ -241,3 +241,26 @@ async fn a_token_whose_secret_has_expired_does_not_become_permanent() {
     said(&rotated, 2, "--expires");
     assert_eq!(node.lines(), ["GET /v1/tokens/ci"], "nothing was changed");
 }
+
+#[tokio::test]
+async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
+    let other = Scripted::start([]).await;
+    let member = json!({"id": "2", "api": other.address.to_string(), "peer": "", "role": "leader"});
+    let cluster = json!({"term": 1, "nodes": [member], "alarms": []});
+    let folder = tempfile::tempdir().expect("a folder");
+    for arguments in [["cluster", "show"], ["backup", folder.path().to_str().expect("text")]] {
+        let node = Scripted::on([("/v1/cluster", vec![Act::Answer(200, cluster.clone())])]).await;
+        let mut command = roster(&arguments, &format!("http://{}", node.address));
+        let ended = end(command.env("ROSTER_TOKEN", "rst_ci_1")).await;
+        assert!(ended.error.contains("would get the token unencrypted"), "{ended:?}");
+        assert!(node.received().len() > 1 && other.received().is_empty(), "{ended:?}");
+    }
+}
+
+#[tokio::test]
+async fn escape_sequences_in_an_answer_do_not_reach_the_terminal() {
+    let renewed = json!({"ttl": "\u{1b}[2J", "heartbeat_interval": "\u{1b}[2J"});
+    let node = Scripted::start([Act::Answer(200, renewed)]).await;
+    let renewed = ended(&["instance", "heartbeat", "pay", "a"], &endpoints(&[&node])).await;
+    said(&renewed, 0, r"TTL \u{1b}[2J, heartbeat interval \u{1b}[2J");
+}

@@ -128,6 +128,7 @@ fn status_text(status: &Status, style: TableStyle) -> String {
         evict_within,
         eviction_rate,
     } = &status.settings;
+    let (window, evict_within) = (escaped(window), escaped(evict_within));
     let mut text = match status.scopes.is_empty() {
         true => format!("not active; {} instances are suspect", status.suspect),
         false => {

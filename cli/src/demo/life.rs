@@ -12,6 +12,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::demo::fleet::{Fleet, Service, TTL};
+use crate::event_lines::escaped;
 use crate::output::{CommandError, print};
 
 /// The number of instances goes up and down by this fraction of the requested number.
@@ -105,7 +106,7 @@ impl<'a> Life<'a> {
     /// Prints a change, or the error that prevented it.
     fn print_change(&self, happened: Result<String, Error>) -> Result<(), CommandError> {
         let seconds = self.begun.elapsed().as_secs();
-        let text = happened.unwrap_or_else(|error| format!("failed: {error}"));
+        let text = escaped(&happened.unwrap_or_else(|error| format!("failed: {error}")));
         print(&format!("   {:>2}:{:02}  {text}", seconds / 60, seconds % 60))
     }
 

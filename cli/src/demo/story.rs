@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use crate::demo::fleet::{Fleet, TTL};
 use crate::demo::ledger::{Holders, Ledger};
+use crate::event_lines::escaped;
 use crate::output::{CommandError, print};
 use crate::table::Table;
 
@@ -277,7 +278,7 @@ fn deletions_table(deleted: &[Event]) -> String {
 }
 
 fn scaling_text(scaling: &Value) -> String {
-    let reason = scaling["reason"].as_str().unwrap_or_default();
+    let reason = escaped(scaling["reason"].as_str().unwrap_or_default());
     format!("{} workers desired, {} running ({reason})", scaling["desired"], scaling["current"])
 }
 

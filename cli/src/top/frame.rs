@@ -236,10 +236,10 @@ impl Frame<'_> {
             || escaped(str_or_dash(&worst["scope"])),
             |app| format!("app {}", escaped(app)),
         );
-        let (missing, of) = (&worst["missing"], &worst["of"]);
+        let [missing, of, rate] = ["missing", "of", "evictions_per_minute"]
+            .map(|field| escaped(&worst[field].to_string()));
         let text = format!(
-            "self-preservation: {missing} of {of} instances expired ({whose}), {} evictions/min",
-            worst["evictions_per_minute"]
+            "self-preservation: {missing} of {of} instances expired ({whose}), {rate} evictions/min"
         );
         self.styled(33, &text)
     }

@@ -28,6 +28,7 @@ impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Text(_) => f.write_str("Text(…)"),
+            Self::File(path) if is_token(path) => f.write_str("File(…)"),
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
         }
     }
@@ -41,6 +42,13 @@ impl Token {
     pub fn header(&self) -> Result<HeaderValue, Error> {
         let (text, from) = match self {
             Self::Text(text) => (text.clone(), "the token".to_owned()),
+            Self::File(path) if is_token(path) => {
+                return Err(Error::Invalid(
+                    "the setting for the token file needs a path, but holds a token; write the \
+                     token to a file and give the path of that file"
+                        .into(),
+                ));
+            }
             Self::File(path) => {
                 let from = format!("the token file {}", path.display());
                 let text = std::fs::read_to_string(path)
@@ -57,6 +65,11 @@ impl Token {
         header.set_sensitive(true);
         Ok(header)
     }
+}
+
+/// Returns true if a token was given in place of a path, which must then not be shown.
+fn is_token(path: &Path) -> bool {
+    path.to_string_lossy().trim_start().starts_with("rst_") && !path.exists()
 }
 
 /// The `Authorization` header in use. If the token comes from a file, the file is read again when a

@@ -75,6 +75,16 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// Adds `https://` to those addresses in a list that have no scheme.
+pub fn with_tls(endpoints: &str) -> String {
+    let nodes = endpoints.split(',').map(str::trim).filter(|node| !node.is_empty());
+    let with_scheme = |node: &str| match node.contains("://") {
+        true => node.to_owned(),
+        false => format!("https://{node}"),
+    };
+    nodes.map(with_scheme).collect::<Vec<_>>().join(",")
+}
+
 /// The endpoints of one cluster, and the index of the preferred one.
 #[derive(Debug)]
 pub(super) struct Endpoints {
@@ -141,6 +151,13 @@ impl Endpoints {
 
     pub fn uses_tls(&self) -> bool {
         matches!(self.configured[..], [Endpoint::Tcp { uses_tls: true, .. }, ..])
+    }
+
+    /// Parses the address that the cluster reports for a node, which must be exactly one
+    /// `HOST:PORT`. The scheme is that of the configured endpoints.
+    pub fn parse_reported(&self, api: &str) -> Option<Endpoint> {
+        let scheme = if self.uses_tls() { "https" } else { "http" };
+        Endpoint::parse(&format!("{scheme}://{api}")).ok().filter(|_| !api.contains(','))
     }
 
     /// Returns the Unix socket that all calls go to, if there is one.
@@ -297,5 +314,14 @@ mod tests {
         list.fail_over_from(0);
         list.fail_over_from(0);
         assert_eq!(list.current(), 1);
+    }
+
+    #[test]
+    fn a_reported_address_is_exactly_one_host_and_port() {
+        let list = Endpoints::parse("https://a:1").expect("a list");
+        assert_eq!(list.parse_reported("b:1").expect("an endpoint").url(""), "https://b:1");
+        for wrong in ["x:1,http://b:80", "x,b:80", "http://b:80", "unix:///b", "b", ""] {
+            assert_eq!(list.parse_reported(wrong), None, "{wrong}");
+        }
     }
 }

@@ -78,6 +78,29 @@ struct Node {
 }
 
 impl Client {
+    /// Returns the endpoint for the `api` address that the cluster reports for a node, for programs
+    /// that ask single nodes with the credentials of this client.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if `api` is not exactly one `HOST:PORT`, or if the token would go
+    /// unencrypted to an address that is not one of this client's endpoints.
+    pub fn member_endpoint(&self, api: &str) -> Result<String, Error> {
+        let refused = |why: &str| Error::Invalid(format!("the node at {api} is not asked: {why}"));
+        let Some(endpoint) = self.endpoints.parse_reported(api) else {
+            return Err(refused("this is not HOST:PORT; check its --advertise-api"));
+        };
+        let is_configured = self.endpoints.configured().contains(&endpoint);
+        if !is_configured && self.options.exposes_token(&self.endpoints) {
+            return Err(refused(
+                "it would get the token unencrypted; use https://, or add it to the endpoints",
+            ));
+        }
+        match self.endpoints.uses_tls() || self.options.token.is_some() {
+            true => Ok(endpoint.url("")),
+            false => Ok(endpoint.to_string()),
+        }
+    }
+
     /// Records that an endpoint has answered. If a read of the member list is due, spawns a task
     /// that reads the list from this endpoint.
     pub(super) fn answered(&self, at: usize) {
@@ -122,8 +145,7 @@ impl Client {
     /// if the endpoint is already configured. The check matters behind a proxy, where the addresses
     /// of members may be unreachable or lead to another cluster.
     async fn reach(&self, cluster: &Cluster, member: &Member) -> Option<Endpoint> {
-        let scheme = if self.endpoints.uses_tls() { "https" } else { "http" };
-        let endpoint = Endpoint::parse(&format!("{scheme}://{}", member.api)).ok()?;
+        let endpoint = self.endpoints.parse_reported(&member.api)?;
         if self.endpoints.configured().contains(&endpoint) {
             return None;
         }

@@ -23,8 +23,8 @@
 //! # }
 //! ```
 //!
-//! Nodes that run with `--certs` need `https://` endpoints, and a CA and a token in the
-//! [`Options`].
+//! Nodes that run with `--certs` need a CA and a token in the [`Options`]. With either of them, an
+//! endpoint without a scheme means `https://`.
 //!
 //! Work is distributed in two ways. A ring maps any key to a worker: a [`RingFollower`] computes
 //! the owner of a key, and a [`RingMember`] is a worker that owns keys. A shard set assigns
@@ -75,6 +75,7 @@ use std::time::Duration;
 
 pub use credentials::{Token, tls_config};
 pub use download::Download;
+pub use endpoints::with_tls;
 pub use error::{Error, Outcome, Problem};
 pub use event::{Action, Event, FormerHolder};
 pub use heartbeat_schedule::HeartbeatSchedule;
@@ -147,6 +148,23 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    /// Returns the endpoints as a client with these options reads them. With a token or a CA file,
+    /// no scheme means `https://`, so that no token is sent in the clear by mistake.
+    pub fn with_schemes(&self, endpoints: &str) -> String {
+        match self.token.is_some() || self.ca_file.is_some() {
+            true => with_tls(endpoints),
+            false => endpoints.to_owned(),
+        }
+    }
+
+    /// Returns true if the token is sent unencrypted. It must then go only to the configured
+    /// endpoints, never to an address that was learned from the cluster.
+    fn exposes_token(&self, endpoints: &Endpoints) -> bool {
+        self.token.is_some() && !endpoints.uses_tls()
+    }
+}
+
 /// A client of one cluster. Clones are cheap and share connections.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -168,12 +186,13 @@ impl Client {
         Self::with(endpoints, Options::default())
     }
 
-    /// Like [`Client::new`], with credentials or other timeouts.
+    /// Like [`Client::new`], with credentials or other timeouts. With a token or a CA file,
+    /// `HOST:PORT` means `https://HOST:PORT`; a connection without TLS needs `http://HOST:PORT`.
     ///
     /// # Errors
     /// As [`Client::new`], and if the CA file or the token file cannot be used.
     pub fn with(endpoints: &str, options: Options) -> Result<Self, Error> {
-        let endpoints = Arc::new(Endpoints::parse(endpoints)?);
+        let endpoints = Arc::new(Endpoints::parse(&options.with_schemes(endpoints))?);
         let connections = match (endpoints.uses_tls(), options.ca_file.as_deref()) {
             (true, ca_file) => Connections::with_tls(ca_file)?,
             (false, Some(_)) if endpoints.socket().is_none() => {
@@ -184,9 +203,7 @@ impl Client {
             (false, _) => Connections::without_tls(endpoints.socket())?,
         };
         let authorization = Arc::new(Authorization::new(options.token.clone())?);
-        // A token must not go unencrypted to an address that was learned from the cluster rather
-        // than configured.
-        let is_safe = endpoints.uses_tls() || options.token.is_none();
+        let is_safe = !options.exposes_token(&endpoints);
         let learns = is_safe && endpoints.socket().is_none() && !options.retry_timeout.is_zero();
         Ok(Self {
             connections: Arc::new(connections),

@@ -26,7 +26,7 @@ fn write(file: &Path, token: &str) {
 
 fn client(node: &Scripted, file: &Path) -> Client {
     let options = Options { token: Some(Token::File(file.into())), ..fast_options() };
-    Client::with(&endpoints(&[node]), options).expect("a client")
+    Client::with(&format!("http://{}", node.address), options).expect("a client")
 }
 
 /// Returns the tokens of all requests so far.
@@ -141,4 +141,30 @@ fn a_token_is_not_shown_in_errors_or_debug_output() {
         panic!("not a single word")
     };
     assert!(why.contains("single word") && !why.contains("secret"), "{why}");
+}
+
+#[tokio::test]
+async fn an_endpoint_without_a_scheme_means_tls_with_a_token_or_a_ca_file() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (file, node) = (folder.path().join("ca.crt"), certificate());
+    std::fs::write(&file, node.cert.pem()).expect("written");
+    let options = Options { ca_file: Some(file), ..fast_options() };
+    let client = Client::with(&start_tls_node(&node).to_string(), options).expect("a client");
+    client.send(Call::post("/v1/sessions".into())).await.expect("it uses TLS");
+
+    let plain = Scripted::start([Act::Answer(200, json!({}))]).await;
+    let options = Options { token: Some(Token::Text("rst_ci_1".into())), ..fast_options() };
+    assert_eq!(options.with_schemes("unix:///admin.sock"), "unix:///admin.sock");
+    // A machine without CAs of its own cannot even create this client.
+    if let Ok(client) = Client::with(&endpoints(&[&plain]), options) {
+        client.send(Call::get("/v1/apps".into())).await.expect_err("the node has no TLS");
+    }
+    assert!(plain.received().is_empty(), "the token was sent in the clear");
+}
+
+#[test]
+fn a_token_in_place_of_a_path_is_not_shown() {
+    let token = Token::File("rst_ci_secret".into());
+    let shown = format!("{token:?}: {}", token.header().expect_err("no such file"));
+    assert!(shown.contains("needs a path") && !shown.contains("secret"), "{shown}");
 }
