@@ -167,6 +167,9 @@ struct ScopeInSelfPreservation {
     /// self-preservation one window later.
     quiet_since: Option<u64>,
     bucket: Bucket,
+    /// True for an app that entered self-preservation while the whole registry is in it. Its rate
+    /// applies, but it is not reported, so that one outage raises one alarm.
+    is_hidden: bool,
 }
 
 /// Losses of one app, of sessions without instances, or of the whole registry.
@@ -469,11 +472,14 @@ impl EvictionPolicy {
             if !self.preserved_scopes.contains_key(&scope) && self.exceeds_threshold(&scope, sizes)
             {
                 let loss = Loss { peak: self.weight(&scope), ..self.loss(&scope, sizes) };
-                self.preserved_scopes.insert(
-                    scope.clone(),
-                    ScopeInSelfPreservation::new(loss.peak, loss.total, now),
-                );
-                transitions.push(Transition::Entered(scope, loss));
+                let is_hidden =
+                    scope.app().is_some() && self.preserved_scopes.contains_key(&Scope::All);
+                let preserved = ScopeInSelfPreservation::new(loss.peak, loss.total, now);
+                self.preserved_scopes
+                    .insert(scope.clone(), ScopeInSelfPreservation { is_hidden, ..preserved });
+                if !is_hidden {
+                    transitions.push(Transition::Entered(scope, loss));
+                }
             }
         }
         transitions
@@ -485,9 +491,6 @@ impl EvictionPolicy {
         }
         let (lost, min_instances) = (self.lost(scope), self.min_instances(scope));
         match self.threshold_percent(scope) {
-            // While the whole registry is in self-preservation, an app need not enter it
-            // separately.
-            Some(_) if self.preserved_scopes.contains_key(&Scope::All) => false,
             Some(percent) => {
                 lost > min_instances && lost * 100 > percent * self.total(scope, sizes)
             }
@@ -499,13 +502,23 @@ impl EvictionPolicy {
         let scopes: Vec<_> = self.preserved_scopes.keys().cloned().collect();
         let mut transitions = Vec::new();
         for scope in scopes {
-            if let Some(reason) = self.exit_reason(&scope, sizes, now) {
-                self.preserved_scopes.remove(&scope);
+            if let Some(reason) = self.exit_reason(&scope, sizes, now)
+                && self.preserved_scopes.remove(&scope).is_some_and(|left| !left.is_hidden)
+            {
                 transitions.push(Transition::Left(scope, reason));
             }
         }
-        if transitions.iter().any(|change| matches!(change, Transition::Left(Scope::All, _))) {
-            self.apps_to_check.extend(self.of_apps.keys().flatten().cloned());
+        if !self.preserved_scopes.contains_key(&Scope::All) {
+            let mut revealed = Vec::new();
+            for (scope, preserved) in &mut self.preserved_scopes {
+                if std::mem::take(&mut preserved.is_hidden) {
+                    revealed.push(scope.clone());
+                }
+            }
+            for scope in revealed {
+                let loss = self.loss(&scope, sizes);
+                transitions.push(Transition::Entered(scope, loss));
+            }
         }
         transitions
     }
@@ -607,9 +620,10 @@ impl EvictionPolicy {
         }
     }
 
-    /// Iterates over the scopes in self-preservation.
+    /// Iterates over the scopes in self-preservation that are reported.
     pub fn scopes(&self) -> impl Iterator<Item = &Scope> {
-        self.preserved_scopes.keys()
+        let reported = self.preserved_scopes.iter().filter(|(_, preserved)| !preserved.is_hidden);
+        reported.map(|(scope, _)| scope)
     }
 
     // Methods for evictions.
@@ -807,7 +821,7 @@ impl EvictionPolicy {
 impl ScopeInSelfPreservation {
     fn new(peak: u64, total: u64, now: u64) -> Self {
         let bucket = Bucket::new(now);
-        Self { peak, total, removed: 0, recovered: 0, quiet_since: None, bucket }
+        Self { peak, total, removed: 0, recovered: 0, is_hidden: false, quiet_since: None, bucket }
     }
 }
 

@@ -245,6 +245,23 @@ fn small_losses_are_evicted_at_once_while_the_whole_registry_is_in_self_preserva
 }
 
 #[test]
+fn a_large_apps_mass_loss_does_not_speed_up_the_evictions_of_a_small_app() {
+    let mut world = World::new(&[("large", 5_000), ("small", 60)]);
+    world.stop_session(vec![(app("large"), 5_000)], Some(1));
+    world.pass(10_000);
+    world.stop("small", 60);
+    world.pass(MINUTE);
+    assert!(world.gone_of("small") <= 5, "{} were evicted", world.gone_of("small"));
+    assert_eq!(world.preserved_scopes(), [Scope::All]);
+
+    // The small app is reported once the whole registry has left self-preservation.
+    world.recover("large");
+    world.pass(2 * MINUTE);
+    assert_eq!(world.preserved_scopes(), [about(Some("small"))]);
+    assert!(matches!(world.turns.last(), Some((_, Transition::Entered(Scope::App(_), _)))));
+}
+
+#[test]
 fn a_small_loss_in_each_of_many_apps_is_a_mass_loss_too() {
     let names: Vec<_> = (0..1_000).map(|n| format!("app-{n}")).collect();
     let apps: Vec<_> = names.iter().map(|name| (name.as_str(), 2)).collect();
