@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER};
 use http::{Extensions, HeaderMap, HeaderValue};
 use roster_registry::access::{
-    Access, Author, Digest, Grants, LOCAL, Level, Missing, SessionKey, Token,
+    Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
 };
 use roster_registry::command::{ClearOverride, Command, LeaveQueue, Outcome, Refusal};
 use roster_registry::events::{EventFilter, Kind, Kinds};
@@ -39,6 +39,7 @@ use crate::registry::{
     HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewed, SubscribeError,
 };
 use crate::traffic::AccessIssue;
+use crate::wire::scalar::unix_ms;
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
 /// (`same-origin`) or to another site.
@@ -116,10 +117,12 @@ impl Identity {
             // The comparison need not take constant time. Its duration may tell an attacker how
             // many bytes of the two digests agree, but nothing about the secret.
             Self::Token { name, digest } => {
-                let known = access
-                    .tokens
-                    .get(name)
-                    .filter(|token| token.secrets.iter().any(|secret| secret.digest == *digest));
+                let is_valid = |secret: &Secret| {
+                    secret.digest == *digest
+                        && secret.expires_wall_ms.is_none_or(|expiry| unix_ms() < expiry)
+                };
+                let known =
+                    access.tokens.get(name).filter(|token| token.secrets.iter().any(is_valid));
                 known.map(|token| Some(&**token)).ok_or_else(wrong_token)
             }
         }
@@ -611,6 +614,9 @@ impl GuardedRegistry {
         &self,
         body: HeartbeatBatchBody,
     ) -> Result<(Revision, BodyAnswer), ApiError> {
+        // The leader knows only the token's name, so it cannot notice a secret that was replaced
+        // while the body arrived.
+        self.check_grants(|_| Ok(()))?;
         let caller = match &self.caller.identity {
             Identity::Anybody | Identity::Local => None,
             Identity::Anonymous | Identity::Token { .. } => self.caller.name(),

@@ -268,6 +268,8 @@ impl ApiError {
     }
 
     pub fn unknown_parameter(name: String) -> Self {
+        // The name is shortened, so that a request without a token cannot cause a large response.
+        let name = format!("{name:.64}");
         let detail = format!("unknown query parameter {name:?}");
         let why = detail.clone();
         Self::new(Code::UnknownField, detail).field(name.into(), why)

@@ -4,11 +4,15 @@
 use std::borrow::Cow;
 use std::convert::Infallible;
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::extract::path::ErrorKind;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRef, FromRequest, FromRequestParts, Path, Request};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH};
@@ -24,6 +28,7 @@ use roster_registry::names::{
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
 use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 use tokio::time::timeout;
 use twox_hash::XxHash64;
@@ -260,6 +265,22 @@ pub struct ClientConnection {
     /// The client's address.
     pub address: IpAddr,
     pub kind: ConnectionKind,
+}
+
+/// Flag of a connection that is set by its first request that the API accepts. On a node that
+/// requires tokens, that is the first request with a valid token. The server closes connections
+/// without the flag early, so that strangers cannot occupy all of them.
+#[derive(Clone, Debug, Default)]
+pub struct InUse(Arc<AtomicBool>);
+
+impl InUse {
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// The kind of a connection.
@@ -555,15 +576,21 @@ impl Content {
     }
 
     /// Returns the request's idempotency key, if there is one, with a digest that detects reuse of
-    /// the key for a different request. The digest includes the caller's name: another caller with
-    /// the same key must not get the first caller's response, which may contain a secret session
-    /// id.
+    /// the key for a different request. The key is hashed together with the caller's name, so each
+    /// token has its own keys: a response may contain a secret session id.
     pub fn idempotency_key(&self, caller: Option<TokenName>) -> Result<Option<Once>, Invalid> {
         let Some(key) = &self.idempotency_key else { return Ok(None) };
         let invalid = |why: String| Invalid::new("idempotency-key", why);
         let text = str::from_utf8(key).map_err(|_| invalid("is not UTF-8".into()))?;
         let key = IdempotencyKey::new(text).map_err(|e| invalid(e.to_string()))?;
-        Ok(Some(Once { key, digest: (self.digest(1, &caller), self.digest(2, &caller)), part: 0 }))
+        let key = match caller {
+            Some(caller) => {
+                let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(format!("{caller} {key}")));
+                IdempotencyKey::new(hash).map_err(|e| invalid(e.to_string()))?
+            }
+            None => key,
+        };
+        Ok(Some(Once { key, digest: (self.digest(1), self.digest(2)), part: 0 }))
     }
 
     /// Rejects an idempotency key where it would have no effect; `why` is the explanation.
@@ -574,12 +601,8 @@ impl Content {
         }
     }
 
-    fn digest(&self, seed: u64, caller: &Option<TokenName>) -> u64 {
+    fn digest(&self, seed: u64) -> u64 {
         let mut hasher = XxHash64::with_seed(seed);
-        if let Some(caller) = caller {
-            std::hash::Hasher::write(&mut hasher, caller.as_str().as_bytes());
-            std::hash::Hasher::write(&mut hasher, &[0]);
-        }
         std::hash::Hasher::write(&mut hasher, self.path.as_bytes());
         std::hash::Hasher::write(&mut hasher, &[0]);
         std::hash::Hasher::write(&mut hasher, &self.bytes);

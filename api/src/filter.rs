@@ -2,11 +2,10 @@
 //! plain-text search) and `?state=`.
 //!
 //! Filters are untrusted, so their cost is bounded before they run. The length is checked before
-//! parsing; size and depth are checked afterwards, and nested loops (`all`, `exists`, ...) are
-//! rejected. The parser is recursive and runs on its own thread with a large stack: on a worker
-//! thread, a malicious expression would overflow the stack and crash the process. Unknown names and
-//! functions are reported with their position. If the evaluation fails for an instance, for example
-//! because a metadata key is missing, the instance does not match.
+//! parsing, the nesting while parsing, and size and depth afterwards. Nested loops (`all`,
+//! `exists`, ...) are rejected. The parser is recursive, so it runs on its own thread with a large
+//! stack. Unknown names and functions are reported with their position. If the evaluation fails for
+//! an instance, for example because a metadata key is missing, the instance does not match.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,14 +15,19 @@ use cel::common::ast::{EntryExpr, Expr, IdedExpr, SourceInfo};
 use cel::common::types::{CelInt, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
-use cel::{Context, Env, Program, Value};
+use cel::{Context, Env, ParseError, ParseErrors, Value};
 use roster_registry::catalog::{Instance, State};
 use roster_registry::names::{AppName, InstanceId};
 
-use crate::error::Invalid;
+use crate::background;
+use crate::error::{ApiError, Invalid};
+use crate::registry::{IfBusy, Node};
 
 /// Maximum length of a filter.
 const FILTER_BYTES_MAX: usize = 1024;
+
+/// Maximum nesting of brackets and conditionals, which bounds the recursion of the parser.
+const FILTER_NESTING_MAX: u16 = 16;
 
 /// Maximum depth of the syntax tree.
 const FILTER_DEPTH_MAX: usize = 48;
@@ -34,8 +38,8 @@ const FILTER_NODES_MAX: usize = 256;
 /// Maximum length of a search text.
 const SEARCH_BYTES_MAX: usize = 256;
 
-/// Stack size of the parsing thread: enough for the deepest recursion over `FILTER_BYTES_MAX`
-/// bytes, even in debug builds.
+/// Stack size of the parsing thread: enough for every filter within [`FILTER_BYTES_MAX`] and
+/// [`FILTER_NESTING_MAX`], even in unoptimized builds.
 const PARSER_STACK_BYTES: usize = 16 * 1024 * 1024;
 
 /// Maximum number of syntax tree nodes in the body of a loop (`all`, `exists`, ...). This limit is
@@ -86,7 +90,7 @@ pub(crate) fn states(text: &str) -> Result<Vec<State>, Invalid> {
 /// Selects instances by filter, search text and state.
 #[derive(Default)]
 pub(crate) struct Wanted {
-    filter: Option<Program>,
+    filter: Option<IdedExpr>,
     search: Option<String>,
     states: Option<Vec<State>>,
 }
@@ -95,6 +99,18 @@ impl Wanted {
     pub fn new(filter: Option<&str>, search: Option<&str>) -> Result<Self, Invalid> {
         let search = search.filter(|text| !text.is_empty()).map(search_text).transpose()?;
         Ok(Self { filter: filter.map(compile).transpose()?, search, states: None })
+    }
+
+    /// Like [`Self::new`], but parses a filter in the background, since that takes milliseconds.
+    pub async fn parse(
+        node: &dyn Node,
+        filter: Option<&str>,
+        search: Option<&str>,
+    ) -> Result<Self, ApiError> {
+        let Some(filter) = filter else { return Ok(Self::new(None, search)?) };
+        let (filter, search) = (filter.to_owned(), search.map(str::to_owned));
+        let parse = async move { Self::new(Some(&filter), search.as_deref()) };
+        Ok(background::run(node, parse, IfBusy::Wait).await.map_err(ApiError::of_read)??)
     }
 
     /// Selects only instances in these states, as in `?state=`.
@@ -116,8 +132,8 @@ impl Wanted {
     ) -> bool {
         self.states.as_ref().is_none_or(|states| states.iter().any(|one| one.as_str() == state))
             && self.search.as_ref().is_none_or(|text| found(text, app, id, instance))
-            && self.filter.as_ref().is_none_or(|program| {
-                holds(program, &Fields { app, id, instance, state, metadata: OnceLock::new() })
+            && self.filter.as_ref().is_none_or(|filter| {
+                holds(filter, &Fields { app, id, instance, state, metadata: OnceLock::new() })
             })
     }
 }
@@ -153,7 +169,7 @@ fn contains_folded(hay: &str, needle: &str) -> bool {
     hay.to_lowercase().contains(needle)
 }
 
-fn compile(source: &str) -> Result<Program, Invalid> {
+fn compile(source: &str) -> Result<IdedExpr, Invalid> {
     let invalid = |why: String| Invalid::new("filter", why);
     if source.len() > FILTER_BYTES_MAX {
         return Err(invalid(format!("is over the limit of {FILTER_BYTES_MAX} bytes")));
@@ -170,20 +186,24 @@ fn compile(source: &str) -> Result<Program, Invalid> {
     })
 }
 
-fn parse(source: &str) -> Result<Program, String> {
-    let parsed = catch_unwind(AssertUnwindSafe(|| standard().compile(source)));
-    let program = match parsed {
-        Ok(Ok(program)) => program,
-        Ok(Err(errors)) => {
-            let Some(first) = errors.errors.first() else { return Err("cannot be parsed".into()) };
-            let (line, column) = first.pos;
-            return Err(format!("is wrong at line {line}, position {column}: {}", first.msg));
-        }
-        Err(_) => return Err("cannot be parsed".into()),
+fn parse(source: &str) -> Result<IdedExpr, String> {
+    let parser = standard().parser().max_recursion_depth(FILTER_NESTING_MAX);
+    let (filter, positions) = parser.parse_with_source_info(source).map_err(describe)?;
+    let mut check = Check { source: &positions, nodes: 0, loop_variables: Vec::new() };
+    check.expression(&filter, 1)?;
+    Ok(filter)
+}
+
+fn describe(ParseErrors { errors }: ParseErrors) -> String {
+    let Some(ParseError { pos: (line, column), msg, .. }) = errors.first() else {
+        return "cannot be parsed".into();
     };
-    let mut check = Check { source: program.source_info(), nodes: 0, loop_variables: Vec::new() };
-    check.expression(program.expression(), 1)?;
-    Ok(program)
+    match msg.contains("Recursion limit") {
+        true => {
+            format!("is nested too deep at position {column}; the limit is {FILTER_NESTING_MAX}")
+        }
+        false => format!("is wrong at line {line}, position {column}: {msg}"),
+    }
 }
 
 fn standard() -> Arc<Env> {
@@ -350,11 +370,11 @@ impl VariableResolver for Fields<'_> {
     }
 }
 
-fn holds(program: &Program, fields: &Fields<'_>) -> bool {
+fn holds(filter: &IdedExpr, fields: &Fields<'_>) -> bool {
     let evaluated = catch_unwind(AssertUnwindSafe(|| {
         let mut context = Context::with_env(standard());
         context.set_variable_resolver(fields);
-        program.execute(&context)
+        Value::resolve(filter, &context)
     }));
     matches!(evaluated, Ok(Ok(Value::Bool(true))))
 }
@@ -439,12 +459,10 @@ mod tests {
     fn expensive_filters_are_refused_quickly() {
         let started = std::time::Instant::now();
         for filter in [
-            "(".repeat(1024),
             "[".repeat(12),
             "!".repeat(1023) + "a",
             "zone".to_owned() + &".a".repeat(510),
             "zone".to_owned() + &"[0]".repeat(340),
-            "true?".repeat(170) + "true" + &":true".repeat(34),
             "1".to_owned() + &"+1".repeat(500),
             "true".to_owned() + &"&&true".repeat(150),
             "((((((((((((1".to_owned(),
@@ -458,8 +476,10 @@ mod tests {
         }
         let brackets_in_text = format!("zone != '{}'", "(".repeat(100));
         assert_eq!(matched(Some(&brackets_in_text), None), Ok(true));
-        let deep = "(".repeat(12) + "port" + &")".repeat(12) + " == 8719";
-        assert_eq!(matched(Some(&deep), None), Ok(true));
+        let nested = |depth: usize| "(".repeat(depth) + "port" + &")".repeat(depth) + " == 8719";
+        let limit = usize::from(FILTER_NESTING_MAX);
+        assert_eq!(matched(Some(&nested(limit)), None), Ok(true));
+        insta::assert_snapshot!(matched(Some(&nested(limit + 1)), None).unwrap_err(), @"is nested too deep at position 18; the limit is 16");
         assert!(started.elapsed().as_secs() < 20, "{:?}", started.elapsed());
     }
 

@@ -38,7 +38,7 @@ mod wire;
 use std::sync::Arc;
 
 pub use dyn_handler::DynHandler;
-pub use extract::{ClientConnection, ConnectionKind};
+pub use extract::{ClientConnection, ConnectionKind, InUse};
 pub use machine_refusals::MachineRefusal;
 pub use options::{ApiOptions, Authentication, SentinelSettings};
 pub use service::ApiService;

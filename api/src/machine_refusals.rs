@@ -86,6 +86,8 @@ impl MachineRefusals {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
         if self.is_news(why, &machine, Instant::now()) {
             let (reason, remedy) = (why.as_str(), why.remedy());
+            // `detail` may quote a value of any length.
+            let detail = format!("{detail:.200}");
             tracing::warn!(reason, machine = %machine, "Sentinel heartbeat refused: {detail:?}; {remedy}");
         }
     }

@@ -24,7 +24,7 @@ use tower::Service;
 
 use crate::access::{GivenSession, PREFIX};
 use crate::conventions::{Conventions, ResponseFuture, RouteContext};
-use crate::extract::ClientConnection;
+use crate::extract::{ClientConnection, InUse};
 use crate::foreign_paths::EUREKA_PATHS;
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{Heartbeat, HeartbeatTarget, Registry};
@@ -38,7 +38,7 @@ pub struct ApiService {
     state: Arc<ApiState>,
     of_instances: Arc<RouteContext>,
     of_sessions: Arc<RouteContext>,
-    /// Holds the [`ClientConnection`], if there is one.
+    /// Holds the [`ClientConnection`], if there is one, and its [`InUse`] flag until that is set.
     extensions: Extensions,
 }
 
@@ -61,9 +61,10 @@ impl ApiService {
     /// Returns the service for the requests of one connection. Without this call, the history shows
     /// `unknown` as the author of changes that have neither a token nor `?by=`.
     #[must_use]
-    pub fn for_connection(&self, connection: ClientConnection) -> Self {
+    pub fn for_connection(&self, connection: ClientConnection, in_use: InUse) -> Self {
         let mut service = self.clone();
         service.extensions.insert(connection);
+        service.extensions.insert(in_use);
         service
     }
 
@@ -101,6 +102,16 @@ where
             && let Ok(host) = HeaderValue::try_from(host.as_str())
         {
             request.headers_mut().insert(HOST, host);
+        }
+        if let Some(in_use) = self.extensions.get::<InUse>() {
+            if self.state.options.authentication != Authentication::Required {
+                in_use.set();
+            }
+            if in_use.is_set() {
+                self.extensions.remove::<InUse>();
+            } else {
+                request.extensions_mut().insert(in_use.clone());
+            }
         }
         let plain = plain_heartbeat(&request).and_then(|target| {
             let api = self.state.on_behalf_of(request.headers(), &self.extensions).ok()?;

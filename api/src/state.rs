@@ -18,6 +18,7 @@ use crate::access::{Caller, GuardedRegistry, Subject};
 use crate::background;
 use crate::conventions::record_read;
 use crate::error::{ApiError, decided};
+use crate::extract::InUse;
 use crate::extract::{BodyLimit, Reading};
 use crate::lists::{self, ListCache, ListId, Page, Paging, Pins};
 use crate::options::ApiOptions;
@@ -89,6 +90,9 @@ impl ApiState {
                 false => refused,
             }
         })?;
+        if let Some(in_use) = extensions.get::<InUse>() {
+            in_use.set();
+        }
         let registry = GuardedRegistry::new(self.registry.clone(), caller);
         Ok(Api { registry, state: self.clone() })
     }

@@ -147,7 +147,7 @@ pub struct Grants(pub Vec<Grant>);
 /// The grant that a caller lacks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Missing {
-    #[error("it needs the grant \"{} {name}\"", .level.as_str())]
+    #[error("it needs the grant {:?}", format!("{} {name}", .level.as_str()))]
     ForName { level: Level, name: SmolStr },
     #[error("it needs the grant \"{} *\"", .0.as_str())]
     ForAll(Level),
@@ -307,7 +307,8 @@ pub struct Secret {
     pub created_at_ms: u64,
     /// Cluster time at which the secret expires, in milliseconds; `None` if it never does.
     pub expires_at_ms: Option<u64>,
-    /// The expiry on the leader's wall clock, for display.
+    /// The expiry on the leader's wall clock. Nodes also refuse the secret once their own wall
+    /// clock has passed this time, since cluster time stands still in an outage and in a backup.
     pub expires_wall_ms: Option<u64>,
 }
 

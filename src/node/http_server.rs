@@ -7,7 +7,6 @@ use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -20,7 +19,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulConnection;
 use parking_lot::Mutex;
-use roster_api::{ApiService, ClientConnection, ConnectionKind};
+use roster_api::{ApiService, ClientConnection, ConnectionKind, InUse};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
@@ -163,17 +162,19 @@ pub trait HttpService:
     + 'static
 {
     /// Returns the service for the requests of one connection.
-    fn for_connection(&self, connection: ClientConnection) -> Self;
+    fn for_connection(&self, connection: ClientConnection, in_use: InUse) -> Self;
 }
 
 impl HttpService for ApiService {
-    fn for_connection(&self, connection: ClientConnection) -> Self {
-        Self::for_connection(self, connection)
+    fn for_connection(&self, connection: ClientConnection, in_use: InUse) -> Self {
+        Self::for_connection(self, connection, in_use)
     }
 }
 
+/// The routes of the peer port. Its connections stay open even if they carry no request.
 impl HttpService for Router {
-    fn for_connection(&self, _: ClientConnection) -> Self {
+    fn for_connection(&self, _: ClientConnection, in_use: InUse) -> Self {
+        in_use.set();
         self.clone()
     }
 }
@@ -245,9 +246,9 @@ struct Port<H> {
     stop: CancellationToken,
 }
 
-/// Tracks new connections, and closes unused ones when many more arrive, so that silent callers
-/// cannot use up the connection limit. A client's connection is unused until its first request
-/// begins; a peer's connection is unused until its TLS handshake ends.
+/// Tracks new connections, and closes unused ones when many more arrive, so that strangers cannot
+/// use up the connection limit. A client's connection is unused until it is [`InUse`]; a peer's
+/// connection is unused until its TLS handshake ends.
 struct Opening {
     /// Cancellation tokens of the newest connections, with the times of their arrival. A token has no
     /// effect on a connection in use.
@@ -418,8 +419,7 @@ pub struct Caller {
 }
 
 /// Serves a connection until it ends. After `stop`, answers only the unfinished request. Closes the
-/// connection if no request has begun when `closed` is cancelled or the time limit for the first
-/// request is over.
+/// connection if it is not [`InUse`] when `closed` is cancelled, or after [`HEAD_TIMEOUT`].
 pub async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     http2: bool,
@@ -432,18 +432,15 @@ pub async fn serve_http(
     stream.set_write_timeout(Some(Duration::from_millis(STALLED_MS.into())));
     let stream = TokioIo::new(Box::pin(stream));
     let Caller { connection, is_peer } = caller;
-    let handler = RefCell::new(handler.for_connection(connection));
-    let has_begun = &AtomicBool::new(is_peer);
-    let service = service_fn(move |request| {
-        has_begun.store(true, Ordering::Relaxed);
-        handler.borrow_mut().call(request)
-    });
+    let in_use = InUse::default();
+    let handler = RefCell::new(handler.for_connection(connection, in_use.clone()));
+    let service = service_fn(move |request| handler.borrow_mut().call(request));
     let unused = pin!(async {
         tokio::select! {
             () = closed.cancelled() => {}
             () = sleep(HEAD_TIMEOUT) => {}
         }
-        if has_begun.load(Ordering::Relaxed) {
+        if in_use.is_set() {
             pending::<()>().await;
         }
     });
@@ -500,11 +497,18 @@ async fn run_connection(
 
 #[cfg(test)]
 mod tests {
-    use axum::routing::get;
+    use axum::routing::{MethodRouter, get};
 
     use super::*;
 
     const ASK: &[u8] = b"GET / HTTP/1.1\r\nhost: roster\r\n\r\n";
+
+    /// A service that accepts every request.
+    impl HttpService for MethodRouter {
+        fn for_connection(&self, _: ClientConnection, in_use: InUse) -> Self {
+            get(async move || in_use.set())
+        }
+    }
 
     /// Sends a request and returns the start of the response; empty if the connection was closed.
     async fn ask(client: &mut TcpStream) -> String {
@@ -519,7 +523,7 @@ mod tests {
         let any_port = ([127, 0, 0, 1], 0).into();
         let listener = bind("--listen", any_port, &Handle::current()).expect("a port");
         let address = listener.local_addr().expect("its address");
-        let router = Router::new().route("/", get(async || "ok"));
+        let router = MethodRouter::new();
         let refusal = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n".to_vec();
         let limit = ConnectionLimit::new(1, TaskTracker::new(), move || refusal.clone());
         let stop = CancellationToken::new();
@@ -544,7 +548,7 @@ mod tests {
             let any_port = ([127, 0, 0, 1], 0).into();
             let listener = bind("--listen", any_port, &Handle::current()).expect("a port");
             let address = listener.local_addr().expect("its address");
-            let router = Router::new().route("/", get(async || "ok"));
+            let router = MethodRouter::new();
             let callers = Callers::Clients(limit.clone());
             tokio::spawn(serve(listener, router, callers, Encryption::Off, stop.clone()));
             address

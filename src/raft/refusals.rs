@@ -1,8 +1,8 @@
 //! A record of refused calls to and from this node. A call is refused if one side has another
-//! cluster id or disk id than the other side expects (invariant S14). Each reason is logged once; a
-//! node without a leader reports the last reason in its readiness check.
+//! cluster id or disk id than the other side expects (invariant S14). The reasons are logged, and a
+//! node without a leader reports the last one in its readiness check.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,17 +16,22 @@ const RECENT_WITHIN: Duration = Duration::from_secs(10);
 /// an untrusted caller, so the set must be bounded.
 const LOGGED_MAX: usize = 64;
 
+/// Time after which a reason is forgotten, so that it is logged again and makes room for others.
+const LOGGED_EVERY: Duration = Duration::from_secs(600);
+
 #[derive(Debug, Default)]
 pub struct Refusals {
     last: Mutex<Option<(Instant, String)>>,
-    logged: Mutex<BTreeSet<String>>,
+    logged: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Refusals {
-    /// Stores the reason for a refusal, and logs it the first time.
+    /// Stores the reason for a refusal, and logs it unless it was logged recently.
     pub fn record(&self, why: String) {
         let mut logged = self.logged.lock();
-        if logged.len() < LOGGED_MAX && logged.insert(why.clone()) {
+        logged.retain(|_, at| at.elapsed() < LOGGED_EVERY);
+        if logged.len() < LOGGED_MAX && !logged.contains_key(&why) {
+            logged.insert(why.clone(), Instant::now());
             tracing::warn!("{why}");
         }
         *self.last.lock() = Some((Instant::now(), why));

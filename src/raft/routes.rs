@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, BodyDataStream};
 use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::header::ORIGIN;
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -66,6 +67,7 @@ pub fn router(node: Arc<Node>) -> Router {
         .route(path::PROBE, post(DynHandler::new(probe)))
         .route(path::FORM, post(DynHandler::new(form)))
         .route(path::ADD, post(DynHandler::new(add)))
+        .layer(middleware::from_fn_with_state(peer.clone(), no_browsers))
         .merge(members)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(peer)
@@ -102,10 +104,19 @@ impl Peer {
     }
 }
 
+/// Refuses requests that a web page made a browser send, which always have an `Origin`. Otherwise
+/// any page could reach the peer port of an open node on the user's machine.
+async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> Response {
+    match request.headers().contains_key(ORIGIN) {
+        true => not_the_api(&peer.node).into_response(),
+        false => next.run(request).await,
+    }
+}
+
 /// Checks the caller's identity headers against this node's membership (invariant S14).
 async fn members_only(State(peer): State<Peer>, request: Request, next: Next) -> Response {
     let caller = Caller::of(request.headers());
-    if caller.is_anonymous() {
+    if caller.is_anonymous() || request.headers().contains_key(ORIGIN) {
         return not_the_api(&peer.node).into_response();
     }
     let checked = peer.running().and_then(|running| {

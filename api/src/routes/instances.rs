@@ -234,12 +234,13 @@ struct ListQuery {
     wanted: Wanted,
 }
 
-fn query(mut params: Params, app: Option<AppName>) -> Result<ListQuery, ApiError> {
+async fn query(api: &Api, mut params: Params, app: Option<AppName>) -> Result<ListQuery, ApiError> {
     let (reading, paging) = (params.reading()?, params.paging()?);
     let heartbeats = params.flag("heartbeats")?.unwrap_or(false);
     let (filter, search, state) = (params.text("filter"), params.text("q"), params.text("state"));
     params.end()?;
-    let wanted = Wanted::new(filter.as_deref(), search.as_deref())?.in_states(state.as_deref())?;
+    let wanted = Wanted::parse(api.node(), filter.as_deref(), search.as_deref()).await?;
+    let wanted = wanted.in_states(state.as_deref())?;
     let listed = ListId { filter, search, state, ..ListId::new("instances", app) };
     Ok(ListQuery { reading, paging, heartbeats, listed, wanted })
 }
@@ -259,7 +260,7 @@ fn query(mut params: Params, app: Option<AppName>) -> Result<ListQuery, ApiError
 pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> HandlerResult {
     let poll = params.poll()?;
     let after = params.name("after", InstanceId::new)?;
-    let mut query = query(params, Some(name.clone()))?;
+    let mut query = query(&api, params, Some(name.clone())).await?;
     let after = after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
     query.paging.start_after(after)?;
     if let Some(poll) = poll {
@@ -322,7 +323,8 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     ),
 )]
 pub(super) async fn search(api: Api, params: Params) -> HandlerResult {
-    let ListQuery { reading, paging, heartbeats, listed, wanted } = query(params, None)?;
+    let ListQuery { reading, paging, heartbeats, listed, wanted } =
+        query(&api, params, None).await?;
     let page = api.page(listed, reading, paging).await?;
     render_in_background(&api, page, wanted, heartbeats).await
 }

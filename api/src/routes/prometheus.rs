@@ -37,7 +37,7 @@ pub(super) async fn targets(api: Api, mut params: Params) -> HandlerResult {
     let app = params.name("app", AppName::new)?;
     let filter = params.text("filter");
     params.end()?;
-    let wanted = Wanted::new(filter.as_deref(), None)?;
+    let wanted = Wanted::parse(api.node(), filter.as_deref(), None).await?;
     let subject = app.as_ref().map_or(Subject::Everything, Subject::from);
     let version = api.read_even_without_leader(subject).await?;
     let here = api.clone();

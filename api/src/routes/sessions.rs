@@ -127,6 +127,8 @@ pub(super) async fn read(api: Api, Session(session): Session, mut params: Params
         api.await_change(poll, interest.clone(), |_| true, known).await?;
     }
     let version = api.read(&interest, reading).await?;
+    // The caller's grants may have shrunk during the wait.
+    api.registry.session_ids_from(Level::Read).read(&session)?;
     if version.catalog.instances_of_session(id).nth(INLINE_ITEMS_MAX).is_none() {
         return show(&version.catalog, id);
     }

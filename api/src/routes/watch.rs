@@ -50,7 +50,7 @@ const LAST_EVENT_ID: &str = "last-event-id";
     ),
 )]
 pub(super) async fn watch(api: Api, headers: HeaderMap, mut params: Params) -> HandlerResult {
-    let options = options(&mut params, &headers)?;
+    let options = options(&api, &mut params, &headers).await?;
     params.end()?;
     let format = options.format;
     let (watching, revision) = WatchStream::begin(api, options).await?;
@@ -61,7 +61,11 @@ pub(super) async fn watch(api: Api, headers: HeaderMap, mut params: Params) -> H
     Ok(Answer::stream(format, Body::from_stream(pieces)).at(revision))
 }
 
-fn options(params: &mut Params, headers: &HeaderMap) -> Result<WatchOptions, ApiError> {
+async fn options(
+    api: &Api,
+    params: &mut Params,
+    headers: &HeaderMap,
+) -> Result<WatchOptions, ApiError> {
     let from = match last_event_id(headers)? {
         // An `EventSource` reconnects with its original URL, so its header is newer than `from` in
         // the URL.
@@ -90,7 +94,7 @@ fn options(params: &mut Params, headers: &HeaderMap) -> Result<WatchOptions, Api
     }
     Ok(WatchOptions {
         interest,
-        wanted: Wanted::new(filter.as_deref(), None)?,
+        wanted: Wanted::parse(api.node(), filter.as_deref(), None).await?,
         set,
         format: format(headers),
         from,

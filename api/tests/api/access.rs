@@ -1,7 +1,7 @@
 //! Requests to a node that asks for tokens: which are served, and what their answers reveal.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::support::document::Document;
 use crate::support::{Reply, Server};
@@ -28,7 +28,16 @@ fn text_of(name: &str, secret: &str) -> String {
     format!("rst_{name}_{secret}")
 }
 
+fn digest(text: &str) -> String {
+    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 impl Server {
+    fn set_leaders_clock(&self, time: SystemTime) {
+        let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
+        *self.registry.started_ms.lock() = Some(since_1970.as_millis() as u64);
+    }
+
     /// Sends a request through the admin socket.
     async fn as_admin(&self, line: &str, body: Value) -> Reply {
         let (method, path) = line.split_once(' ').expect("a method and a path");
@@ -49,9 +58,7 @@ impl Server {
     /// Creates a token, or replaces its secret, and returns its text.
     async fn token(&self, name: &str, secret: &str, grants: &[&str]) -> String {
         let text = text_of(name, secret);
-        let digest: String =
-            Sha256::digest(&text).iter().map(|byte| format!("{byte:02x}")).collect();
-        let body = json!({"grants": grants, "sha256": digest});
+        let body = json!({"grants": grants, "sha256": digest(&text)});
         self.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
         text
     }
@@ -250,10 +257,8 @@ async fn a_watch_ends_when_its_token_is_revoked() {
 #[tokio::test]
 async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
     let server = secured();
+    server.set_leaders_clock(SystemTime::now());
     let first = server.token("ci", "1", &["read *"]).await;
-    let digest = |text: &str| -> String {
-        Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
-    };
     let second = text_of("ci", "2");
     let rotated = json!({"grants": ["read *"], "sha256": digest(&second), "overlap": "1h"});
     server.as_admin("PUT /v1/tokens/ci", rotated).await;
@@ -264,6 +269,42 @@ async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
     for (token, status) in [(&first, 401), (&second, 401), (&third, 200)] {
         assert_eq!(server.call_as(token, "GET /v1/apps", "").await.status, status, "{token}");
     }
+}
+
+/// Cluster time stands still during an outage, and between a backup and its restore.
+#[tokio::test]
+async fn a_secret_expires_even_if_cluster_time_stands_still() {
+    let server = secured();
+    server.set_leaders_clock(SystemTime::now() - Duration::from_secs(2 * 3_600));
+    for (name, expires, status) in [("ci", "1h", 401), ("ops", "3h", 200)] {
+        let token = text_of(name, "1");
+        let body = json!({"grants": ["read *"], "sha256": digest(&token), "expires": expires});
+        server.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
+        assert_eq!(server.call_as(&token, "GET /v1/apps", "").await.status, status, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_long_poll_of_a_session_is_refused_once_the_grants_have_shrunk() {
+    let server = secured();
+    let token = server.token("ci", "1", &["read *"]).await;
+    let opened = server.as_admin("POST /v1/sessions", json!({})).await.json();
+    let session = opened["session"].as_str().expect("an id");
+    let number = session.split('.').next().expect("a number");
+    let poll = format!("GET /v1/sessions/{number}?index={}&wait=1m", opened["revision"]);
+    let change = async {
+        server.token("ci", "1", &["read a-*"]).await;
+        server.as_admin("PUT /v1/apps/b-pay/instances/one", json!({"session": session})).await
+    };
+    let (polled, _) = tokio::join!(biased; server.call_as(&token, &poll, ""), change);
+    assert_eq!(polled.problem(), (404, "unknown-session".into()));
+}
+
+#[tokio::test]
+async fn the_answer_to_a_stranger_is_short_whatever_the_request() {
+    let reply = secured().get(&format!("/readyz?{}", "x".repeat(4_000))).await;
+    assert_eq!(reply.status, 400);
+    assert!(reply.body.len() < 1_000, "{}", reply.text());
 }
 
 #[tokio::test]
@@ -293,7 +334,7 @@ async fn settings_and_log_lines_are_for_administrators() {
 }
 
 #[tokio::test]
-async fn an_idempotency_key_does_not_show_another_callers_answer() {
+async fn each_token_has_its_own_idempotency_keys() {
     let server = secured();
     let (one, two) =
         (server.token("one", "1", &["join *"]).await, server.token("two", "1", &["join *"]).await);
@@ -308,7 +349,9 @@ async fn an_idempotency_key_does_not_show_another_callers_answer() {
     };
     let first = open(&one).await;
     assert_eq!(first.status, 201);
-    assert_eq!(open(&two).await.problem(), (422, "key-reused".into()));
+    let other = open(&two).await;
+    assert_eq!(other.status, 201);
+    assert_ne!(other.json()["session"], first.json()["session"]);
     assert_eq!(open(&one).await.json()["session"], first.json()["session"]);
 }
 

@@ -31,7 +31,7 @@ async fn only_long_requests_run_in_the_background() {
         "/v1/apps",
         "/v1/apps/few",
         "/v1/apps/few/instances",
-        "/v1/apps/few/instances?filter=zone=='z'",
+        "/v1/apps/few/instances?q=z",
         "/v1/apps/few/instances/i0001",
         "/v1/apps/many/instances?limit=100",
     ] {
@@ -40,7 +40,7 @@ async fn only_long_requests_run_in_the_background() {
     }
     for long in [
         "/v1/apps/many/instances",
-        "/v1/apps/many/instances?limit=10&filter=zone=='z'",
+        "/v1/apps/many/instances?limit=10&q=z",
         "/v1/instances?q=nowhere",
         "/v1/shards",
         "/v1/events",
@@ -49,6 +49,9 @@ async fn only_long_requests_run_in_the_background() {
         assert_eq!(server.get(long).await.status, StatusCode::OK, "{long}");
         assert_eq!(background_jobs(&server), [IfBusy::Refuse], "{long}");
     }
+    // A filter is parsed in the background, even for a short list.
+    assert_eq!(server.get("/v1/apps/few/instances?filter=zone=='z'").await.status, StatusCode::OK);
+    assert_eq!(background_jobs(&server), [IfBusy::Wait]);
     // One job finds the instances, another renders them after the leader has sent the heartbeat
     // times.
     for in_two_turns in [

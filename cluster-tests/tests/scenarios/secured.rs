@@ -223,6 +223,18 @@ async fn ask_as_node(
 }
 
 #[tokio::test]
+async fn a_web_page_cannot_use_a_browser_to_reach_the_peer_port() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let peer_port = Client::new([(1, cluster.peer(1))].into());
+    for path in ["/peer/hello", "/leader/propose"] {
+        let request = peer_port.at(1).request(reqwest::Method::POST, path);
+        let request = request.header("origin", "http://example.org").header("roster-from", "1");
+        let refused = peer_port.at(1).send(request).await.expect_err("it is refused");
+        assert_eq!(refused.status(), Some(421), "{path}: {refused}");
+    }
+}
+
+#[tokio::test]
 async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out() {
     raise_file_limit();
     let mut cluster = three_nodes().nodes(1).set("--max-connections", 400).prepare();
@@ -258,9 +270,17 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     // The port without TLS also requires tokens.
     let no_token = Client::new([(1, plain)].into()).at(1).get("/v1/apps").await;
     assert_eq!(no_token.expect_err("it has no token").status(), Some(401));
+
+    // More connections than the node accepts stay open after a request without a token.
+    let mut refused = Vec::new();
+    for _ in 0..500 {
+        let mut stream = TcpStream::connect(plain).await.expect("it is open");
+        ask(&mut stream).await.expect("an answer");
+        refused.push(stream);
+    }
     let plain = Client::new([(1, plain)].into());
     let request = plain.at(1).request(reqwest::Method::GET, "/v1/apps").bearer_auth(TOKEN);
-    plain.at(1).send(request).await.expect("an answer");
+    plain.at(1).send(request).await.expect("there is room for a client with a token");
 
     let (tls12, tls13) = (&TLS12, &TLS13);
     let expired = ca.issue(&["node.roster"], SystemTime::now() - DAY);

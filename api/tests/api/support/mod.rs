@@ -19,7 +19,7 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use roster_api::heartbeat_batch::{Batch, Summary};
 use roster_api::registry::*;
-use roster_api::{ApiOptions, ApiService, ClientConnection, service};
+use roster_api::{ApiOptions, ApiService, ClientConnection, InUse, service};
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::catalog::{At, Catalog};
 use roster_registry::command::{
@@ -71,6 +71,8 @@ pub struct SingleNode {
     /// Revision of the last version that was read.
     pub read_at: Mutex<Option<Revision>>,
     pub ago_ms: AtomicU64,
+    /// The leader's wall clock at the first entry, if it is not [`STARTED_MS`].
+    pub started_ms: Mutex<Option<u64>>,
     /// Undecoded heartbeat batches, as they arrived at the leader.
     pub bodies: Mutex<Vec<HeartbeatBatchBody>>,
     /// Number of entries by which the leader is ahead of this node in its answers to heartbeats.
@@ -79,17 +81,17 @@ pub struct SingleNode {
     pub background_calls: Mutex<Vec<IfBusy>>,
     /// Error returned for new background jobs, to simulate a busy pool.
     pub busy: Mutex<Option<Unavailable>>,
-    pub log: Arc<FeedItem>,
+    pub log: Arc<SharedCache>,
 }
 
 /// The watch cache, and a signal for watchers that wait for further changes.
-pub struct FeedItem {
+pub struct SharedCache {
     log: Mutex<WatchCache>,
     grown: Notify,
     pub stopping: AtomicBool,
 }
 
-impl Default for FeedItem {
+impl Default for SharedCache {
     fn default() -> Self {
         let limits = WatchCacheLimits { changes_max: 10_000, bytes_max: u64::MAX };
         Self {
@@ -100,7 +102,7 @@ impl Default for FeedItem {
     }
 }
 
-impl FeedItem {
+impl SharedCache {
     /// Drops all events, as a node does when it installs a snapshot.
     pub fn forget(&self) {
         let mut log = self.log.lock();
@@ -116,33 +118,34 @@ impl FeedItem {
 
 /// A subscription that reads the cache from a position on.
 struct CacheReader {
-    told: Arc<FeedItem>,
+    cache: Arc<SharedCache>,
     interest: EventFilter,
     position: Revision,
 }
 
 #[async_trait]
 impl Feed for CacheReader {
-    async fn next(&mut self, max_wait: Duration) -> roster_api::registry::FeedItem {
-        use roster_api::registry::FeedItem as Next;
+    async fn next(&mut self, max_wait: Duration) -> FeedItem {
         loop {
-            let grown = self.told.grown.notified();
-            if self.told.stopping.load(Ordering::Relaxed) {
-                return Next::Stopping(self.position);
+            let grown = self.cache.grown.notified();
+            if self.cache.stopping.load(Ordering::Relaxed) {
+                return FeedItem::Stopping(self.position);
             }
-            let step = self.told.log.lock().after(self.position, 1);
+            let step = self.cache.log.lock().after(self.position, 1);
             let (mut changes, upto) = match step {
                 Ok(step) => step,
-                Err(_) => return Next::Compacted { restart_from: self.told.log.lock().newest() },
+                Err(_) => {
+                    return FeedItem::Compacted { restart_from: self.cache.log.lock().newest() };
+                }
             };
             // The position also moves past log entries without events.
             self.position = upto;
             if changes.is_empty() && tokio::time::timeout(max_wait, grown).await.is_err() {
-                return Next::UpTo(self.position);
+                return FeedItem::UpTo(self.position);
             }
             changes.retain(|change| self.interest.matches_change(change));
             if !changes.is_empty() {
-                return Next::Changes(changes);
+                return FeedItem::Changes(changes);
             }
         }
     }
@@ -218,7 +221,8 @@ impl Registry for SingleNode {
         let mut current = self.version.lock();
         let mut next = Version::clone(&current);
         let index = next.revision().0 + 1;
-        let stamp = Stamp { cluster_ms: index * 10, wall_ms: STARTED_MS + index };
+        let wall_ms = self.started_ms.lock().unwrap_or(STARTED_MS) + index;
+        let stamp = Stamp { cluster_ms: index * 10, wall_ms };
         let at = At { revision: Revision(index), term: 1, stamp };
         let (outcome, events) = next.catalog.apply_by(at, command.clone(), author.as_ref());
         next.applied = Some(log_id(index));
@@ -293,11 +297,11 @@ impl Registry for SingleNode {
         if let Some(why) = self.fail.lock().clone() {
             return Err(why.into());
         }
-        let told = self.log.clone();
-        if told.log.lock().after(after, 1).is_err() {
+        let cache = self.log.clone();
+        if cache.log.lock().after(after, 1).is_err() {
             return Err(SubscribeError::Compacted { restart_from: current });
         }
-        Ok(Box::new(CacheReader { told, interest, position: after }))
+        Ok(Box::new(CacheReader { cache, interest, position: after }))
     }
 
     async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable> {
@@ -535,7 +539,7 @@ impl Server {
     /// Sends a request over the [`ClientConnection`] in its extensions, if it has one.
     pub async fn send_unchecked(&self, mut request: Request<Body>) -> Reply {
         let service = match request.extensions_mut().remove::<ClientConnection>() {
-            Some(connection) => self.service.for_connection(connection),
+            Some(connection) => self.service.for_connection(connection, InUse::default()),
             None => self.service.clone(),
         };
         let response = service.oneshot(request).await.expect("infallible");
