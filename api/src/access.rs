@@ -435,7 +435,8 @@ impl GuardedRegistry {
             }
             self.caller.access = access;
         }
-        true
+        // A secret can expire by the wall clock without any change of the tokens.
+        self.caller.identity.token(&self.caller.access).is_ok()
     }
 
     /// Returns the validator of session ids for requests that renew or close a session, or add

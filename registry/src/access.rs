@@ -330,12 +330,12 @@ impl Token {
         if overlap_ms == 0 {
             self.secrets.clear();
         }
+        let shorten = |expiry: &mut Option<u64>, now_ms: u64| {
+            *expiry = Some(expiry.unwrap_or(u64::MAX).min(now_ms.saturating_add(overlap_ms)));
+        };
         for earlier in &mut self.secrets {
-            let ends_at_ms = cluster_ms.saturating_add(overlap_ms);
-            if earlier.expires_at_ms.is_none_or(|expires_at_ms| expires_at_ms > ends_at_ms) {
-                earlier.expires_at_ms = Some(ends_at_ms);
-                earlier.expires_wall_ms = Some(wall_ms.saturating_add(overlap_ms));
-            }
+            shorten(&mut earlier.expires_at_ms, cluster_ms);
+            shorten(&mut earlier.expires_wall_ms, wall_ms);
         }
         self.secrets.push(secret);
         let surplus = self.secrets.len().saturating_sub(TOKEN_SECRETS_MAX);

@@ -39,7 +39,8 @@
 //! at the ordinary rate, the general limit on evictions per second. While the whole registry is in
 //! self-preservation, apps that lost only a few instances still have them evicted immediately, but
 //! only up to a limit for all apps together: one lost instance in each of many tiny apps is a mass
-//! loss too.
+//! loss too. Apps with a mass loss of their own are also limited to their own rate, or the rate for
+//! the large apps would empty the small ones within seconds.
 //!
 //! A scope leaves self-preservation once its loss has been at most half of the threshold for a
 //! whole window.
@@ -511,7 +512,8 @@ impl EvictionPolicy {
         if !self.preserved_scopes.contains_key(&Scope::All) {
             let mut revealed = Vec::new();
             for (scope, preserved) in &mut self.preserved_scopes {
-                if std::mem::take(&mut preserved.is_hidden) {
+                // An app that has recovered stays hidden until it leaves.
+                if preserved.quiet_since.is_none() && std::mem::take(&mut preserved.is_hidden) {
                     revealed.push(scope.clone());
                 }
             }

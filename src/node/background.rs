@@ -3,7 +3,8 @@
 //!
 //! Work that produces the next part of a streaming response, such as a watch's initial state, is
 //! never refused, because the response has already started. Such parts have separate slots, so that
-//! neither kind of work waits for the other.
+//! neither kind of work waits for the other. Filters are parsed in these slots too, because that is
+//! short, and thousands of watchers may reconnect at the same time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

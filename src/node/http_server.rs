@@ -72,9 +72,12 @@ const CLIENT_BUFFER_BYTES: usize = 128 * 1024;
 /// attempt closes unused connections and yields, so that their tasks can end.
 const YIELDS_AT_LIMIT: usize = 64;
 
-/// Age at which a connection that has sent no request may be closed to make room for a new one. A
+/// Age at which a connection that is not [`InUse`] may be closed to make room for a new one. A
 /// client has this long to finish its TLS handshake and send the head of its first request.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
+
+/// Time limit for the last response on a connection that is not [`InUse`], such as a health check.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections that one attempt to make room examines.
 const CHECKED_AT_ONCE: usize = 64;
@@ -436,13 +439,14 @@ pub async fn serve_http(
     let handler = RefCell::new(handler.for_connection(connection, in_use.clone()));
     let service = service_fn(move |request| handler.borrow_mut().call(request));
     let unused = pin!(async {
-        tokio::select! {
-            () = closed.cancelled() => {}
-            () = sleep(HEAD_TIMEOUT) => {}
-        }
+        let needs_room = tokio::select! {
+            () = closed.cancelled() => !stop.is_cancelled(),
+            () = sleep(HEAD_TIMEOUT) => false,
+        };
         if in_use.is_set() {
             pending::<()>().await;
         }
+        if needs_room { Closing::Immediately } else { Closing::AfterResponse }
     });
     if http2 {
         // Boxed, so that the large HTTP/2 future does not enlarge the task of every HTTP/1
@@ -470,10 +474,16 @@ pub async fn serve_http(
     }
 }
 
+/// The way in which an unused connection is closed.
+enum Closing {
+    Immediately,
+    AfterResponse,
+}
+
 /// Runs a connection until it ends or `unused` returns. After `stop`, it takes no further request.
 async fn run_connection(
     mut served: Pin<&mut impl GracefulConnection<Error = hyper::Error>>,
-    unused: Pin<&mut impl Future<Output = ()>>,
+    unused: Pin<&mut impl Future<Output = Closing>>,
     stop: &CancellationToken,
 ) {
     // The `FuturesUnordered` wrapper is an optimization: it polls the inner future only when that
@@ -482,12 +492,17 @@ async fn run_connection(
     let mut interrupted = FuturesUnordered::from_iter([stop.run_until_cancelled(unused)]);
     let ended = tokio::select! {
         ended = &mut served => ended,
-        Some(was_unused) = interrupted.next() => {
-            if was_unused.is_some() {
-                return tracing::debug!("connection closed: no request in time");
-            }
+        Some(closing) = interrupted.next() => {
             served.as_mut().graceful_shutdown();
-            served.await
+            match closing {
+                None => served.await,
+                Some(Closing::AfterResponse) => {
+                    timeout(LAST_RESPONSE_TIMEOUT, served).await.unwrap_or(Ok(()))
+                }
+                Some(Closing::Immediately) => {
+                    return tracing::debug!("unused connection closed to make room");
+                }
+            }
         }
     };
     if let Err(e) = ended {

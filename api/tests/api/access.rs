@@ -282,6 +282,12 @@ async fn a_secret_expires_even_if_cluster_time_stands_still() {
         server.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
         assert_eq!(server.call_as(&token, "GET /v1/apps", "").await.status, status, "{name}");
     }
+
+    // The overlap of a rotation does not revive it.
+    server.set_leaders_clock(SystemTime::now());
+    let rotated = json!({"grants": ["read *"], "sha256": digest("new"), "overlap": "10m"});
+    server.as_admin("PUT /v1/tokens/ci", rotated).await;
+    assert_eq!(server.call_as(&text_of("ci", "1"), "GET /v1/apps", "").await.status, 401);
 }
 
 #[tokio::test]

@@ -246,17 +246,21 @@ fn small_losses_are_evicted_at_once_while_the_whole_registry_is_in_self_preserva
 
 #[test]
 fn a_large_apps_mass_loss_does_not_speed_up_the_evictions_of_a_small_app() {
-    let mut world = World::new(&[("large", 5_000), ("small", 60)]);
+    let mut world = World::new(&[("large", 5_000), ("small", 60), ("late", 60)]);
     world.stop_session(vec![(app("large"), 5_000)], Some(1));
     world.pass(10_000);
     world.stop("small", 60);
+    world.stop("late", 60);
     world.pass(MINUTE);
     assert!(world.gone_of("small") <= 5, "{} were evicted", world.gone_of("small"));
     assert_eq!(world.preserved_scopes(), [Scope::All]);
 
-    // The small app is reported once the whole registry has left self-preservation.
+    // An app is reported once the whole registry has left self-preservation, unless it has
+    // recovered by then.
     world.recover("large");
-    world.pass(2 * MINUTE);
+    world.pass(MINUTE / 2);
+    world.recover("late");
+    world.pass(MINUTE * 3 / 4);
     assert_eq!(world.preserved_scopes(), [about(Some("small"))]);
     assert!(matches!(world.turns.last(), Some((_, Transition::Entered(Scope::App(_), _)))));
 }
