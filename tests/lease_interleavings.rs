@@ -78,9 +78,8 @@ fn lives(lease: &Lease) -> bool {
     lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Alive { deadline: NOW + TTL }
 }
 
-/// Runs a scenario with three threads beside the test's own. It has too many interleavings to
-/// explore all of them, so this explores those with at most three preemptions, which find most
-/// bugs.
+/// Runs a scenario that spawns three threads. Such a scenario has too many interleavings to explore
+/// them all, so loom explores only those with at most three preemptions, which finds most bugs.
 fn of_three(story: impl Fn() + Sync + Send + 'static) {
     let mut model = Builder::new();
     model.preemption_bound = Some(3);
@@ -128,7 +127,8 @@ fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
     loom::model(|| {
         let lease = lease();
         let (touched, ends) = (lease.clone(), ends(&lease));
-        // This registration is old, because the state machine applies its entry late.
+        // The touch has the time 0, as if its log entry were applied late, so the lease stays
+        // expired.
         touched.touch(TTL, SECOND, 0, PLAIN);
         let proposed = result(ends).expect("it is late all the time");
         let marked = lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Marked;
@@ -162,8 +162,8 @@ fn unmarking_a_dropped_eviction_keeps_the_mark_of_a_later_one() {
         let dropped = marked_session(lease.mark_for_eviction(NOW, PLAIN)).expect("it is late");
         let other = lease.clone();
         let again = spawn(move || {
-            // This eviction has the same time as the dropped one, so that only the touch
-            // distinguishes their marks.
+            // The second eviction is marked at the same time as the dropped one, so only the
+            // revision of the touch distinguishes the two marks.
             other.touch(TTL, SECOND, 0, PLAIN);
             marked_session(other.mark_for_eviction(NOW, PLAIN))
         });

@@ -3,13 +3,13 @@
 /** The base URL of the API: the parent of `/ui/`, also behind a proxy that adds a path prefix. */
 const BASE = new URL('..', document.baseURI);
 
-/** Default timeout of a call, milliseconds. */
+/** Default timeout of a call in milliseconds. */
 const TIMEOUT = 15_000;
 
 /** Error codes of a linearizable read after which a stale read may still succeed. */
 const STALE_READ_CODES = ['no-leader', 'timeout', 'not-ready'];
 
-/** An error answer of the node, or the reason why there is no answer. */
+/** An error response from the node, or a failure to get any response. */
 export class ApiError extends Error {
   constructor(body) {
     super(body.detail || body.title || body.code);
@@ -58,7 +58,7 @@ export const caller = {
   grants: null,
   /** True if the node has refused a request because the token is missing or not valid. */
   isRefused: false,
-  /** Called when the page has to be opened again, because the caller may have lost a right. */
+  /** Callback that reopens the current page. Runs when the caller's grants may have changed, and from `reconsider`. */
   onDoubt: () => {},
 };
 
@@ -97,7 +97,7 @@ export async function identify(signal) {
   if (!caller.grants) Object.assign(caller, await call('GET', 'v1/whoami', { signal }));
 }
 
-/** Opens the page again with the grants that the caller has now. */
+/** Reopens the current page, and makes it fetch the caller's grants again. */
 export function reconsider() {
   caller.grants = null;
   caller.onDoubt();
@@ -117,7 +117,8 @@ export function signOut() {
 
 const LEVELS = ['read', 'join', 'operate', 'admin'];
 
-/** Returns whether the caller has a grant of this level for a name, or for all names if it is `*`. */
+/** Returns whether the caller has a grant of at least `level` that covers `name`. The name `*` asks for a grant that
+ *  covers all names. */
 export function may(level, name = '*') {
   return caller.grants?.some((grant) => {
     const [given, pattern] = grant.split(' ');
@@ -158,7 +159,7 @@ const revisions = new WeakMap();
 
 const texts = new WeakMap();
 
-/** Returns the text of an answer, in which numbers are as precise as the client wrote them. */
+/** Returns the raw JSON text of a response. Unlike the parsed value, it keeps numbers exactly as they were written. */
 export function textOf(answer) {
   return texts.get(answer);
 }
@@ -210,13 +211,13 @@ function parseJson(text) {
   }
 }
 
-/** Reads with linearizable consistency, or stale if the node cannot serve that. A node without a leader answers only
- *  after some seconds, so all further reads are stale until `probe` succeeds. */
+/** Reads with linearizable consistency, and falls back to a stale read if the node cannot serve that. A node without a
+ *  leader takes seconds to refuse, so after one fallback all reads are stale until `probe` succeeds. */
 export function get(to, parameters, signal) {
   return read('GET', to, { parameters, signal });
 }
 
-/** Sends a dry run. It changes nothing, so it has the consistency of a read. */
+/** Sends a dry run. It is a POST but changes nothing, so it falls back to stale data like `get`. */
 export function dryRun(to, body, signal) {
   return read('POST', to, { body, signal });
 }
@@ -234,7 +235,7 @@ async function read(method, to, request) {
 /** The last linearizable read that the node could not serve. `probe` repeats it. */
 let refused;
 
-/** Aborted while the cluster has no leader, because linearizable reads would only wait for one. */
+/** Controller that cancels linearizable reads while the cluster has no leader, so that they do not wait for one. */
 let leaderExists = new AbortController();
 
 /** Records whether the cluster has a leader, according to its status. */
@@ -252,7 +253,7 @@ async function readLinearizable(method, to, request) {
   } catch (error) {
     const stale = STALE_READ_CODES.includes(error.code);
     if (stale) refused = [method, to, request];
-    // An answer with status 404 is also the result of a linearizable read.
+    // A 404 is a valid result of a linearizable read, so it clears the stale flag like a success.
     if (stale || error.status === 404) updateConnection({ stale, noLeader: error.code === 'no-leader' });
     throw error;
   }
@@ -271,7 +272,7 @@ export function probe(signal) {
   return readLinearizable(method, to, { ...request, signal }).catch(() => {});
 }
 
-/** Reads a resource without the parameter `consistency`, such as the node's own status. `timeout` is in
+/** Reads a resource that takes no `consistency` parameter, such as the node's own status. `timeout` is in
  *  milliseconds. */
 export function getLocal(to, signal, timeout) {
   return call('GET', to, { signal, timeout });
@@ -288,7 +289,7 @@ export function post(to, body, signal) {
   return call('POST', to, { body, signal });
 }
 
-/** `body` is JSON text as a `Blob`, or any value. */
+/** Sends a PUT request. A `Blob` body is sent unchanged as JSON text; any other value is serialized to JSON. */
 export function put(to, body, headers) {
   return call('PUT', to, { body, headers });
 }

@@ -2,7 +2,7 @@
 
 import { clock, el, number, svg } from './dom.js';
 
-/** Windows below this width get a narrow chart, pixels. */
+/** Window width in pixels below which charts use the narrow layout. */
 const NARROW = 560;
 
 /** Maximum number of steps on the value axis. */
@@ -29,7 +29,7 @@ function axisStep(max) {
 
 /** Draws step lines over time, with axes. `series`: `{ label, kind, points: [{ at, value }] }`. */
 export function stepChart(series, from, to, label) {
-  // The text has a fixed size, so a narrow window needs a narrow picture.
+  // The labels scale with the SVG, so a narrow window gets a narrower viewBox to keep them readable.
   const [width, height, left, bottom, top] = [window.innerWidth < NARROW ? 340 : 720, 220, 44, 24, 10];
   const values = series.flatMap((each) => each.points.map((point) => point.value));
   const max = Math.max(2, ...values);

@@ -4,25 +4,24 @@ import { caller, connection, getLocal, setLeaderExists } from './api.js';
 import { STATES, el, escaped, plural } from './dom.js';
 import { sleep } from './live.js';
 
-/** Time between two polls, milliseconds. */
+/** Milliseconds between two polls. */
 const POLL_EVERY = 2_000;
 
-/** Time between two checks whether the page has a token again, milliseconds. */
+/** Milliseconds between two checks for a new token, while polling is paused because the node refused the caller. */
 const RECHECK_EVERY = 200;
 
-/** Timeout of a poll, milliseconds. A node waits only half a second for the answers of the other nodes, so a node that
- *  takes longer than this timeout hangs. The page notices that within five seconds: the time between two polls, and
- *  this timeout. */
+/** Timeout of a poll in milliseconds. A node waits at most half a second for its peers, so a node that exceeds this
+ *  timeout is hung. The page notices a hung node within five seconds: `POLL_EVERY` plus this timeout. */
 const POLL_TIMEOUT = 3_000;
 
-/** Time after which the page shows that a poll is not answered yet, milliseconds. */
+/** Milliseconds after which the page reports a pending poll as unanswered. */
 const SLOW = 1_000;
 
-/** Maximum number of log indexes with state hashes in memory. */
+/** Maximum number of revisions for which `hashes` keeps the nodes' state hashes. */
 const HASHES_MAX = 200;
 
-/** Time after which the load samples are read from the node again, milliseconds. They are read earlier if the newest
- *  one is older than `GAP_MAX`. */
+/** Milliseconds after which the load samples are fetched from the node again. They are fetched earlier if the newest
+ *  sample is older than `GAP_MAX` milliseconds. */
 const SAMPLES_FOR = 10 * 60_000;
 const GAP_MAX = 10_000;
 
@@ -31,10 +30,10 @@ export const cluster = {
   status: null,
   /** The id of the node that serves the page. */
   self: null,
-  /** The time of the poll that is not answered yet; null between polls. */
+  /** The start time of the poll in flight; null between polls. */
   polledAt: null,
-  /** The load of the last day, `{ at, up, instances, heartbeats }`, oldest first: the samples of the node, and then one
-   *  for each answer. */
+  /** The load of the last day, `{ at, up, instances, heartbeats }`, oldest first: the samples fetched from the node,
+   *  followed by one sample for each poll since then. */
   samples: [],
   listeners: new Set(),
 };
@@ -72,8 +71,8 @@ async function readSamplesIfDue(signal) {
   const now = Date.now();
   if (now - samplesReadAt < SAMPLES_FOR && now - cluster.samples.at(-1).at < GAP_MAX) return;
   const { samples } = await getLocal('v1/cluster/samples', signal, POLL_TIMEOUT);
-  // The last sample is only a few seconds old, so its time counts as the present. This corrects the times if the clocks
-  // of the node and the browser differ.
+  // The newest sample is only a few seconds old, so shift all times to put it at the browser's current time. This
+  // compensates for clock skew between the node and the browser.
   const ahead = samples.length > 0 ? Date.parse(samples.at(-1).time) - now : 0;
   cluster.samples = samples.map(({ time, up, instances, heartbeats_per_second: heartbeats }) => ({ at: Date.parse(time) - ahead, up, instances, heartbeats }));
   samplesReadAt = now;
@@ -102,7 +101,8 @@ function hasMajority(status) {
 }
 
 function update(status) {
-  // A node that was cut off may report a leader, even itself, for a while. Without a majority there is none.
+  // A partitioned node may keep reporting a leader, even itself, for a while. Show no leader unless the node reaches a
+  // majority.
   cluster.status = hasMajority(status) ? status : { ...status, leader: null };
   const { counts, heartbeats_per_second: heartbeats } = status;
   cluster.samples.push({ at: Date.now(), up: counts.up, instances: STATES.reduce((sum, each) => sum + counts[each], 0), heartbeats });
@@ -130,15 +130,16 @@ export function refreshHealth() {
 
 connection.listeners.add(refreshHealth);
 
-/** Calls `listener` after each change of status or health until `signal` aborts, and at once if there is a status. */
+/** Calls `listener` after each change of status or health until `signal` aborts. Also calls it immediately if a status
+ *  is already known. */
 export function onCluster(listener, signal) {
   cluster.listeners.add(listener);
   signal.addEventListener('abort', () => cluster.listeners.delete(listener), { once: true });
   if (cluster.status) listener();
 }
 
-/** Compares the state hashes of the nodes. Returns a revision at which they differ, or else the newest one at which the
- *  most nodes are equal. Returns null if no two nodes have reported a hash at the same revision. */
+/** Compares the state hashes of the nodes. Returns a revision at which they differ, or else the newest of the revisions
+ *  at which the most nodes agree. Returns null if no two nodes have reported a hash at the same revision. */
 export function compareStates() {
   let best = null;
   for (const [revision, known] of hashes) {
@@ -157,13 +158,14 @@ export function leader() {
   return connection.noLeader ? null : cluster.status?.leader ?? null;
 }
 
-/** Returns the time of the last backup, and the node that sent it; null if the nodes have sent none since their start. */
+/** Returns the node that served the most recent backup, with the time in its `last_backup`. Returns null if no node has
+ *  served a backup since it started. */
 export function lastBackup() {
   const { nodes } = cluster.status;
   return nodes.filter((node) => node.last_backup).sort((one, other) => (one.last_backup < other.last_backup ? 1 : -1))[0] ?? null;
 }
 
-/** Returns the role of a node as text, and as one of the kinds in the style sheet. */
+/** Returns the role of a node as `text` to display, and as the `kind` that selects its CSS class. */
 export function role(node) {
   if (node.role === null) return { text: 'unreachable', kind: 'none' };
   if (node.role === 'leader' && !leader()) return { text: 'former leader', kind: 'none' };
@@ -205,7 +207,7 @@ export function noLeaderText() {
   return `writes fail, and ${data}. Cause: ${cause}`;
 }
 
-/** What to do with a node that does not answer. */
+/** Advice that is appended to the alarm about an unreachable node. */
 const START_AGAIN = 'If it has stopped, start it again; if its disk is lost, with --replace-disk';
 
 /** Returns the alarms that the cluster reports, and one for each unreachable node. If there is no leader and no

@@ -36,7 +36,7 @@ function freeColour(preferred, taken) {
   if (taken.length >= COLOURS) return preferred;
   for (const distanceMin of taken.length < HUES / 3 ? [2, 1, 0] : taken.length < HUES ? [1, 0] : [0]) {
     for (let step = 0; step < COLOURS; step += 1) {
-      // Try the colours in steps of seven, so that instances that are neighbours in the list get different hues.
+      // Step by seven, so that a name whose colour is taken gets a clearly different hue rather than an adjacent one.
       const index = (preferred + 7 * step) % COLOURS;
       if (taken.every((other) => index !== other && (distanceMin === 0 || distance(index, other) >= distanceMin))) return index;
     }

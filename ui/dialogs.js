@@ -58,8 +58,8 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, a
   });
 }
 
-/** Creates a field with its label. With `options`, this is a list of choices, of which `chosen` is selected at first;
- *  otherwise it is an `input` element with the remaining attributes. */
+/** Creates a form field with its label: a `select` with `chosen` preselected if `options` is given, and otherwise an
+ *  `input` with the remaining attributes. */
 function input({ id, label, hint, required, options, chosen, ...attributes }) {
   const box = options
     ? el('select', { id: `field-${id}` }, options.map(([value, text]) => el('option', { value, selected: value === chosen }, text)))
@@ -146,7 +146,7 @@ async function movesWithout(instances) {
   return lines;
 }
 
-/** Returns whether nobody would take over the shards that move in a plan. */
+/** Returns whether a plan leaves at least one shard without a worker. */
 export function hasNoTaker(plan) {
   return plan.moves.some((move) => move.to === null);
 }
@@ -167,8 +167,8 @@ function list(lines, emptyText) {
 
 const NO_MOVES = 'No keys and no shards are affected, so nothing moves.';
 
-/** Makes a change to one instance after the other, until `signal` is aborted. An error says how many were changed before
- *  it. */
+/** Applies `change` to each instance in turn, until `signal` is aborted. If a change fails, the error message says how
+ *  many instances were already changed. */
 async function changeEach(instances, signal, change) {
   for (const [index, instance] of instances.entries()) {
     if (signal.aborted) return;
@@ -240,7 +240,7 @@ function removeInstances(instances) {
   });
 }
 
-/** Describes the other instances of the same session. */
+/** Returns a note for the preview if the single instance to be removed shares its session with other instances. */
 async function sharedSession(instances) {
   if (instances.length > 1) return [];
   const session = await nullOn(['unknown-session'], get(path`v1/sessions/${instances[0].session}`));
@@ -370,7 +370,8 @@ export function upgradeCluster() {
 
 /** Sets how many nodes vote; `count` is the present setting. */
 export function changeVoters(count) {
-  // All nodes of a new cluster vote, so `count` may be even. The dialog then selects the next odd number.
+  // All nodes of a new cluster vote, so `count` may be even. The dialog offers only odd numbers, and then preselects
+  // the next higher one.
   const options = [['1', '1: the cluster stops if this node fails'], ['3', '3: one may fail'], ['5', '5: two may fail'], ['7', '7: three may fail']];
   return confirm({
     title: 'Change the number of voters',
@@ -385,7 +386,7 @@ export function changeVoters(count) {
 
 const REFUSED_AT_RISK = 'This is refused if the cluster could stop; only the command line can force it.';
 
-/** Returns the changes that are possible for a node's part in the cluster, with an explanation of each. */
+/** Returns the actions that are possible for a node in its current state, with an explanation of each. */
 function nodeChoices(node) {
   const to = path`v1/cluster/nodes/${node.id}`;
   return [

@@ -17,7 +17,7 @@ function build(node, props, children) {
   for (const [name, value] of Object.entries(props ?? {})) {
     if (value === null || value === undefined || value === false) continue;
     if (name === 'on') {
-      // The listeners are a property, so that `update` can replace them.
+      // Store the listeners on the node and look them up for each event, so that `update` can swap them later.
       node.listeners = value;
       for (const event of Object.keys(value)) node.addEventListener(event, (occurred) => node.listeners[event](occurred));
     } else if (name === 'vars') {
@@ -48,8 +48,8 @@ export function fill(node, ...children) {
   return node;
 }
 
-/** Updates the children if `state` has changed since the last call. Elements are kept as far as possible: replacing a
- *  button loses its focus, and a click that has begun. */
+/** Renders the result of `make()` into `node` if `state` has changed since the last call. Reuses existing elements
+ *  where possible, because replacing a button would lose its focus and any click in progress. */
 export function fillIfChanged(node, state, make) {
   const json = JSON.stringify(state);
   if (node.shownState === json) return;
@@ -57,7 +57,7 @@ export function fillIfChanged(node, state, make) {
   updateChildren(node, fill(el('div'), make()));
 }
 
-/** Gives a node the children of another one. */
+/** Updates the children of `node` in place to match those of `wanted`. */
 function updateChildren(node, wanted) {
   [...node.childNodes].slice(wanted.childNodes.length).forEach((child) => child.remove());
   [...wanted.childNodes].forEach((child, index) => {
@@ -66,9 +66,10 @@ function updateChildren(node, wanted) {
   });
 }
 
-/** Makes a node equal to another one, or replaces it if that is of another kind. */
+/** Updates `node` in place to match `wanted`, or replaces it if the two are different kinds of node. */
 function update(node, wanted) {
-  // A button with another text or another attribute does something else, so it must not keep the focus.
+  // A button whose text or attributes have changed stands for a different action. Replace it, so that the new action
+  // does not inherit the focus.
   const isOther = node.nodeName !== wanted.nodeName || (node.nodeName === 'BUTTON' && !node.isEqualNode(wanted));
   if (isOther) {
     node.replaceWith(wanted);
@@ -93,7 +94,7 @@ function codePoint(character) {
   return `U+${character.codePointAt(0).toString(16).toUpperCase().padStart(4, '0')}`;
 }
 
-/** Returns the text with the code points of invisible characters, such as `[U+200B]`. */
+/** Replaces each invisible character in the text with its code point, such as `[U+200B]`. */
 export function escaped(text) {
   return String(text).replace(INVISIBLE, (character) => `[${codePoint(character)}]`);
 }
@@ -149,8 +150,8 @@ export function showRevision(value) {
   return el('span', null, el('span', { class: 'quiet' }, digits.slice(0, -6)), digits.slice(-6));
 }
 
-/** Returns a sentence from the node with separators in its large numbers. Revisions get none; they have more than 15
- *  digits. Do not use this function for names and addresses. */
+/** Adds thousands separators to the numbers in a message from the node. Numbers of more than 15 digits are revisions,
+ *  and stay unchanged. Do not use this function for names and addresses. */
 export function grouped(text) {
   return escaped(text).replace(/(?<![\w.:-])\d{4,15}(?!\w|[.:-]\w)/g, (digits) => number(BigInt(digits)));
 }
@@ -182,7 +183,8 @@ export function time(moment) {
   return el('time', { datetime: moment, title: moment }, clock(moment));
 }
 
-/** Shows the approximate time since a moment. If the browser's clock is behind, that is 0. */
+/** Shows the approximate time since a moment, or 0 if the browser's clock is behind and puts the moment in the
+ *  future. */
 export function ago(moment) {
   if (!moment) return el('span', { class: 'quiet' }, '–');
   const seconds = Math.max(0, (Date.now() - new Date(moment).getTime()) / 1000);
@@ -213,7 +215,7 @@ export function figure(caption, value, note) {
   ]);
 }
 
-/** Creates a box with a heading; `side` is at the right of it. */
+/** Creates a box with a heading; `side` is shown to the right of the heading. */
 export function card(title, side, ...children) {
   const head = el('header', null, el('h2', null, title), el('div', { class: 'side' }, side));
   return el('section', { class: 'card' }, head, children);

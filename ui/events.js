@@ -97,7 +97,7 @@ function details(event) {
 /** Describes an override that was set before the instance registered. Overrides outlive instances, and apply to the
  *  next one with the same id from the beginning. */
 function earlierOverride({ revision, incarnation, value, detail }) {
-  // If there is a detail, it contains the state.
+  // An event's `detail` already mentions the state, so only events without one need this note.
   if (revision !== incarnation || detail || !['draining', 'maintenance'].includes(value.state)) return null;
   return [el('b', { class: 'reason reason-operator' }, value.state), ' because of an earlier override'];
 }
@@ -108,7 +108,8 @@ export function departure({ reason, time: at, detail }) {
   return [`${reason} at `, time(at), silence ? `, last heartbeat ${silence} before` : [': ', name(detail, { class: 'sentence' })]];
 }
 
-/** Returns who requested a change: a token, or the author of a document in an open cluster. */
+/** Returns who requested a change: the token's name or, in a cluster without tokens, the author stored in a
+ *  document. */
 export function authorOf({ by, kind, value }) {
   return by ?? (kind === 'document' ? value?.by : null) ?? null;
 }

@@ -7,18 +7,19 @@
 
 import { ApiError, markReachable, markUnreachable, reconsider, send } from './api.js';
 
-/** Time without data after which a watch is closed, milliseconds. Bookmarks come at least every 10 seconds. */
+/** Milliseconds without data after which a watch is closed. A healthy node sends a bookmark at least every 10
+ *  seconds. */
 const SILENCE_MAX = 25_000;
 
-/** Maximum pause that `throttled` adds after a slow run, milliseconds. */
+/** Maximum pause in milliseconds that `throttled` adds after a slow run. */
 const PAUSE_MAX = 3_000;
 
-/** First and longest pause between two attempts to open a watch, milliseconds. The pause doubles each time. */
+/** Initial and maximum backoff in milliseconds between two attempts to open a watch. The backoff doubles each time. */
 const RETRY_FIRST = 300;
 const RETRY_MAX = 5_000;
 
-/** Time for which a hidden page continues to watch, milliseconds. Then it closes its connection, since browsers limit
- *  the number of connections to one server. */
+/** Milliseconds for which a hidden page keeps watching. The page then closes its connection, because browsers limit the
+ *  number of connections to one server. */
 const HIDDEN_MAX = 30_000;
 
 /** Number of events after which a batch is delivered without waiting for the rest of the data received. */
@@ -55,9 +56,9 @@ export async function initialState(filter, signal) {
   }
 }
 
-/** Watches the events that match `filter` (parameters of `/v1/watch`) after the revision `from`, until `signal`
- *  aborts. Calls `onEvents` with lists of events. Calls `onCompacted` if events were missed: it has to read the
- *  data again and return its revision. */
+/** Watches the events that match `filter` (parameters of `/v1/watch`) after the revision `from`, until `signal` aborts.
+ *  Calls `onEvents` with lists of events. If events were missed, calls `onCompacted`, which must reload the page's data
+ *  and return the revision of that data. */
 export async function watch(filter, from, { signal, onEvents, onCompacted }) {
   let position = from;
   let pause = RETRY_FIRST;
@@ -70,8 +71,8 @@ export async function watch(filter, from, { signal, onEvents, onCompacted }) {
     await waitUntilVisible(signal);
     const end = await readStream({ ...filter, from: position }, signal, deliver);
     if (signal.aborted) return;
-    // The grants of some callers allow them to read this data, but not to watch it. For them, the page only updates
-    // what it reads at regular intervals.
+    // A 403 before any progress means that the caller may read this data but not watch it. Give up on the watch; the
+    // page then updates only the parts that it polls.
     if (end === 'not permitted' && position === from) return;
     // The token was revoked, or has fewer grants now.
     if (end === 'forbidden' || end === 'not permitted') return reconsider();
@@ -79,7 +80,7 @@ export async function watch(filter, from, { signal, onEvents, onCompacted }) {
       try {
         position = await onCompacted();
       } catch {
-        // Continue: the next attempt gets the answer `compacted` as well, and the data is read again.
+        // Ignore the error: the next attempt also ends with `compacted`, which retries the reload.
       }
     }
     await sleep(end === 'hidden' ? 0 : pause, signal);
@@ -210,8 +211,8 @@ export function throttled(act, pause, signal) {
   };
 }
 
-/** Wraps `read`, so that the page opens again when its object is deleted. `code` is the error code for the missing
- *  object. The page then says that the object does not exist, and waits for it. */
+/** Wraps `read`, so that the page is reopened when `read` fails with `code`, which means that the page's object was
+ *  deleted. The reopened page says that the object does not exist, and waits for it to reappear. */
 export function untilDeleted(code, read, signal) {
   return () => read().catch((error) => {
     if (error.code === code && !signal.aborted) reconsider();

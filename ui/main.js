@@ -18,7 +18,8 @@ import * as search from './pages/search.js';
 import * as sessions from './pages/sessions.js';
 import * as shards from './pages/shards.js';
 
-/** Pages by the first part of the address, and by the number of parts after it. */
+/** Page modules, indexed by the first segment of the route and then by the number of segments that follow: `#/apps/pay`
+ *  opens `PAGES.apps[1]`. */
 const PAGES = {
   '': [overview],
   apps: [apps, app, instance],
@@ -46,10 +47,10 @@ const NAV = [
   ['cluster', 'Cluster'],
 ];
 
-/** Time after which a page that could not be opened is tried again, milliseconds. */
+/** Milliseconds before retrying a page that failed to open. */
 const RETRY_AFTER = 2_000;
 
-/** Time between two probes for a leader while reads are stale, milliseconds. */
+/** Milliseconds between two probes for a leader while reads are stale. */
 const PROBE_EVERY = 2_000;
 
 const byId = (id) => document.getElementById(id);
@@ -73,7 +74,7 @@ function parseAddress() {
 }
 
 async function showPage() {
-  // Other fragments are not pages, such as that of the skip link.
+  // Only fragments that begin with `#/` are pages. Ignore others, such as the target of the skip link.
   if (location.hash && !location.hash.startsWith('#/')) return;
   currentPage.abort();
   currentPage = new AbortController();
@@ -279,8 +280,8 @@ function start() {
   onCluster(refresh, forever);
   connection.listeners.add(refresh);
   every(1_000, () => { refreshHealth(); refresh(); }, forever);
-  // The watch also works without a leader, so a page may send no further reads. Only the probe then detects that there
-  // is a leader again.
+  // Only a successful linearizable read clears the stale flag, and `get` attempts none while the flag is set. So probe
+  // periodically to detect that there is a leader again.
   every(PROBE_EVERY, throttled(async () => { if (connection.stale) await probe(forever); }, 0, forever), forever);
   pollStatus(forever);
   showPage();

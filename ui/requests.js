@@ -5,17 +5,17 @@ import { get, may, path } from './api.js';
 import { link, name, route, showRevision } from './dom.js';
 import { initialState, throttled, watch } from './live.js';
 
-/** Time between two updates of a page, milliseconds. */
+/** Minimum number of milliseconds between two updates of a page. */
 const SHOW_EVERY = 500;
 
 /** Maximum number of rows in a table of requests. */
 export const ROWS_MAX = 100;
 
-/** Maximum number of sessions and times that `describer` keeps in memory. */
+/** Maximum number of lookups (session names and start times) that `describer` caches. */
 const KNOWN_MAX = 5_000;
 
-/** Follows the requests that match `filter` (parameters of `/v1/watch`). Calls `show` with all of them, first and after
- *  changes. Those for one lock are in the order of its queue. */
+/** Watches the requests that match `filter` (parameters of `/v1/watch`). Calls `show` with all current requests,
+ *  initially and after changes. The requests for one lock are in queue order. */
 export async function followRequests(filter, signal, show) {
   const requests = new Map();
   const apply = (events) => {
@@ -38,8 +38,8 @@ export async function followRequests(filter, signal, show) {
   watch(filter, from, { signal, onEvents: (events) => { apply(events); refresh(); }, onCompacted: read });
 }
 
-/** Returns a function that adds `sessionName` and `since` to requests, and then calls `show`. Each session and each
- *  time needs one API call. So tables are first shown without these columns, and have at most `ROWS_MAX` rows. */
+/** Returns a function that adds `sessionName` and `since` to requests, and then calls `show`. Looking up either field
+ *  costs one API call, so tables are first shown without these fields, and have at most `ROWS_MAX` rows. */
 export function describer(signal, show) {
   const known = new Map();
   const once = (key, read) => {

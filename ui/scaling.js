@@ -6,11 +6,11 @@ import { stepChart } from './chart.js';
 import { card, el, empty, figure, fillIfChanged, grouped, name, number, plural } from './dom.js';
 import { every, throttled } from './live.js';
 
-/** Time between two reads, milliseconds, and the maximum number of them in memory. */
+/** Milliseconds between two polls, and the maximum number of worker counts kept for the chart. */
 const READ_EVERY = 2_000;
 const SAMPLES_MAX = 500;
 
-/** Longest and shortest time span of the chart, milliseconds. */
+/** Longest and shortest time span of the chart in milliseconds. */
 const SPAN_MAX = 15 * 60_000;
 const SPAN_MIN = 60_000;
 
@@ -62,7 +62,7 @@ function stateBefore(event) {
   return event.revision === event.incarnation ? null : event.value.state;
 }
 
-/** `points` are the current numbers over time. */
+/** Draws the desired and the actual number of workers over time. `points` holds the actual numbers. */
 function draw({ desired, current, history }, points) {
   const to = Date.now();
   const wanted = [...history.map((each) => ({ at: Date.parse(each.since), value: each.desired })), { at: to, value: desired }];

@@ -94,7 +94,7 @@ export function sortedTable({ columns, ...options }) {
   let [by, direction] = [null, 1];
 
   function sortBy(column) {
-    // The largest numbers come first.
+    // The first click sorts numbers in descending order, and text in ascending order.
     const firstDirection = typeof column.sort(rows[0]) === 'number' ? -1 : 1;
     if (by !== column) [by, direction] = [column, firstDirection];
     else if (direction === firstDirection) direction = -direction;

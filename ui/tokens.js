@@ -37,7 +37,8 @@ function revokeToken(token) {
     text: 'Its requests are refused and its watches end at once. Instances that it has registered expire unless they get another token.',
     preview: async () => {
       const { tokens } = await get('v1/tokens');
-      // A token whose secrets have expired admits nobody.
+      // Find the admin tokens that still work. A token whose secrets have all expired cannot be used; `anonymous` needs
+      // no secret.
       const admins = tokens.filter((each) => each.grants.includes('admin *') && (each.secrets.length > 0 || each.name === 'anonymous'));
       return el('ul', null,
         el('li', null, 'Lost grants: ', token.grants.map(escaped).join(', ') || 'none'),
@@ -81,7 +82,8 @@ export async function createToken() {
   if (!created) return false;
   await confirm({
     title: 'The token was created',
-    // The token's text gets the focus, so that another Enter does not close the dialog.
+    // Make the token's text focusable, so that it gets the dialog's initial focus instead of a button. Otherwise an
+    // accidental second Enter would close the dialog, and the token would be lost.
     subject: el('code', { id: 'new-token', tabindex: '0' }, text),
     text: 'Copy it now: it cannot be shown again.',
     fields: [],

@@ -3,10 +3,10 @@
 import { get, revisionOf } from './api.js';
 import { STATES, escaped, number } from './dom.js';
 
-/** Time for which an expired instance counts as lost, milliseconds. */
+/** Milliseconds for which an expired instance counts as a problem of its app. */
 const RECENT = 10 * 60_000;
 
-/** Maximum number of events read when a page opens, and of those in one answer. */
+/** Maximum number of events read when a page opens, and the number of events per request. */
 const EVENTS_MAX = 5_000;
 const PAGE_SIZE = 500;
 
@@ -32,12 +32,12 @@ export async function readApps(signal) {
   return apps;
 }
 
-/** Maximum number of apps whose last event is read at once. */
+/** Maximum number of apps whose last event one call of `readLastEvents` fetches. */
 const EMPTY_MAX = 20;
 
 /** Follows the changes of the last ten minutes. */
 export class RecentChanges {
-  /** The last event of an instance by app; null if an app never had one. */
+  /** The newest instance event of each app; null if the history has none for the app. */
   lastEvents = new Map();
 
   /** Expired instances: `app -> Map(id -> { at, isBack, times })`, `at` in milliseconds. */
@@ -49,8 +49,8 @@ export class RecentChanges {
     let events = [];
     let revision;
     let cursor;
-    // Reads page by page until an event is older than ten minutes. If the request asked for the events since then, a
-    // node with a long history would need seconds to answer.
+    // Page backwards until an event is older than ten minutes. Filtering by start time in the request would be simpler,
+    // but takes seconds on a node with a long history.
     do {
       const answer = await get('v1/events', { kind: 'instance', limit: PAGE_SIZE, cursor }, signal);
       revision ??= revisionOf(answer);
@@ -96,7 +96,8 @@ export class RecentChanges {
     const unstable = recent.filter(({ times }) => times >= UNSTABLE_MIN).sort((one, other) => other.times - one.times)[0];
     const [lost, back] = [recent.length, recent.filter(({ isBack }) => isBack).length];
     const all = total(app.counts);
-    // If the last instance has left by itself, the app is probably no longer in use, and this is no problem.
+    // An empty app counts as down only if its last instance expired. If that instance was deregistered, the app is
+    // probably no longer in use.
     const isDown = all > 0 ? app.counts.up === 0 : last?.reason === 'expired';
     const states = STATES.filter((each) => each !== 'up' && app.counts[each] > 0).map((each) => `${number(app.counts[each])} ${each === 'maintenance' ? 'in maintenance' : each}`);
     const troubles = [

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use crate::ports;
 
-/// The treatment of connections that carried no traffic for too long, even if a request waits for its
-/// answer.
+/// The way in which the balancer ends a connection that was idle for too long. A connection is idle
+/// while it carries no data, even if a request on it waits for an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Silent {
     /// Both sides are closed, as by a proxy.
@@ -23,8 +23,7 @@ pub enum Silent {
     Dropped,
 }
 
-/// A load balancer that connects each new connection to the next node. Dropping the balancer closes
-/// all connections.
+/// A round-robin TCP load balancer. Dropping the balancer closes all connections.
 #[derive(Debug)]
 pub struct Balancer {
     pub address: SocketAddr,
@@ -33,7 +32,8 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Starts to listen. Connections without a byte for `silence` are closed or dropped.
+    /// Starts listening. A connection that carries no data for `silence` is closed or dropped, as
+    /// `then` specifies.
     pub async fn start(nodes: Vec<SocketAddr>, silence: Duration, then: Silent) -> Self {
         let listener = TcpListener::bind((ports::own_host(), 0)).await.expect("a free port");
         let address = listener.local_addr().expect("an address");
@@ -83,7 +83,8 @@ async fn relay(
     }
 }
 
-/// Passes on what was read. Returns `None` once a side has closed the connection.
+/// Writes the bytes that `read` reports to `to`. Returns `None` once either side has closed the
+/// connection.
 async fn pass_on(read: std::io::Result<usize>, bytes: &[u8], to: &mut TcpStream) -> Option<()> {
     let count = read.ok().filter(|count| *count > 0)?;
     to.write_all(&bytes[..count]).await.ok()

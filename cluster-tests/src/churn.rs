@@ -1,5 +1,5 @@
-//! Clients that change objects of every kind, even during faults, and record the acknowledged
-//! writes.
+//! Clients that keep changing apps, instances, sessions and documents, even during faults, and
+//! record the acknowledged writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,10 +19,10 @@ pub const APPS: [&str; 3] = ["ads", "orders", "pay"];
 /// Number of instance ids that each client uses in each app.
 const IDS: usize = 4;
 
-/// Number of instances on one session, which are removed together.
+/// Number of instances that share one session, so that closing the session removes them together.
 const ON_A_SESSION: usize = 5;
 
-/// Request timeout; clients then go on to another node.
+/// Request timeout. A client picks a random node for each change, so a dead node only delays it.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Pause of a client between two changes.
@@ -112,7 +112,7 @@ impl ChurnClient {
         }
     }
 
-    /// Returns a record that differs from the client's previous one.
+    /// Returns a registration body that differs from the previous one that this client sent.
     fn record(&self, ttl: &str) -> Value {
         let port = 1_000 + self.count % 7;
         json!({"ip": "192.0.2.1", "port": port, "ttl": ttl, "metadata": {"count": self.count.to_string()}})
@@ -147,8 +147,8 @@ impl ChurnClient {
         Ok(())
     }
 
-    /// Registers several instances in one batch, and removes them in one revision with their
-    /// session.
+    /// Registers several instances on one session in one batch. Then closes the session, which
+    /// removes all of them in one revision.
     async fn come_and_go_together(&self, at: &NodeClient<'_>, app: &str) -> Result<(), CallError> {
         let key = format!("{}-{}", self.number, self.count);
         let session = at.post_once("/v1/sessions", &key, &json!({"ttl": "1m"})).await?.json();

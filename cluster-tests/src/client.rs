@@ -17,7 +17,8 @@ use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// Default request timeout, longer than a node's own time limit.
+/// Default request timeout. It is longer than a node's `--request-timeout`, so that the client sees
+/// the node's own timeout error.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A successful answer.

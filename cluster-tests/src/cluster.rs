@@ -29,12 +29,12 @@ const STOPS_WITHIN: Duration = Duration::from_secs(15);
 /// Number of log lines per node shown when a test fails.
 const LINES_SHOWN: usize = 40;
 
-/// A token, and the SHA-256 of its text.
+/// The admin token that [`Cluster::create_token`] creates. `TOKEN_SHA256` is its hash.
 pub const TOKEN: &str = "rst_ops_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 const TOKEN_SHA256: &str = "92836b13d3175b4ca5d263ddea55e475aa9c355b16a1ecdf3852441617087994";
 
-/// Maximum number of attempts to start a cluster. Each uses other ports, since another process may
-/// have taken a free port before the node did.
+/// Maximum number of attempts to start a cluster. Each attempt picks new ports, because another
+/// process can take a free port before the node binds it.
 const START_TRIES: usize = 5;
 
 /// Settings of a cluster to start.
@@ -96,7 +96,7 @@ impl Plan {
         self
     }
 
-    /// Delays each sync of a file by this time, as on a slow disk.
+    /// Delays every fsync of the nodes by this duration, to simulate a slow disk.
     #[must_use]
     pub fn slow_syncs(mut self, by: Duration) -> Self {
         self.slow_syncs = Some(by);
@@ -142,7 +142,7 @@ impl Plan {
 
     /// Starts all nodes and waits until they are ready.
     pub async fn start(self) -> Cluster {
-        for _ in 1..START_TRIES {
+        for _ in 0..START_TRIES {
             let mut cluster = self.clone().prepare();
             cluster.start_all();
             match cluster.wait_ready().await {
@@ -161,15 +161,15 @@ pub struct Cluster {
     environment: Vec<(&'static str, OsString)>,
     nodes: Vec<Node>,
     network: Option<Network>,
-    /// Credentials of the clients; `None` if the nodes are open.
+    /// Credentials of the clients; `None` if the nodes require neither TLS nor a token.
     credentials: Option<Credentials>,
 }
 
 struct Node {
     id: u64,
     api: SocketAddr,
-    /// Address at which the other nodes reach this one. It differs from `peer_listen` if there is a
-    /// [`Network`] between the nodes: then it belongs to a proxy.
+    /// Address at which the other nodes reach this node. With a [`Network`] between the nodes, it
+    /// is the address of the node's proxy. Otherwise it equals `peer_listen`.
     peer: SocketAddr,
     peer_listen: SocketAddr,
     data: PathBuf,
@@ -321,7 +321,7 @@ impl Cluster {
         self.plan.binary = binary.to_owned();
     }
 
-    /// Starts a node with another value for one of its usual settings.
+    /// Starts a node, and overrides one of the flags that every node gets, such as `--data-dir`.
     pub fn start_with_setting(&mut self, id: u64, flag: &str, value: &str) {
         let mut settings = self.usual(id);
         let usual = settings.iter_mut().find(|(known, _)| *known == flag);
@@ -339,7 +339,7 @@ impl Cluster {
             ("--peer-listen", node.peer_listen.to_string()),
             ("--log-format", "json".into()),
             // At this log level, nodes log every eviction and deregistration on its own line, even
-            // if there are many at once.
+            // if there are many at the same time. The checks in `history` read these lines.
             ("--log", "info,roster::logging::eviction_log=debug".into()),
         ];
         match &node.joins {

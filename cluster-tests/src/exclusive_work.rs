@@ -1,9 +1,10 @@
-//! Detects if two processes work on the same shard, with a folder of lock files per shard.
+//! Detects when two processes work on the same shard, using one folder of lock files per shard.
 //!
-//! A worker creates a file of its own there when it starts, and removes it when it stops. If there
-//! is another file, the process with the older fencing token must be dead or frozen, and its file is
-//! removed. Anything else is a violation, and is recorded for the test to find. No file is ever
-//! replaced, so a process that resumes cannot remove the file of its successor.
+//! A worker creates its own file in the shard's folder when it starts work, and removes the file
+//! when it stops. If the worker finds a second file there, the process with the older fencing token
+//! must be dead or frozen, and the worker removes that process's file. Anything else is a
+//! violation, and is recorded for the test to find. Each file is named after its process and
+//! fencing token, so a frozen process that resumes cannot remove the file of its successor.
 
 use std::cmp::min_by_key;
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ use rustix::time::{ClockId, clock_gettime};
 #[derive(Clone, Debug)]
 pub struct LockFiles(PathBuf);
 
-/// Name of a lock file: the worker's process and its fencing token.
+/// The two parts of a lock file's name: the worker's pid and its fencing token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockEntry {
     pub pid: u32,
@@ -26,7 +27,7 @@ pub struct LockEntry {
 }
 
 impl LockFiles {
-    /// Uses an existing folder.
+    /// Keeps the lock files in `folder`, which must exist.
     pub fn in_folder(folder: &Path) -> Self {
         Self(folder.to_owned())
     }
@@ -70,13 +71,13 @@ impl LockFiles {
         fs::read_to_string(self.0.join("VIOLATIONS")).ok()
     }
 
-    /// Allows others to take over this process's locks, because it is about to be frozen.
+    /// Allows other processes to take over the locks of process `pid`. Call before freezing it.
     pub fn will_be_frozen(&self, pid: u32) {
         fs::write(self.frozen(pid), "").expect("noted");
     }
 
-    /// Ends the permission of [`will_be_frozen`](Self::will_be_frozen), after the resumed process
-    /// has stopped its former work.
+    /// Reverts [`will_be_frozen`](Self::will_be_frozen). Call after the resumed process has stopped
+    /// its former work.
     pub fn has_resumed(&self, pid: u32) {
         fs::remove_file(self.frozen(pid)).expect("it was noted");
     }
@@ -90,7 +91,8 @@ impl LockFiles {
 
     fn may_be_replaced(&self, pid: u32) -> bool {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The state follows the process name, which is in parentheses.
+        // The state follows the process name, which is in parentheses. `T` means stopped, `Z`
+        // zombie and `X` dead.
         let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.trim_start().chars().next());
         state.is_none_or(|state| "TZX".contains(state)) || self.frozen(pid).exists()
     }
@@ -131,7 +133,7 @@ pub fn unescaped(name: &str) -> String {
     name.replace("%20", " ").replace("%2F", "/").replace("%25", "%")
 }
 
-/// Parses a number; panics if it is none.
+/// Parses a number; panics if the text is not a number.
 pub fn number<N: FromStr>(text: &str) -> N {
     text.trim().parse().unwrap_or_else(|_| panic!("{text:?} is not a number"))
 }

@@ -30,7 +30,8 @@ pub fn slow_syncs(folder: &Path, by: Duration) -> [(&'static str, OsString); 2] 
     [("LD_PRELOAD", library.into()), ("ROSTER_TEST_SYNC_MS", by.as_millis().to_string().into())]
 }
 
-/// Compiles a library to preload, with `cc`, the linker that Rust needs anyway.
+/// Compiles C source into a library for `LD_PRELOAD`. Uses `cc`, which Rust needs anyway as its
+/// linker.
 pub fn preload(folder: &Path, name: &str, source: &str) -> PathBuf {
     let (file, library) =
         (folder.join(name).with_extension("c"), folder.join(name).with_extension("so"));

@@ -17,15 +17,16 @@ use tokio::time::sleep;
 use crate::client::{CallError, Client};
 use crate::seed::Seed;
 
-/// Number of concurrent requests, each on its own connection. With fewer connections, requests that
-/// hang during an outage would delay others, which would then all be sent at the end of the outage.
+/// Maximum number of concurrent requests, each on its own connection. With a lower limit,
+/// heartbeats would queue up behind requests that hang during an outage. They would all be sent
+/// when the outage ends, a burst that independent clients would not cause.
 const CONNECTIONS: usize = 2_500;
 
 /// Number of sessions opened concurrently. More would overload the nodes and starve the heartbeats
 /// of sessions that are open already.
 const OPENED_AT_ONCE: usize = 64;
 
-/// Request timeout of a heartbeat, longer than a node's own time limit.
+/// Request timeout of a heartbeat. It is longer than a node waits before it refuses a heartbeat.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 /// Length of the time slots in which requests are counted.
@@ -76,7 +77,7 @@ impl From<RawLeaseTerms> for LeaseTerms {
 }
 
 impl Fleet {
-    /// Opens `count` sessions, each of which begins its heartbeats at once.
+    /// Opens `count` sessions. Each starts its heartbeats as soon as it is open.
     pub async fn start(client: &Client, count: usize, ttl: &str, seed: &mut Seed) -> Self {
         let shared = Arc::new(Shared {
             client: client.with_timeout(ANSWER_WITHIN),
@@ -219,8 +220,8 @@ fn any_node(client: &Client, seed: &mut Seed) -> u64 {
     ids[seed.below(ids.len())]
 }
 
-/// Returns the factor by which the cluster scales TTLs, in percent: the advertised and the enforced
-/// one.
+/// Returns the cluster's TTL scaling factors in percent, from an answer of `GET /v1/cluster`: the
+/// factor advertised to clients, and the factor that the leader enforces.
 pub fn ttl_scale(cluster: &Value) -> (u64, u64) {
     let percent = |name: &str| cluster["ttl_scale"][name].as_u64().expect("a percentage");
     (percent("advertised"), percent("enforced"))

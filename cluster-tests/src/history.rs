@@ -26,8 +26,9 @@ pub struct Incarnation {
 #[derive(Clone, Debug)]
 pub struct Departure {
     pub node: u64,
-    /// Number of the node's process, counted from its first start. After a restart, a node may
-    /// apply the same log entry again and log the same departure.
+    /// Index of the process that logged the line: 0 for the node's first start, 1 after one
+    /// restart, and so on. A restarted node may apply a log entry again and log the same departure
+    /// again.
     pub process: usize,
     pub at: SystemTime,
     pub revision: u64,
@@ -76,7 +77,8 @@ struct Read {
     found: Option<Listed>,
 }
 
-/// Send time by two clocks: `at` is for durations, `wall` for comparison with the times in logs.
+/// The time at which a request was sent, on two clocks: the monotonic `at` is for durations, and
+/// `wall` is for comparison with the timestamps in the nodes' logs.
 #[derive(Clone, Copy, Debug)]
 pub struct Sent {
     pub at: Instant,
@@ -108,7 +110,8 @@ impl History {
         let ttl = humantime::parse_duration(&registered.ttl).expect("a TTL");
         let mut inner = self.lock();
         inner.writes.push(Instant::now());
-        // The incarnation may have begun with an earlier attempt that got no answer.
+        // The two revisions differ if an earlier attempt created the incarnation but got no answer.
+        // The acknowledged attempt was then an update, so record both writes.
         for revision in [registered.incarnation, registered.revision] {
             inner.written.insert(revision, life.clone());
         }
@@ -207,7 +210,8 @@ impl History {
         }
     }
 
-    /// Each holder of a lock got it after the former one released it, with a higher fencing token.
+    /// Checks that each holder of a lock got it after the previous holder released it, and with a
+    /// higher fencing token.
     fn check_locks(&self) {
         let inner = self.lock();
         for (earlier, later) in inner.held.iter().zip(inner.held.iter().skip(1)) {
@@ -223,12 +227,14 @@ impl History {
     /// S2: this revision is at least as high as any that was acknowledged before the read.
     fn check_reads(&self, departures: &[Departure]) {
         let inner = self.lock();
-        // Revisions at which an instance changed, with its incarnation from then on.
+        // For each instance, the revisions at which it changed, each with the incarnation that
+        // exists from then on, or `None` after a removal.
         let mut changes: BTreeMap<(&str, &str), BTreeMap<u64, Option<u64>>> = BTreeMap::new();
         for Departure { revision, life, .. } in departures {
             changes.entry((&life.app, &life.id)).or_default().insert(*revision, None);
         }
         // A takeover removes the old incarnation and registers the new one in the same revision.
+        // Registrations are inserted last, so that they overwrite such a removal.
         for (revision, life) in &inner.written {
             let known = changes.entry((&life.app, &life.id)).or_default();
             known.insert(*revision, Some(life.incarnation));
@@ -240,8 +246,8 @@ impl History {
             let last = known.and_then(|known| known.range(..=read.revision).next_back());
             let expected = last.and_then(|(_, incarnation)| *incarnation);
             let found = read.found.as_ref().map(|found| found.incarnation);
-            // A registration without an answer before the end of the test is not among the
-            // acknowledged writes, but may be found.
+            // A registration can take effect although its client never got an answer. The history
+            // does not know that incarnation, so a read that finds it cannot be checked.
             let is_known = found.is_none_or(|found| inner.written.contains_key(&found));
             assert!(
                 found == expected || !is_known,

@@ -1,4 +1,4 @@
-//! Checks the logs of workers: no two may ever work on the same shard at once.
+//! Checks in the logs of workers that no two of them ever worked on one shard at the same time.
 //!
 //! Workers hold a fencing token for each shard, and the tokens of a shard only grow. Only a worker
 //! that was frozen may overlap with its successor, and it has to stop as soon as it runs again.
@@ -8,7 +8,8 @@ use std::fmt;
 
 use crate::exclusive_work::{escaped, number, unescaped};
 
-/// A line of a worker's log; times are in microseconds by [`now_us`](crate::exclusive_work::now_us).
+/// A line of a worker's log. Times are microseconds, read from
+/// [`now_us`](crate::exclusive_work::now_us).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     Begin { shard: String, fencing_token: u64, at_us: u64 },
@@ -99,8 +100,8 @@ pub fn check(lives: &[ProcessLog]) -> Checked {
     checked
 }
 
-/// Returns true if a successor started before this span ended. Panics if the worker was not frozen
-/// at that time.
+/// Returns true if a successor started on the shard before this span ended. Panics on such an
+/// overlap, unless the span's worker had been frozen and stopped working when it resumed.
 fn overlaps_after_freeze(lives: &[ProcessLog], shard: &str, span: &Span, later: &[Span]) -> bool {
     let who = &lives[span.life].who;
     for next in later.iter().filter(|next| next.fencing_token == span.fencing_token) {

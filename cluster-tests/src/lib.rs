@@ -13,8 +13,8 @@
 //! - [`metrics`] reads `/metrics`, [`wait`] waits for conditions, [`seed`] makes random choices
 //!   reproducible.
 //!
-//! The scenarios are in `tests/`. They check only what a client can observe, and the evictions that
-//! nodes log.
+//! The scenarios are in `tests/`. They check nodes only from the outside: through their answers,
+//! their logs and the files in their data folders.
 
 pub mod balancer;
 pub mod churn;

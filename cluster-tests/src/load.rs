@@ -32,8 +32,8 @@ const LOCK_WAIT: &str = "500ms";
 pub struct Shape {
     pub app: String,
     pub writers: usize,
-    /// Number of clients that read the writers' instances. They begin to read an instance before it
-    /// is registered. At most as many as writers.
+    /// Number of clients that read the writers' instances. Each reader follows one writer, so there
+    /// must not be more readers than writers. A reader polls for an instance before it exists.
     pub readers: usize,
     pub keepers: usize,
     pub keepers_ttl: Duration,
@@ -111,7 +111,8 @@ impl LoadClient {
         }
     }
 
-    /// Reads the instances of a writer one after the other, each again and again until it exists.
+    /// Reads a writer's instances in the order of their registration. Polls each instance until it
+    /// exists, then goes on to the next.
     async fn read(mut self, app: String, writer: usize) {
         let nodes = self.client.ids();
         let mut count = 1;
@@ -215,7 +216,7 @@ impl LoadClient {
         self.is_running().then_some(())
     }
 
-    /// Cycles through the nodes without end, from a random one on.
+    /// Returns an endless cycle of the node ids, starting at a random node.
     fn nodes(&mut self) -> impl Iterator<Item = u64> + use<> {
         let ids = self.client.ids();
         let first = self.seed.below(ids.len());

@@ -12,7 +12,7 @@ use crate::wait::until;
 /// Time limit for a waiter or an event to become visible, on a busy machine.
 const SEEN_WITHIN: Duration = Duration::from_secs(20);
 
-/// Opens a session, for which nobody sends heartbeats.
+/// Opens a session and returns its id. Sends no heartbeats, so the session expires after `ttl`.
 pub async fn session(at: &NodeClient<'_>, name: &str, ttl: &str) -> String {
     let body = json!({"name": name, "ttl": ttl});
     let opened = at.post_once("/v1/sessions", &format!("session {name}"), &body).await;
@@ -62,7 +62,7 @@ pub async fn wait_for_queue_length(at: &NodeClient<'_>, path: &str, count: u64) 
     .await;
 }
 
-/// Returns the part of a session's id that events and lists show.
+/// Returns the number before the dot in a session id. Events and lists show only this part.
 pub fn session_number(id: &str) -> &str {
     id.split_once('.').map_or(id, |(number, _)| number)
 }
@@ -71,7 +71,7 @@ pub fn session_number(id: &str) -> &str {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueEvent {
     pub revision: u64,
-    /// `put`, or the reason of a `delete`.
+    /// `put` for a put event. For a delete event, its reason, such as `expired`.
     pub what: String,
     pub session: String,
     pub fencing_token: Option<u64>,

@@ -73,7 +73,8 @@ impl Metrics {
         self.sum(name, labels).unwrap_or_else(|| panic!("no sample of {name} with {labels:?}"))
     }
 
-    /// Returns the sample names that the families can have.
+    /// Returns every sample name that the metric families can produce: each family's name with the
+    /// suffixes of its type, such as `_total` for a counter.
     pub fn sample_names(&self) -> BTreeSet<String> {
         let names = self.families.iter().flat_map(|(name, family)| {
             let ends: &[&str] = match family.kind.as_str() {

@@ -80,8 +80,8 @@ fn ordered(a: u64, b: u64) -> (u64, u64) {
     (a.min(b), a.max(b))
 }
 
-/// Returns the environment variable that makes nodes open their connections from
-/// `ROSTER_TEST_ADDRESS`.
+/// Returns the `LD_PRELOAD` variable that makes a node open its connections from the IP address in
+/// `ROSTER_TEST_ADDRESS`. The proxies identify the calling node by this source address.
 pub fn preloaded(folder: &Path) -> (&'static str, OsString) {
     ("LD_PRELOAD", preload(folder, "network", include_str!("network.c")).into())
 }
@@ -101,8 +101,8 @@ fn node_at(address: IpAddr) -> u64 {
 impl Wires {
     async fn pass(self, caller: TcpStream, own: SocketAddr, pair: (u64, u64)) {
         if self.cut.borrow().contains(&pair) {
-            // A real network would not open this connection. Wait until the nodes are connected
-            // again and close it, so that the caller tries again.
+            // During a real partition, this connection would not have been established. So forward
+            // nothing, and close it when the partition ends, which makes the caller reconnect.
             return self.until_connected(pair).await;
         }
         // If the node is down, it refuses the connection. Returning here closes the caller's

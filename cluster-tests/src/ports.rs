@@ -1,6 +1,6 @@
-//! Addresses for nodes. On Linux, each cluster has its own loopback address, and its ports are not
-//! among those that the system chooses for outgoing connections. Otherwise a connection could take
-//! the port of a node that is down. Elsewhere, the system picks the ports.
+//! Addresses for nodes. On Linux, each cluster has its own loopback address, and its ports are
+//! below the ephemeral range. Otherwise an outgoing connection could take the port of a node that
+//! is down, and the node could not restart. On other systems, the OS picks the ports.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -18,12 +18,13 @@ pub fn own_host() -> IpAddr {
     }
 }
 
-/// The first port for nodes, and the number of them. Linux chooses ports from 32768 on for outgoing
-/// connections.
+/// Start and size of the port range for nodes. It ends below Linux's ephemeral ports, which begin
+/// at 32768.
 const PORTS_FROM: u32 = 10_000;
 const PORTS: u32 = 20_000;
 
-/// Returns free ports on `host`. They are not reserved: a node that loses one fails to start.
+/// Returns `count` addresses with free ports on `host`. The ports are not reserved: if another
+/// process binds one first, the node fails to start.
 pub fn free(host: IpAddr, count: usize) -> Vec<SocketAddr> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let next = |_| match host == Ipv4Addr::LOCALHOST {

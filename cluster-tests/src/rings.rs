@@ -28,9 +28,9 @@ pub struct RingHistory(Arc<Mutex<Seen>>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// First description seen for each app and epoch, with its reader.
+    /// First ring description seen for each app and epoch, with the name of the client that saw it.
     rings: BTreeMap<(String, u64), (Value, String)>,
-    /// First owners seen for each app, epoch and key, with their reader.
+    /// First owners seen for each app, epoch and key, with the name of the client that saw them.
     owners: BTreeMap<(String, u64, String), (Value, String)>,
     /// Number of compared answers.
     answers: usize,
@@ -78,7 +78,8 @@ impl RingHistory {
         }
     }
 
-    /// Compares the rings in a watch; each epoch has to equal the revision of its event.
+    /// Compares the ring descriptions that a watch delivered with earlier ones of the same epoch.
+    /// Also checks that each epoch equals the revision of its event.
     pub fn told(&self, run: &EventRun) {
         for (revision, events) in &run.revisions {
             for event in events.iter().filter(|event| event["event"] == "put") {

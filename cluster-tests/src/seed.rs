@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// A small random number generator (splitmix64), good enough to vary an order.
+/// A small random number generator (splitmix64), good enough for the random choices of tests.
 #[derive(Clone, Debug)]
 pub struct Seed(u64);
 

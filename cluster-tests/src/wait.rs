@@ -8,7 +8,8 @@ use tokio::time::sleep;
 /// Interval between two probes.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Interval up to which a long wait slows its probes down, since they keep the nodes busy.
+/// Maximum interval between two probes. A long wait probes less often, to put less load on the
+/// nodes.
 const LOOK_EVERY_MAX: Duration = Duration::from_millis(100);
 
 /// Probes until `probe` returns `Ok`, and returns its value; panics with the last `Err` after

@@ -47,7 +47,7 @@ pub enum Line {
     Bye(u64),
 }
 
-/// An event. Its field `more` is taken out of the JSON object.
+/// A `put` or `delete` event. The JSON field `more` is moved from `object` into `more`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
     pub revision: u64,
@@ -203,8 +203,8 @@ impl Stream {
     async fn event(&mut self) -> Result<Line, End> {
         let (mut name, mut id, mut data, mut reset) = (None, None, None, false);
         while data.is_none() {
-            // Take the whole event from the buffer at once, so that a cancelled call loses no part
-            // of it.
+            // Take the whole event from the buffer in one step, so that a cancelled call loses no
+            // part of it.
             let block = self.until(b"\n\n").await?;
             for line in block.lines() {
                 if line == "id:" {
@@ -246,7 +246,7 @@ impl Stream {
         self.until(b"\n").await
     }
 
-    /// Reads up to the next `end`, which it removes.
+    /// Reads up to the next delimiter `end`. Consumes the delimiter and returns the text before it.
     async fn until(&mut self, end: &[u8]) -> Result<String, End> {
         let mut looked_at = 0;
         loop {

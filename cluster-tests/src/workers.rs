@@ -40,7 +40,8 @@ pub struct Worker {
 }
 
 impl WorkerSettings {
-    /// Starts a worker. `life` counts the processes started with the same id.
+    /// Starts a worker. `life` is part of the names of its log files, and keeps apart the logs of
+    /// processes with the same id.
     pub fn start(&self, id: &str, zone: &str, life: usize) -> Worker {
         let log = self.logs.join(format!("{id}-life-{life}.log"));
         let output =

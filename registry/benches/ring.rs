@@ -41,28 +41,28 @@ fn bench_keys(bencher: Bencher, look_up: impl Fn(&[u8]) -> usize) {
     });
 }
 
-/// Target: at most 60, 80, 100 ns.
+/// Target: at most 60, 80 and 100 ns for 10, 100 and 1,000 workers.
 #[divan::bench(args = [10, 100, 1_000])]
 fn owner(bencher: Bencher, workers: usize) {
     let ring = ring(workers, &[1]);
     bench_keys(bencher, |key| ring.owner(key).map_or(0, |id| id.as_str().len()));
 }
 
-/// Target: at most 110, 200, 600 ns.
+/// Target: at most 110, 200 and 600 ns with 10, 50 and 90 % of the slots vacant.
 #[divan::bench(args = [10, 50, 90])]
 fn owner_among_1000_with_percent_vacant(bencher: Bencher, percent: usize) {
     let ring = vacant(percent);
     bench_keys(bencher, |key| ring.owner(key).map_or(0, |id| id.as_str().len()));
 }
 
-/// Target: at most 0.6, 4 us.
+/// Target: at most 0.6 us for 100 workers, and 4 us for 1,000.
 #[divan::bench(args = [100, 1_000])]
 fn three_copies(bencher: Bencher, workers: usize) {
     let ring = ring(workers, &[1]);
     bench_keys(bencher, |key| ring.owners(key, 3).len());
 }
 
-/// No target: each further copy of a worker adds a hash.
+/// No target: the time grows with the weights, since each unit of weight costs another hash.
 #[divan::bench(args = [100, 1_000])]
 fn three_copies_with_weights_1_2_4(bencher: Bencher, workers: usize) {
     let ring = ring(workers, &[1, 2, 4]);

@@ -56,15 +56,15 @@ fn reopened(catalog: &Catalog) -> Catalog {
     builder.finish()
 }
 
-/// The state hash without the clock, which rejected commands advance, too, and without stored
-/// responses, which may include that of the last command.
+/// Returns the state hash without the two parts that even a rejected command changes: the clock,
+/// and the responses stored for idempotency keys.
 fn hash_without_clock(catalog: &Catalog) -> u64 {
     let aside = |record: &Record| matches!(record, Record::Clock(_) | Record::Kept { .. });
     recomputed_hash(catalog.records().filter(|record| !aside(record)))
 }
 
-/// Checks that all revisions and session ids in a record are of a cluster that began after
-/// `began_after`; 0 stands for none.
+/// Checks that every revision and session id in a record belongs to the restored cluster, that is,
+/// is at least `began_after`. The value 0 means "none" and is allowed.
 fn check_numbers(record: &Value, began_after: Revision) {
     const NUMBERS: [&str; 12] = [
         "began_after",
@@ -161,8 +161,8 @@ proptest! {
         prop_assert_eq!(other.verify(), Ok(()));
     }
 
-    /// Invariant S15: a cluster can begin with a backup of any state, and shares no number with the
-    /// earlier one.
+    /// Invariant S15: a cluster can be restored from a backup of any state, and reuses no revision,
+    /// session id or fencing token of the original cluster.
     #[test]
     fn a_cluster_that_begins_with_a_backup_has_numbers_of_its_own(
         acts in acts(120),
@@ -228,8 +228,9 @@ proptest! {
         });
     }
 
-    /// Watchers of an app's list of documents are notified of every change, including when the app
-    /// is created again, and of nothing else once the app had a document.
+    /// `documents_changed`, the revision that watchers of an app's documents follow, moves when the
+    /// documents change or the app is created. Once the app has had a document, nothing else moves
+    /// it.
     #[test]
     fn a_list_of_documents_changes_with_its_documents(acts in acts(120)) {
         let mut world = World::default();
@@ -251,8 +252,8 @@ proptest! {
         }
     }
 
-    /// The state of rings follows from the events alone: one per entry, with a rising epoch
-    /// (invariant S11).
+    /// The state of rings follows from the events alone. A ring has at most one new state per
+    /// entry, each with a higher epoch (invariant S11).
     #[test]
     fn the_rings_follow_from_the_events(acts in acts(120)) {
         let mut rings = Rings::default();
@@ -298,8 +299,8 @@ proptest! {
         }
     }
 
-    /// The deletion of a shard with its instance names every set that contained it, with the
-    /// holder.
+    /// The event that deletes an instance's shard lists every shard set that contained the shard,
+    /// with the shard's holder in that set.
     #[test]
     fn a_deleted_shard_names_its_sets_and_its_holders(acts in acts(120)) {
         let mut world = World::default();
@@ -307,9 +308,9 @@ proptest! {
             let step = world.step(&act);
             let before = world.catalog.clone();
             let (_, events) = apply(&mut world.catalog, &step);
-            // If several instances are deleted together, one of them may have held the shard of
-            // another and lost it before. So the holders are compared only if a single instance is
-            // deleted.
+            // If a command deletes several instances, one of them may be the holder of another's
+            // shard, and be removed first. So the holders are compared only for commands that
+            // delete a single instance.
             let alone = matches!(step.command, Command::Register(_) | Command::Deregister(_));
             for event in &events {
                 let Event::ShardDeleted { key, held, .. } = event else { continue };
@@ -379,8 +380,8 @@ proptest! {
         }
     }
 
-    /// The desired number of workers rises with the shards at once, stays within the policy's
-    /// limits, and falls only after a cool-down or with another policy.
+    /// The desired number of workers rises immediately with the number of shards, stays within the
+    /// policy's limits, and falls only after a cool-down or when the policy changes.
     #[test]
     fn the_desired_workers_rise_at_once_and_fall_after_the_cool_down(acts in acts(120)) {
         let mut world = World::default();
@@ -480,7 +481,8 @@ proptest! {
         }
     }
 
-    /// Invariant S2: revisions and both clocks never go back, whatever the stamps say.
+    /// Invariant S2: cluster time, wall time and session ids never go back, even if the timestamps
+    /// of the entries do.
     #[test]
     fn clocks_never_go_back(acts in acts(60)) {
         let mut world = World::default();

@@ -43,7 +43,7 @@ fn register() -> Register {
     }
 }
 
-/// Returns the bytes of each value on a line.
+/// Returns the MessagePack encoding of each value as escaped text, one value per line.
 fn lines_of<T: serde::Serialize>(values: impl IntoIterator<Item = T>) -> String {
     let bytes = |value: T| rmp_serde::to_vec_named(&value).expect("encodes");
     let lines = values.into_iter().map(|value| bytes(value).escape_ascii().to_string());

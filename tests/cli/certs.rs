@@ -83,7 +83,7 @@ async fn a_ca_that_cannot_sign_is_refused() {
 
 #[tokio::test]
 async fn a_ca_key_of_another_user_is_refused() {
-    // Only root can give a file away.
+    // Only root can change the owner of a file.
     if !rustix::process::geteuid().is_root() {
         return;
     }

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::run::{Cluster, ended, roster, within};
 
-/// Interval between signals of an impatient user.
+/// Interval at which a test repeats SIGINT, like a user who keeps pressing Ctrl-C.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// A running `roster dev` with its own directory for temporary data.

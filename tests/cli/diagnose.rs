@@ -28,9 +28,9 @@ async fn a_dead_node_is_the_first_cause_and_the_file_has_the_answers_of_the_othe
     assert_eq!(refused.code, Some(1), "{refused:?}");
 
     cluster.kill(2);
-    // This command succeeds as soon as there is a new leader.
+    // Waits for a leader: this command succeeds as soon as there is one.
     out(&["app", "list"], &cluster.nodes[0]).await;
-    // One address is enough to find the others.
+    // `roster diagnose` needs only one address to find the other nodes.
     let (ended, file) = diagnosed(&cluster.nodes[0]).await;
     assert_eq!(ended.code, Some(0), "{ended:?}");
     let cause = format!("1. node 3 at {} does not answer: ", cluster.nodes[2]);

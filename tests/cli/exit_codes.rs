@@ -84,7 +84,7 @@ async fn all_end_with(code: i32, endpoints: &str, more: &[&str]) {
         let arguments: Vec<&str> = command.split(' ').chain(more.iter().copied()).collect();
         (command, ended(&arguments, endpoints).await)
     });
-    // All commands run at once, because each waits for seconds if no node is reachable.
+    // The commands run concurrently, because each takes seconds if no node is reachable.
     let ends = join_all(all).await;
     let wrong: Vec<_> = ends.iter().filter(|(_, ended)| ended.code != Some(code)).collect();
     assert!(wrong.is_empty(), "other than {code}: {wrong:#?}");

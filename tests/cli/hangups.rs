@@ -1,4 +1,4 @@
-//! A closed terminal ends commands and nodes like SIGTERM, and nothing is left behind.
+//! Closing the terminal stops commands and nodes as SIGTERM does, and nothing is left behind.
 
 use std::process::Stdio;
 
@@ -13,8 +13,8 @@ use crate::commands::Terminal;
 use crate::run::{Cluster, out, roster, within};
 use crate::scripted::{Act, Scripted, Then, endpoints, stream};
 
-/// Lets the commands that this process starts react to SIGHUP, even if the tests run under `nohup`.
-/// A new process inherits an ignored signal; a signal with a handler is not ignored after `exec`.
+/// Makes child processes react to SIGHUP even if the tests run under `nohup`. Children inherit an
+/// ignored signal, so this installs a handler, which `exec` resets to the default action.
 fn unignore_hangups() {
     drop(signal(SignalKind::hangup()).expect("signals"));
 }

@@ -148,7 +148,7 @@ async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
     assert_eq!(node.lines(), ["DELETE /v1/apps/pay?cascade=true"]);
 }
 
-/// Starts a scripted node that is ready and gives these answers of `/v1/cluster` and `/v1/node`.
+/// Starts a scripted node that is ready and answers `/v1/cluster` and `/v1/node` with these bodies.
 async fn serving(cluster: Value, node: Value) -> Scripted {
     Scripted::on([
         ("/v1/cluster", vec![Act::Answer(200, cluster)]),

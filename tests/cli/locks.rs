@@ -100,8 +100,8 @@ async fn a_command_is_ended_when_heartbeats_are_not_acknowledged() {
 #[tokio::test]
 async fn a_signal_reaches_the_command_and_the_lock_is_released_after_its_end() {
     let node = free_lock(&[]).await;
-    // The child prints the line, not the shell: a forked shell that has not yet called `exec` still
-    // has the trap and would ignore the signal.
+    // The child prints `begun` only after its `exec`. If the parent shell printed it, the signal
+    // could reach the forked child before `exec`, while it still has the trap, and be lost.
     let waits = "trap 'exit 9' TERM; sh -c 'echo begun; exec sleep 600' & wait";
     let run = ["lock", "run", "db", "--", "sh", "-c", waits];
     let mut running = Running::start(&run, &[&node]);
@@ -183,7 +183,8 @@ async fn at_a_terminal_the_command_ends_when_the_holder_is_killed() {
     let pids = pids(&mut running).await;
     running.send(Signal::KILL);
     ended(&pids[0]).await;
-    // The command's child is not killed in this case, as the help says. So the test kills it.
+    // After SIGKILL of `roster lock run`, the command's child keeps running, as `--help` says. The
+    // test has to kill it.
     let left = Pid::from_raw(pids[1].parse().expect("a number")).expect("a pid");
     kill_process(left, Signal::KILL).expect("it runs");
 }
@@ -201,7 +202,8 @@ async fn at_a_terminal_the_children_of_the_command_end_when_the_lock_is_lost() {
     ])
     .await;
     let terminal = Terminal::open();
-    // Both the shell and its child ignore SIGTERM, and the shell does not wait for the grandchild.
+    // The shell and its descendants ignore SIGTERM. The script prints the process ids of the shell
+    // and of its grandchild `sleep`.
     let deaf = "trap '' TERM; (sleep 600 & echo $$ $!; wait) & wait; sleep 600";
     let run = ["lock", "run", "db", "--ttl", "1s", "--", "sh", "-c", deaf];
     let mut running = Running::start_at(terminal.user_side(), &run, &[&node]);
@@ -259,8 +261,8 @@ async fn a_signal_during_the_wait_leaves_no_session() {
 async fn a_signal_while_a_session_is_being_opened_leaves_no_session() {
     let gate = Arc::new(Notify::new());
     let node = Scripted::on([
-        // The client may read the response to this call before it notices the signal, and then ask
-        // for the lock.
+        // The client may read the response that opens the session before it notices the signal, and
+        // then ask for the lock.
         ("/acquire", vec![Act::Silence]),
         ("DELETE /v1/sessions/4", vec![closed()]),
         ("POST /v1/sessions", vec![Act::After(gate.clone(), Box::new(opened(15_000)))]),
@@ -320,8 +322,8 @@ async fn a_wait_above_the_limit_is_refused_and_not_shortened() {
     assert!(node.received_with("/acquire").is_empty());
 }
 
-/// Builds a refusal with a `Retry-After` of 30 s, which is too long for another attempt. So this
-/// heartbeat fails.
+/// Builds a 503 response with a `Retry-After` of 30 s. The client does not wait that long to retry,
+/// so the heartbeat that gets this response fails.
 fn long_pause() -> Act {
     let refusal = Response::builder().status(503).header("retry-after", "30");
     let body = r#"{"code":"no-leader","detail":"","outcome":"none","retryable":true}"#;

@@ -15,7 +15,7 @@ pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(LIMIT, future).await.unwrap_or_else(late)
 }
 
-/// Returns the program with these arguments, independent of settings in the environment.
+/// Returns a `roster` command with these arguments that ignores the user's own settings.
 pub fn roster(arguments: &[&str], endpoints: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));
     command
@@ -105,7 +105,7 @@ impl Running {
     }
 }
 
-/// A `roster dev` process, stopped on drop. Its nodes end with it in any case.
+/// A `roster dev` process, stopped on drop. Its nodes exit with it, even if it is killed.
 pub struct Cluster {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -161,7 +161,7 @@ impl Cluster {
         self.nodes.join(",")
     }
 
-    /// Kills a node, counted from 0.
+    /// Kills the node with this index, counted from 0.
     pub fn kill(&self, node: usize) {
         kill_process(self.pids[node], Signal::KILL).expect("it runs");
     }
@@ -172,7 +172,7 @@ impl Cluster {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
         use rustix::process::{PidfdFlags, pidfd_open};
 
-        // A process's descriptor becomes readable when the process has ended.
+        // A pidfd becomes readable when its process has exited.
         let opened = |pid: &Pid| pidfd_open(*pid, PidfdFlags::empty()).expect("it runs");
         let nodes: Vec<_> = self.pids.iter().map(opened).collect();
         self.process.kill().await.expect("it ends");

@@ -1,4 +1,4 @@
-//! Commands and a cluster that requires TLS and tokens, as `roster dev --secure` starts it.
+//! Commands against a cluster that requires TLS and tokens, started with `roster dev --secure`.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -146,7 +146,7 @@ async fn errors_say_how_to_reach_a_secured_cluster() {
     let other = format!("{other}/ca.crt");
     said(&end(&mut with("ROSTER_CA_FILE", &other)).await, 1, &format!("no CA in {other}"));
     let plain = cluster.endpoint.trim_start_matches("https://");
-    // The command uses TLS for an address without a scheme if it has a token.
+    // When a token is set, the command uses TLS for an address without a scheme.
     said(&end(&mut with("ROSTER_ENDPOINT", plain)).await, 0, "INSTANCES");
     said(&end(&mut roster(&["app", "list"], plain)).await, 2, "write https:// instead of http://");
     cluster.stop().await;

@@ -27,7 +27,7 @@ async fn node(heartbeats: Vec<Act>) -> Scripted {
     Scripted::on([(HEARTBEAT, heartbeats), (OPEN, vec![opened()]), (CLOSE, vec![closed])]).await
 }
 
-/// Returns enough refusals for the TTL to expire.
+/// Returns enough 503 responses to make heartbeats fail for longer than the session's TTL.
 fn outage() -> impl Iterator<Item = Act> {
     (0..20).map(|_| problem(503, "no-leader", "none"))
 }

@@ -182,7 +182,8 @@ async fn an_unresponsive_node_is_skipped_even_while_keys_are_pressed() {
     let endpoints = format!("{},{}", endpoints(&[&silent]), cluster.endpoints());
     let mut terminal = Terminal::open(80, 24);
     let mut top = start(&terminal, &endpoints);
-    // The time between two keys is shorter than the timeout after which `roster top` skips a node.
+    // Keys arrive faster than the timeout after which `roster top` skips a node. If a key restarted
+    // that timeout, the silent node would never be skipped.
     let mut hand = tokio::time::interval(Duration::from_millis(500));
     let pressed = async {
         loop {

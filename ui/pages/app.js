@@ -6,10 +6,11 @@ import { STATES, addressOf, ago, button, el, escaped, figure, fillIfChanged, lin
 import { every, throttled, untilDeleted, watch } from '../live.js';
 import { sortedTable } from '../table.js';
 
-/** Time between two refreshes of the heartbeat column, milliseconds. The watch does not report heartbeats. */
+/** Milliseconds between two refreshes of the heartbeat column. It is polled, because watches do not report
+ *  heartbeats. */
 const HEARTBEATS_EVERY = 5_000;
 
-/** Duration above which a search is not repeated just for the heartbeats, milliseconds. */
+/** Search duration in milliseconds above which the periodic heartbeat refresh is skipped, to spare the node. */
 const SLOW = 1_000;
 
 /** Maximum number of instances in memory. In larger apps, the others are found with the filter. */

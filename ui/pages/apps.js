@@ -5,7 +5,8 @@ import { every, throttled, watch } from '../live.js';
 import { sortedTable } from '../table.js';
 import { RecentChanges, byTrouble, readApps } from '../troubles.js';
 
-/** Time between two updates of the table, milliseconds. Old problems end without an event. */
+/** Milliseconds between two redraws of the table. A timer is needed, because an expired instance stops counting as a
+ *  problem after ten minutes, and no event marks that moment. */
 const REFRESH_EVERY = 10_000;
 
 export function title() {

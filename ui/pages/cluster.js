@@ -61,8 +61,8 @@ export async function open({ root, signal }) {
     fillIfChanged(alarmsBox, active, () => (active.length > 0 ? el('ul', { class: 'lines' }, active.map(showAlarm)) : empty('No alarms.')));
   }, signal);
   every(3_000, refresh, signal);
-  // The page already shows the nodes, and is complete only after these reads. Without a leader, they take seconds.
-  // If they fail, the next ones follow soon.
+  // Await these reads last, so that the nodes are already visible: without a leader, the reads take seconds. Errors are
+  // ignored, because the timer above retries soon.
   await read().catch(() => {});
 }
 

@@ -8,11 +8,11 @@ import { throttled, watch } from '../live.js';
 import { compare, indent, member, members } from '../json.js';
 import { rowTable } from '../table.js';
 
-/** Number of changes that are read at once, and of versions after which the search for more pauses. */
+/** Number of events per request, and number of versions after which `load` stops until the user asks for older ones. */
 const EVENTS_MAX = 100;
 const VERSIONS_MAX = 20;
 
-/** Number of unchanged lines around a change, and of all lines that a difference shows. */
+/** Number of unchanged lines that a diff shows around each change, and maximum number of lines in a diff. */
 const CONTEXT = 3;
 const LINES_MAX = 2_000;
 
@@ -234,7 +234,7 @@ function versionTable(app, id, signal, onCompare) {
   let versions;
   let cursor;
 
-  /** Adds older versions to the `known` ones. `from` is the cursor from which the event history is read. */
+  /** Appends older versions to the list `known`, reading the event history from the cursor `from`. */
   async function load(known, from) {
     let found = known;
     let next = from;

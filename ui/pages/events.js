@@ -14,7 +14,7 @@ const RETRY = 3_000;
 /** Number of events read in one step of a search. */
 const STEP = 2_000;
 
-/** Time after which a search for rare events pauses, milliseconds. */
+/** Milliseconds after which a search with few matches stops until the user asks for older events. */
 const SEARCH_MAX = 3_000;
 
 /** Maximum number of events in memory. */
@@ -59,8 +59,8 @@ export async function open({ root, signal, query }) {
   /** The filter that the node applies. */
   let filter = {};
 
-  /** Returns whether the text in the app field is a full name: one from a link, or of a caller that may not search all
-   *  apps. */
+  /** Returns whether the app field holds an exact name rather than a substring. That is the case if the name came from
+   *  a link, or if the caller lacks the grant to search all apps. */
   const isFullName = () => !may('read') || app.value === query.get('app');
   const includes = (text, part) => String(text ?? '').toLowerCase().includes(part.value.trim().toLowerCase());
   const matches = (event) => (isFullName() || includes(event.app ?? event.id, app))
@@ -68,8 +68,8 @@ export async function open({ root, signal, query }) {
     && (!reason.value || event.reason === reason.value)
     && includes(authorOf(event), by);
 
-  /** Prepares the filter for the node, which accepts only full names of apps. So the apps with this text in their names
-   *  are read first. */
+  /** Builds the filter for the node. The node accepts only exact app names, so a substring is first resolved to the
+   *  names of the matching apps. */
   const prepare = async () => {
     const text = app.value.trim();
     const kinds = kind.value ? [kind.value] : instance.value ? ['instance'] : all;
@@ -80,7 +80,7 @@ export async function open({ root, signal, query }) {
     // not filter by app, and `matches` does that here.
     if (!more && apps.length > 0) filter.app = [...new Set([text, ...apps.map((each) => each.app)])];
   };
-  /** Reads events until a page is full. A search for rare ones pauses after some time. */
+  /** Reads events until a page is full, the history ends, or `SEARCH_MAX` has passed. */
   const readPage = async (from) => {
     const startedAt = Date.now();
     const page = { events: [], next_cursor: from };
@@ -162,7 +162,7 @@ export async function open({ root, signal, query }) {
   [app, instance, by].forEach((each) => each.addEventListener('input', onFilter));
   [kind, reason, until].forEach((each) => each.addEventListener('change', onFilter));
   await restart();
-  // Without a token, the cluster is open, and its events name no tokens.
+  // A caller without a token implies a cluster that requires none, whose events have no token names to filter by.
   by.hidden = !caller.token;
   root.replaceChildren(el('div', { class: 'tools' }, app, instance, kind, reason, by, until, live), summary, table.node, older);
 }

@@ -31,7 +31,8 @@ export async function open({ parts: [app, id], root, signal }) {
 
   const readRecord = async () => {
     const record = await nullIfUnknown(get(path`v1/apps/${app}/instances/${id}`, null, signal));
-    // The time makes the box update once per second, because it shows the age of the last heartbeat.
+    // Include the current second in the state, so that the age of the last heartbeat is redrawn even if the record has
+    // not changed.
     fillIfChanged(recordBox, [record ?? events[0], record && Math.floor(Date.now() / 1000)], () => (record ? showRecord(record, readRecord) : notRegistered(events[0])));
     fillIfChanged(raw, record, () => (record ? JSON.stringify(record, null, 2).replace(/[^\n]+/g, escaped) : 'Not registered.'));
   };
@@ -112,7 +113,7 @@ function showRecord(record, onChange) {
   ];
 }
 
-/** `last` is the newest event in the history, if there is one. */
+/** Shows that the instance is not registered, and why it left. `last` is its newest event in the history, if any. */
 function notRegistered(last) {
   return el('p', null, el('b', null, 'Not registered'), last?.event === 'delete' ? [': ', departure(last)] : null, '. This page updates when the instance registers.');
 }

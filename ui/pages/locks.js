@@ -21,7 +21,8 @@ function byLock(requests) {
   return [...locks.values()].sort((one, other) => waits(other) - waits(one) || (one.name < other.name ? -1 : 1));
 }
 
-/** Creates the pages of locks or of elections. `words` has their texts. */
+/** Creates the list and detail pages for either locks or elections. `words` holds the texts that differ between
+ *  them. */
 function pages(words) {
   const { kind, section, caption } = words;
   const columns = [
@@ -43,7 +44,7 @@ function pages(words) {
       fields: [REASON],
       verb: words.verb,
       danger: true,
-      // Because of the fencing token, only the holders that the dialog has named lose the lock, and not a later one.
+      // Send the fencing tokens, so that only the holders shown in the dialog lose the lock, never a later holder.
       act: ({ reason }) => Promise.all([...new Set(holders.map((each) => each.fencing_token))]
         .map((token) => remove(`v1/${section}/${segment(id)}`, { fencing_token: token, reason }))),
     });

@@ -17,10 +17,11 @@ const EVENTS = 15;
 /** Maximum number of apps shown. */
 const APPS_MAX = 15;
 
-/** The time spans of the charts, milliseconds. */
+/** The time spans of the charts in milliseconds, by button label. */
 const SPANS = { '10 min': 10 * 60_000, '24 h': 24 * 3_600_000 };
 
-/** All kinds except shards and workers. These have so many events that the others would not be seen. */
+/** Kinds of events shown. Shard and worker events are left out, because they are so frequent that they would crowd out
+ *  the rest. */
 const KINDS = ['instance', 'app', 'ring', 'lock', 'election', 'alarm', 'document'];
 
 const APP_COLUMNS = [
@@ -156,7 +157,7 @@ function showCounts(counts) {
   ];
 }
 
-/** Draws a field of the samples, with its lowest and highest value. */
+/** Draws a sparkline of one field of the cluster's load samples, captioned with its lowest and highest value. */
 function chart(field, label, span) {
   const now = Date.now();
   const points = cluster.samples.map((sample) => ({ at: sample.at, value: sample[field] })).filter(({ at }) => at >= now - SPANS[span]);

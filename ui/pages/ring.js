@@ -180,7 +180,8 @@ async function showRing({ parts: [app], query, root, signal }) {
   }
 
   key.addEventListener('input', throttled(lookUp, 200, signal));
-  // If there is no ring, the watch starts at this revision, so that a ring created in the meantime is not missed.
+  // A missing ring has no revision to watch from. So fetch the current revision before reading the ring, and start the
+  // watch there if there is no ring. A ring created in between is then not missed.
   const newestRevision = async () => revisionOf(await get('v1/events', { app, limit: 1 }, signal));
   const revision = await newestRevision();
   const from = await read();
@@ -214,8 +215,8 @@ function workersOf(ring, shares) {
   }));
 }
 
-/** Number of sample keys per slot from which shares are compared with the fair shares. With fewer keys, the measured
- *  shares depend too much on chance. */
+/** Minimum number of sample keys per slot for showing the deviation from fair shares. With fewer keys, the measured
+ *  shares are too noisy. */
 const KEYS_PER_SLOT_MIN = 100;
 
 function ringFigures(ring, workers, shares) {

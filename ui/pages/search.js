@@ -13,7 +13,7 @@ const FOUND_MAX = 200;
 /** Maximum number of results of each other kind. */
 const OTHERS_MAX = 50;
 
-/** The number of locks, and of elections, whose names are searched: the longest list that the API returns at once. */
+/** Maximum number of locks, and of elections, whose names are searched. This is the API's largest page size. */
 const NAMES_MAX = 10_000;
 
 /** Number of events searched for instances that left. */
@@ -75,11 +75,12 @@ export async function open({ query, root, signal }) {
   let instances = [];
   let cursor;
 
-  /** Searches live instances. The node has to examine each of them, so the results do not update. */
+  /** Searches live instances. The results are not kept up to date, because each search makes the node scan the
+   *  instances. */
   async function search() {
     more.disabled = true;
     const limit = instances.length + FOUND_MAX;
-    // Only an answer without a cursor is the last; any other may have few results, or none.
+    // A short or empty page does not end the search; only a response without a cursor does.
     do {
       const answer = await get('v1/instances', { q: text, limit: limit - instances.length, cursor }, signal);
       instances = instances.concat(answer.instances.map((each) => ({ ...hitOf('instance', each.id, route('apps', each.app, each.id), state(each.state)), parent: each.app })));
@@ -96,6 +97,6 @@ export async function open({ query, root, signal }) {
   }
 
   const hits = await search();
-  // Replaces the address, so that the back button does not return here.
+  // Go straight to the only hit. Replace the history entry, so that the back button skips this page.
   if (hits.length === 1 && !cursor) location.replace(hits[0].to);
 }

@@ -71,7 +71,7 @@ async function showSet({ parts: [set], query, root, signal }) {
   const previous = button('Previous', () => openPage(pages.slice(0, -1)));
   const next = button('Next', () => openPage([...pages, last]));
   let colours = palette([]);
-  /** The last shard of each page before the current one. */
+  /** The last shard of each page before the current one, as a stack of pagination cursors. */
   let pages = [];
   let last = null;
   let shown = [];

@@ -1,4 +1,4 @@
-//! Requests to a node that asks for tokens: which are served, and what their answers reveal.
+//! Requests to a node that requires tokens: which ones are served, and what their answers reveal.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -117,7 +117,7 @@ async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
         let (method, path) =
             (operation.method.to_uppercase(), operation.path.replace(['{', '}'], ""));
         let encoded = operation.path.replace('{', "%61").replace('}', "%2F..");
-        // The router takes these.
+        // These spellings still match the operation's route, so they must require a token.
         for path in [encoded, format!("{path}?next=/readyz"), format!("http://localhost{path}")] {
             let reply = server.plain(&format!("{method} {path}")).await;
             assert_eq!(reply.status, 401, "{method} {path}: {}", reply.text());
@@ -136,7 +136,7 @@ async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
             other_paths.map(|other| format!("{method} {other}")).iter().chain(&other_methods)
         {
             let reply = server.plain(line).await;
-            // The dashboard's files are public, and none has such a name.
+            // Paths below `/ui/` are public, so a missing file there gives 404 instead of 401.
             let is_missing_file = line.contains(" /ui/") && reply.status == 404;
             assert!(reply.status == 401 || is_missing_file, "{line}: {}", reply.status);
         }
@@ -271,7 +271,8 @@ async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
     }
 }
 
-/// Cluster time stands still during an outage, and between a backup and its restore.
+/// Cluster time stands still during an outage, and between a backup and its restore. So secrets
+/// must also expire by the wall clock.
 #[tokio::test]
 async fn a_secret_expires_even_if_cluster_time_stands_still() {
     let server = secured();
@@ -283,7 +284,7 @@ async fn a_secret_expires_even_if_cluster_time_stands_still() {
         assert_eq!(server.call_as(&token, "GET /v1/apps", "").await.status, status, "{name}");
     }
 
-    // The overlap of a rotation does not revive it.
+    // A rotation keeps the old secret valid for the `overlap`, but must not revive an expired one.
     server.set_leaders_clock(SystemTime::now());
     let rotated = json!({"grants": ["read *"], "sha256": digest("new"), "overlap": "10m"});
     server.as_admin("PUT /v1/tokens/ci", rotated).await;
@@ -321,8 +322,8 @@ async fn the_grants_of_anonymous_are_those_of_callers_without_a_token() {
     let body = r#"{"ttl":"1h"}"#;
     assert_eq!(server.call("PUT /v1/apps/legacy/instances/a", body).await.status, 201);
     assert_eq!(server.get("/v1/apps/pay").await.problem(), (403, "forbidden".into()));
-    // A page of another site must not use the grants of `anonymous` through the browser of somebody
-    // within the network.
+    // A page from another site, opened in a browser inside the network, must not be able to use the
+    // grants of `anonymous`.
     let foreign = [("host", "a:7400"), ("origin", "https://evil.example")];
     let reply = server.call_with("PUT /v1/apps/legacy/instances/b", &foreign, body).await;
     assert_eq!(reply.problem(), (403, "forbidden".into()));
@@ -419,7 +420,8 @@ async fn an_observer_without_the_right_learns_nothing() {
     assert!(!reused.text().contains("hidden"), "{}", reused.text());
 }
 
-/// A node that is cut off still accepts a revoked token, so the leader checks the token again.
+/// A node that is cut off from the cluster still accepts a revoked token, so the token is checked
+/// again when the write is applied.
 #[tokio::test]
 async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
     let server = secured();
@@ -489,7 +491,7 @@ async fn plant(server: &Server) {
     server.as_admin("POST /v1/elections/b-app/campaign", by).await;
 }
 
-/// Request bodies that name objects of `b-…`, or that concern all objects.
+/// Returns request bodies that refer to the forbidden `b-…` objects, or to all objects.
 fn bodies() -> Vec<Value> {
     let sessions = ["1", "2", "4", "4.0000000000000000"];
     let key = json!({"app": "b-app", "id": "i"});
@@ -598,7 +600,7 @@ async fn a_cluster_in_transition_counts_the_requests_without_tls() {
     let server = Server::with(options);
     for kind in [ConnectionKind::PlaintextOnTlsPort, ConnectionKind::Tls, ConnectionKind::Plaintext]
     {
-        // The heartbeat bypasses the router.
+        // Heartbeats take a fast path that bypasses the router, so both ways are checked.
         for path in ["/v1/apps/pay/instances/a", "/v1/apps/pay/instances/a/heartbeat"] {
             let connection = ClientConnection { address: [192, 0, 2, 1].into(), kind };
             let body = if path.ends_with("heartbeat") { Body::empty() } else { "{}".into() };

@@ -205,8 +205,8 @@ async fn filled_server() -> Server {
     server
 }
 
-/// Sends a request to a [`filled_server`]. Creating one takes long, so it is used again until a
-/// request has changed its state.
+/// Sends a request to a [`filled_server`]. Creating that server is slow, so it is reused until a
+/// request changes its state.
 fn send(request: Request<Body>) -> Reply {
     thread_local! { static UNCHANGED: Cell<Option<Server>> = const { Cell::new(None) }; }
     let runtime = Builder::new_current_thread().enable_time().build().expect("a runtime");

@@ -7,7 +7,7 @@ use http::StatusCode;
 use roster_api::registry::{IfBusy, Unavailable};
 use serde_json::{Value, json};
 
-/// Number of instances of an app whose lists are rendered in the background.
+/// An instance count that is large enough for an app's lists to be rendered in the background.
 const MANY: usize = 300;
 
 async fn register(server: &Server, app: &str, count: usize) {
@@ -52,8 +52,8 @@ async fn only_long_requests_run_in_the_background() {
     // A filter is parsed in the background, even for a short list.
     assert_eq!(server.get("/v1/apps/few/instances?filter=zone=='z'").await.status, StatusCode::OK);
     assert_eq!(background_jobs(&server), [IfBusy::Wait]);
-    // One job finds the instances, another renders them after the leader has sent the heartbeat
-    // times.
+    // These requests take two jobs: one finds the instances, and the other renders them once the
+    // leader has sent the times of their last heartbeats.
     for in_two_turns in [
         "/v1/apps/many/instances?heartbeats=true",
         "/app/briefinfos.json",

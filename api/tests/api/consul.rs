@@ -14,7 +14,7 @@ const HEALTH: &str = "/v1/health/service/pay";
 const SERVICES: &str = "/v1/catalog/services";
 const CHECKS: &str = "/v1/health/state/any";
 
-/// All lists about apps.
+/// The paths of all Consul lists that are derived from apps.
 const LISTS: [&str; 4] = [HEALTH, "/v1/catalog/service/pay", SERVICES, CHECKS];
 
 async fn put(server: &Server, path: &str, body: &str) {
@@ -73,12 +73,12 @@ async fn the_check_of_an_instance_says_whether_it_may_be_called() {
     let all = [
         "draining critical service",
         "maintenance critical _service_maintenance",
-        // Suspect instances pass: clients that drop all others would send every request to the few
-        // that remain.
+        // A suspect instance counts as `passing`. Otherwise, when many instances are suspect,
+        // clients would skip them and overload the few that remain.
         "suspect passing service",
         "up passing service",
     ];
-    // Spring always sends `passing`, and `passing=false` selects all instances.
+    // Spring always sends the parameter `passing`, with `false` to select all instances.
     for query in ["", "?passing=false", "?dc=dc1&ns=&near=_agent&cached&token=x"] {
         assert_eq!(checked(&server, query).await, all, "{query}");
     }
@@ -117,7 +117,7 @@ async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
     assert_eq!(reply.problem(), (400, "invalid-filter".into()));
 }
 
-/// Several clients ignore a list without an index, even if they did not ask to wait.
+/// Several clients ignore a response without `X-Consul-Index`, even for a non-blocking query.
 #[tokio::test]
 async fn every_list_has_an_index_and_is_empty_instead_of_missing() {
     let server = Server::new();
@@ -170,7 +170,7 @@ async fn a_blocked_query_about_an_app_ends_with_a_change_of_its_instances_alone(
     // Changes of other apps do not move the index.
     register(&server, "cart/instances/b").await;
     assert_eq!(index(&server.get(HEALTH).await), after);
-    // A query with an outdated index is answered at once. A query with the current index is
+    // A query with an outdated index is answered immediately. A query with the current index is
     // answered when its wait is over.
     for (old, wait) in [(before, "10m"), (before, "120000ms"), (after, "1ms"), (after, "0s")] {
         let reply = server.get(&format!("{HEALTH}?index={old}&wait={wait}")).await;
@@ -228,7 +228,8 @@ async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_lat
     }
 }
 
-/// Clients log the text only of answers with status 500, and some ask again at once after a 404.
+/// Unsupported paths answer 500, not 404: Consul's clients log the response text only for status
+/// 500, and some retry a 404 without a pause.
 #[tokio::test]
 async fn other_paths_of_consul_say_what_is_there() {
     let server = Server::new();

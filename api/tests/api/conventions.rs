@@ -331,7 +331,7 @@ async fn errors_say_whether_a_write_may_have_taken_effect() {
             (write.json()["outcome"].as_str(), write.json()["retryable"].as_bool()),
             (Some(outcome), Some(true))
         );
-        // No other client was refused recently, so the delay is short.
+        // `Retry-After` is only 1 or 2 s, because no other client was refused recently.
         assert_eq!(["1", "2"].contains(&write.header("retry-after")), status == 503);
         let read = server.get("/v1/apps").await;
         assert_eq!((read.problem().0, read.json()["outcome"].as_str()), (status, Some("none")));
@@ -421,7 +421,8 @@ async fn a_cursor_pins_its_revision() {
 
 #[tokio::test]
 async fn a_cursor_from_before_a_restart_is_compacted() {
-    // Cursors identify a server run by the millisecond of its start.
+    // A cursor identifies the server process by its start time in milliseconds, so the two servers
+    // must start in different milliseconds.
     let millisecond = || {
         let since = std::time::UNIX_EPOCH.elapsed().expect("it is later than 1970");
         since.as_millis()
@@ -590,8 +591,8 @@ async fn invalid_heartbeat_batches_are_not_forwarded_to_the_leader() {
     assert_eq!(server.registry.bodies.lock().len(), 1);
 }
 
-/// The leader only says that it could not parse a batch. The node that received the request then
-/// parses the batch to report the error.
+/// The leader reports only that it could not parse a batch, not why. The node that received the
+/// request then parses the batch itself to give the client the exact error.
 #[tokio::test]
 async fn errors_in_heartbeat_batches_are_found_by_the_node_that_received_them() {
     let server = Server::new();
@@ -624,8 +625,9 @@ async fn errors_in_heartbeat_batches_are_found_by_the_node_that_received_them() 
         requests.push(("application/json", body.as_bytes().to_vec(), code));
         let Some(body) = msgpack(body) else { continue };
         requests.push(("application/msgpack", body.clone(), code));
-        // The parser finds extra data before errors in the values, but after errors in the
-        // structure. So either error is right here.
+        // With a trailing byte, the body has two errors. The parser reports the trailing byte
+        // before an invalid value, but after an invalid structure, so the test accepts either
+        // error.
         let extra = [&body[..], b"\x93"].concat();
         let reply = call(&server, "application/msgpack", extra).await;
         assert!(["malformed", code].contains(&&*reply.problem().1), "{}", reply.text());

@@ -32,7 +32,7 @@ fn instance(id: &str, status: &str) -> Value {
 
 async fn register(server: &Server, app: &str, body: &Value) {
     let reply = server.call(&format!("POST {APPS}/{app}"), &body.to_string()).await;
-    // Clients repeat a registration that is answered with any other status.
+    // The status must be 204: Eureka's clients repeat the registration after any other.
     assert_eq!((reply.status.as_u16(), reply.text().as_str()), (204, ""));
 }
 
@@ -86,7 +86,7 @@ async fn an_empty_list_has_empty_lists_instead_of_missing_ones() {
     assert_eq!(listed(&server, "/eureka/apps/delta").await.2, [""; 0]);
 }
 
-/// Clients keep their last list after an error, so an unknown app is an empty list and no error.
+/// An unknown app gives an empty list, because after an error clients would keep their last list.
 #[tokio::test]
 async fn a_client_can_ask_for_one_app_which_is_empty_if_there_is_none() {
     let server = server();
@@ -110,8 +110,8 @@ async fn an_instance_lives_until_it_leaves_and_then_has_to_register_again() {
     assert_eq!(server.call(&heartbeat, "").await.status.as_u16(), 404);
 }
 
-/// Roster has no state for statuses such as `STARTING`, but clients that look for instances to call
-/// must not get them.
+/// Roster has no state that corresponds to Eureka statuses such as `STARTING`. Still, clients that
+/// look for instances to call must not get an instance with such a status.
 #[tokio::test]
 async fn an_instance_that_is_not_up_by_its_own_account_is_shown_so_everywhere() {
     let server = server();
@@ -152,7 +152,8 @@ async fn an_override_ends_with_its_instance() {
         register(&server, "PAY", &instance("a", "UP")).await;
         assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED"]);
         server.call(&format!("PUT {APPS}/PAY/a/status?value=OUT_OF_SERVICE"), "").await;
-        // An expired instance ends without a request of its client, as if an operator removed it.
+        // The second path removes the instance through Roster's own API. This stands in for an
+        // expiry, which also ends the instance without a request from its client.
         let path = match leaves {
             true => format!("{APPS}/PAY/a"),
             false => "/v1/apps/PAY/instances/a".into(),
@@ -163,7 +164,8 @@ async fn an_override_ends_with_its_instance() {
     assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED"]);
 }
 
-/// If one instance has replaced another, the hash stays the same, so the delta must name both.
+/// Eureka's hash only counts instances by status, so it does not change when one instance replaces
+/// another. Clients would not notice a missing change, so the delta must list both instances.
 #[tokio::test]
 async fn a_delta_names_all_that_came_and_went() {
     let server = server();
@@ -201,7 +203,7 @@ async fn one_strange_instance_costs_no_client_the_others() {
     for (path, record) in [
         ("PAY/instances/strange", &record),
         ("PAY/instances/no-address", &json!({})),
-        // Clients would look this app up under the same name as PAY.
+        // Eureka's clients would confuse this app with `PAY`, so it must be hidden from them.
         ("pay/instances/x", &json!({"ip": "10.0.0.1", "port": 1})),
     ] {
         let reply = server.call(&format!("PUT /v1/apps/{path}"), &record.to_string()).await;
@@ -245,7 +247,7 @@ async fn without_a_leader_clients_still_find_each_other() {
         assert_eq!(listed(&server, path).await.2, ["a UP ADDED"], "{path}");
     }
     let heartbeat = server.call(&format!("PUT {APPS}/PAY/a"), "").await;
-    // After a 404, all clients would register at once.
+    // The answer must not be 404, which would make all clients register again at the same time.
     assert_eq!(heartbeat.problem(), (503, "no-leader".into()));
 }
 

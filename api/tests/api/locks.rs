@@ -20,8 +20,7 @@ use tokio::time::sleep;
 /// Test timeout, far longer than any step takes.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Returns a server with the sessions `1` to `count`. Each was opened at the revision with its own
-/// number.
+/// Returns a server with the sessions `1` to `count`. Session `n` was opened at revision `n`.
 async fn with_sessions(count: usize) -> Server {
     let server = Server::new();
     for _ in 0..count {
@@ -211,8 +210,8 @@ async fn a_release_with_an_idempotency_key_takes_effect_once() {
     let again = server.call_with("POST /v1/locks/backup/release", &headers, body).await;
     assert_ok(&first);
     assert_eq!(first.json(), again.json());
-    // With an idempotency key, repeating a release without a fencing token does not release a later
-    // acquisition.
+    // A release that names only the session could also release a later acquisition when it is
+    // repeated. An idempotency key prevents that.
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let all = |key| {
         let headers = [("content-type", "application/json"), ("idempotency-key", key)];
@@ -331,7 +330,7 @@ async fn a_waiter_that_disconnects_leaves_the_queue() {
     acquired_token(&third.await);
 }
 
-/// A proxy may have closed the connection although the client still waits.
+/// A closed connection does not prove that the client gave up: a proxy may have closed it.
 #[tokio::test]
 async fn a_waiter_that_disconnects_keeps_its_place_if_it_repeats_the_request_soon() {
     let server = with_sessions(3).await;
@@ -400,8 +399,8 @@ async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() 
     assert!(poll!(&mut again).is_pending());
     drop(again);
     eventually(|| server.registry.written() == 5).await;
-    // A waiter of another lock disconnects later. Once it has left its queue, the earlier cleanup
-    // is also complete.
+    // Waits for the cleanup after the disconnect above, which has no visible effect: a waiter of
+    // another lock disconnects later, and its cleanup finishes after the first one.
     drop(queued(&server, "other", json!({"session": "2", "wait": "1m"})).await);
     eventually(|| queue(&server, "other") == (1, 0)).await;
     assert_eq!((queue(&server, "backup"), server.registry.written()), ((1, 0), 7));
@@ -427,8 +426,8 @@ async fn repeated_requests_of_an_owner_share_one_place_which_the_last_one_contro
     assert_eq!((acquired_token(&first), acquired_token(&second)), (fencing_token, fencing_token));
 }
 
-/// After the crash of a node, clients repeat the request at another node with the remaining wait,
-/// which may be zero.
+/// When a node crashes, its waiting clients repeat their requests at another node with the
+/// remaining wait time, which may be zero.
 #[tokio::test]
 async fn a_repeated_request_without_a_wait_leaves_the_queue() {
     let server = with_sessions(2).await;
@@ -518,7 +517,8 @@ async fn a_lock_request_leaves_the_queue_if_the_node_cannot_wait_for_it() {
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let full = Unavailable::Overloaded("too many wait".into());
     let written = server.registry.written() as u64;
-    // From now on, the server cannot follow events, but the next two writes succeed.
+    // From now on, subscribing to events fails, so the request cannot wait. The next two writes
+    // still succeed: joining the queue and leaving it.
     server.registry.fail_after.store(written + 2, Ordering::Relaxed);
     *server.registry.fail.lock() = Some(full);
     let refused = acquire(&server, "backup", json!({"session": "2", "wait": "1m"})).await;
@@ -989,8 +989,8 @@ async fn a_long_poll_of_a_lock_or_election_ignores_other_changes() {
     )
     .await;
     assert_eq!(joined.json()["waiting"], 1);
-    // The first long poll ends with its wait, because nothing has changed after its index. The
-    // second one returns at once, because the election has changed after its index.
+    // The first long poll times out, because nothing has changed after its index. The second one
+    // returns immediately, because the election has changed after its index.
     let same = server.get("/v1/elections/a?index=8&wait=20ms").await;
     assert_eq!((same.status.as_u16(), same.header("etag")), (200, "\"r8\""));
     assert_eq!(server.get("/v1/elections/a?index=7&wait=1m").await.json()["waiting"], 1);

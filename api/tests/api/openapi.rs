@@ -63,8 +63,8 @@ async fn a_cached_document_is_answered_with_304() {
     assert_eq!((again.status.as_u16(), again.body.len()), (304, 0));
 }
 
-/// `routes/mod.rs` adds routes only with the macro that also describes them. Sentinel's paths are
-/// added a second time, for all methods.
+/// `routes/mod.rs` must add routes only with the macro that also adds them to the OpenAPI document.
+/// The one exception is Sentinel's paths, which are added a second time to accept all methods.
 #[test]
 fn every_route_has_a_description() {
     let routes = include_str!("../../src/routes/mod.rs").replace(".route(&sentinel::__path_", "");
@@ -73,8 +73,8 @@ fn every_route_has_a_description() {
     }
 }
 
-/// Calls each operation with every parameter that any operation has. The operation has to refuse
-/// exactly those that are not in its description as unknown.
+/// Calls each operation with every query parameter of the whole API. The operation must answer
+/// `unknown-field` for exactly those parameters that its description does not list.
 #[tokio::test]
 async fn operations_accept_exactly_the_described_query_parameters() {
     let server = Server::new();
@@ -102,8 +102,9 @@ async fn operations_accept_exactly_the_described_query_parameters() {
     }
 }
 
-/// A node may apply further entries between a read and its answer. A client that watches from the
-/// answer's revision on must not miss them, even if the answer is a 404.
+/// A node may apply further entries between reading the state and answering. The answer, even a
+/// 404, must carry the revision that was read, or a client that watches from it would miss those
+/// entries.
 #[tokio::test]
 async fn every_answer_to_a_read_has_the_revision_that_was_read() {
     let server = Server::new();
@@ -200,7 +201,8 @@ async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_int
     assert!(fields > 50, "only {fields} fields were tried");
 }
 
-/// Returns a value with null for each optional field of a schema, and one with `1.0` for each integer.
+/// Returns test values for a schema: for each optional field a value in which it is null, and for
+/// each integer a value in which it is `1.0`.
 fn probes(document: &Document, schema: &Value) -> Vec<Value> {
     let schema = document.resolved(schema);
     let among = |name: &str| schema[name].as_array().into_iter().flatten();

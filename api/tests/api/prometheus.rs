@@ -56,13 +56,13 @@ async fn instances_that_cannot_be_reached_are_left_out_and_ipv6_has_brackets() {
     ] {
         server.call(&format!("PUT /v1/apps/pay/instances/{id}"), record).await;
     }
-    // Sentinel's heartbeats may have port numbers above 65,535. Such instances are no targets.
+    // Sentinel's heartbeats may have port numbers above 65,535. Such instances are not targets.
     server.call("POST /registry/machine?app=pay&ip=10.0.0.2&port=70000", "").await;
     let reachable = ["[fd00::1]:8080", "[fe80::1%eth0]:8080", "host-1:65535"];
     assert_eq!(targets(&server, "").await, reachable);
 }
 
-/// After an error instead of an empty list, Prometheus would keep its old targets.
+/// The answer must be an empty list: after an error, Prometheus would keep its old targets.
 #[tokio::test]
 async fn an_unknown_app_and_an_empty_cluster_have_no_targets() {
     let server = Server::new();

@@ -63,8 +63,9 @@ async fn heartbeats_have_no_span_unless_the_access_log_is_enabled() {
     let server = Server::new();
     // The first request also loads the OpenAPI document, which must not be counted.
     server.get("/livez").await;
-    // A second subscriber makes tracing ask all subscribers whether they want a span or log line.
-    // With only one, it asks that of the calling thread, and caches the "no" of another test's thread.
+    // With a single subscriber, `tracing` asks only the calling thread's subscriber whether a call
+    // site is enabled, and caches the answer for all threads. Another test's thread could then
+    // disable it for this test. With a second subscriber, `tracing` asks all of them.
     let _second = Dispatch::new(Counting::at(LevelFilter::OFF));
     for (level, of_heartbeats, of_others) in
         [(LevelFilter::INFO, (0, 0), (1, 0)), (LevelFilter::DEBUG, (4, 4), (1, 1))]
@@ -99,7 +100,7 @@ async fn requests_are_counted_by_route_also_when_the_client_disconnects() {
     }
     assert_eq!(traffic.in_flight(), 0);
     let requests = traffic.requests();
-    // The test server itself requests the OpenAPI document.
+    // Skips the request for the OpenAPI document, which the test helpers send themselves.
     let asked_here = requests.iter().filter(|r| r.route != "/openapi.json");
     let seen: Vec<_> = asked_here.map(|r| (&*r.route, r.method, &*r.answered)).collect();
     let refused = |count| vec![(RequestOutcome::ClientError, count)];

@@ -39,7 +39,7 @@ async fn owners(server: &Server, keys: &[String], replicas: usize) -> Vec<Vec<St
     results.iter().map(owners).collect()
 }
 
-/// Returns the ids in the answer for a single key.
+/// Returns the ids of the owners in the answer to a lookup of one key.
 fn ids(answer: &Value) -> Value {
     let owners = answer["owners"].as_array().expect("owners");
     owners.iter().map(|owner| owner["id"].clone()).collect()

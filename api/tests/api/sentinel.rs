@@ -201,7 +201,7 @@ async fn other_instances_than_machines_are_not_shown() {
     assert_eq!(server.call(remove, "").await.json()["msg"], "remove failed");
 }
 
-/// Returns reason and detail of each deletion of an instance in an app, the last one first.
+/// Returns the reason and detail of each deletion of an instance in an app, newest first.
 async fn ends(server: &Server, app: &str) -> Vec<(String, String)> {
     let events = server.get(&format!("/v1/events?app={app}&kind=instance")).await.json();
     let events = events["events"].as_array().expect("events").iter();
@@ -262,7 +262,8 @@ async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     let names = server.get("/app/names.json").await.json();
     assert_eq!(names["data"], serde_json::json!(["a", "b"]));
 
-    // Both machines are alive, as behind a NAT, so from now on neither removes the other.
+    // The removed machine comes back, so both are alive and share the address, as behind a NAT.
+    // From now on neither removes the other.
     let written = server.registry.written();
     for _ in 0..3 {
         machine(&server, "a", 1).await;
@@ -272,8 +273,8 @@ async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     assert_eq!((ends(&server, "a").await.len(), ends(&server, "b").await.len()), (1, 0));
 }
 
-/// Repeats a heartbeat until it is refused, since the server compares addresses only from time to
-/// time.
+/// Repeats a heartbeat until it is refused. The refusal may take a while, because the server looks
+/// for addresses that several apps share only periodically.
 async fn refused(server: &Server, heartbeat: &str) -> Reply {
     let repeating = async {
         loop {
@@ -305,9 +306,9 @@ async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_ap
     assert_eq!(server.call(&stale, "").await.problem(), (409, "stale-incarnation".into()));
 
     // The server refuses `observed` heartbeats if an instance of another app has the same IP
-    // address and port. Here only machine 3 shares its address with another app, whose instance
-    // registers last. So once the heartbeat of machine 3 is refused, the server has compared all
-    // addresses.
+    // address and port. Of the machines of app `a`, only the one at port 3 has such a twin, which
+    // registers last. Once its heartbeat is refused, the server has seen all registrations, and
+    // must still accept the heartbeat for port 1.
     machine(&server, "a", 3).await;
     for (other, port) in [("a", 1), ("b", 2), ("b", 3)] {
         let body = format!(r#"{{"ip":"10.0.0.9","port":{port}}}"#);

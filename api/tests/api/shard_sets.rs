@@ -294,8 +294,8 @@ async fn a_deleted_shard_is_listed_until_its_holder_releases_it() {
 async fn shards_are_sorted_by_id_for_any_app_name() {
     let server = Server::new();
     register(&server, "fetchers", "f1").await;
-    // Shard ids sort differently than the names of their apps, because the encoded name is followed
-    // by "/".
+    // A shard id is the percent-encoded app name, "/" and the instance id. So the shards of these
+    // apps sort differently from the app names: `a-b/x` comes before `a/x`.
     for app in ["a", "a-b", "a/b", "a%", "a0", "b"] {
         for id in ["x", "y", "z"] {
             register(&server, app, id).await;
@@ -420,7 +420,7 @@ async fn a_long_poll_of_a_worker_waits_for_its_assignments() {
     assert_eq!(deleted.problem(), (404, "unknown-instance".into()), "the worker has left");
 }
 
-/// Returns the alarm that shards have no workers, if it is raised.
+/// Returns the `no-workers` alarm, if it is raised.
 async fn alarm(server: &Server) -> Option<Value> {
     let cluster = server.get("/v1/cluster").await.json();
     let alarms = cluster["alarms"].as_array().expect("a list");

@@ -179,7 +179,7 @@ fn handler(text: &str) -> Option<&str> {
         let word = rest.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(rest.len());
         let after = rest[word..].trim_start();
         let sets = after.starts_with('=') && !after.starts_with("==") && !after.starts_with("=>");
-        // Variables may be named `on` or `once`.
+        // Only known handler names count, because variables may be named `on` or `once`.
         (starts && sets && HANDLERS.contains(&&rest[..word])).then_some(&rest[..word])
     })
 }

@@ -307,7 +307,7 @@ async fn a_long_poll_returns_at_once_for_an_earlier_deletion() {
     let gone = server.get("/v1/apps/pay/instances/a?index=1").await;
     assert_eq!(gone.problem(), (404, "unknown-instance".into()));
     // Without the old events, the server cannot tell whether the instance has changed, so the long
-    // poll returns at once.
+    // poll returns immediately.
     server.registry.log.forget();
     assert_eq!(server.get("/v1/apps/pay/instances/a?index=1").await.status.as_u16(), 404);
 }
@@ -382,7 +382,8 @@ async fn cursors_of_the_history_count_only_visible_events() {
     // This creates an app, a session, an instance and a shard.
     register(&server, "pay", "a", BODY).await;
     let page = server.get("/v1/events?order=asc&limit=1").await.json();
-    // Clients see three of these events. The second one is that of the instance.
+    // The session's event is hidden from clients and does not count. So the cursor points to the
+    // second event, which is the instance's.
     let second = base64::Engine::encode(&base64::prelude::BASE64_URL_SAFE_NO_PAD, "a/1/1");
     assert_eq!(page["next_cursor"], second);
 }

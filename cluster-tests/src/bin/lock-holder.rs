@@ -2,8 +2,8 @@
 //! exclusion. While it holds the lock, it also holds a lock file in a folder, and it logs all its
 //! work. The process ends with the test that started it.
 //!
-//! Arguments, in the same order as those of `shard-worker`: nodes, lock, `-`, id, `-`, folder of
-//! the lock files, log.
+//! Arguments: nodes, lock, `-`, id, `-`, folder of the lock files, log. The two `-` are unused
+//! placeholders, so that the tests can start this program in the same way as `shard-worker`.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;

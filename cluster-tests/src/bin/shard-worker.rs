@@ -79,7 +79,7 @@ struct Work {
     state: Mutex<WorkState>,
 }
 
-/// Shards in work with their fencing tokens, and the log.
+/// The shards that this process works on, with their fencing tokens, and its work log.
 struct WorkState {
     at_work: BTreeMap<String, u64>,
     log: File,

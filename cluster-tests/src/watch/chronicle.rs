@@ -47,7 +47,7 @@ pub struct Write {
 /// Counts of the compared items.
 #[derive(Clone, Debug, Default)]
 pub struct Checked {
-    /// All changes after the first and up to the second revision are known.
+    /// Range of revisions `(after, up to]` for which all changes are known.
     pub covered: (u64, u64),
     pub changes: usize,
     pub events: usize,
@@ -241,8 +241,8 @@ struct State(BTreeMap<(String, String, String), Value>);
 impl State {
     fn key(event: &Value) -> (String, String, String) {
         let word = |name: &str| event[name].as_str().unwrap_or_default().to_owned();
-        // A lock or election has one object per holder or waiter, who are identified by session and
-        // owner.
+        // A lock or election has one object per holder or waiter. The session and the owner tell
+        // these objects apart.
         let id = match event["kind"].as_str() {
             Some("lock") => {
                 let (session, owner) = (&event["value"]["session"], &event["value"]["owner"]);
@@ -288,7 +288,8 @@ impl State {
             .filter(|(key, _)| of_app(key))
             .map(|(_, event)| &event["value"])
             .collect();
-        // Lists have the reason and the end of an override. Events do not.
+        // Only lists have the field `override`, with the override's reason and expiry. Remove it to
+        // compare them with events.
         let mut listed = list.instances.clone();
         listed.iter_mut().filter_map(Value::as_object_mut).for_each(|instance| {
             instance.remove("override");

@@ -72,9 +72,9 @@ pub struct Listener {
     who: String,
     interest: Interest,
     run: Option<EventRun>,
-    /// Events of an incomplete revision.
+    /// Events of the current revision, collected until its last event arrives.
     half: Vec<Value>,
-    /// Incomplete initial state.
+    /// The initial state while it is still being received.
     snapshot: Option<Snapshot>,
     over: bool,
     compacted: bool,
@@ -83,8 +83,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Begins to check a watch that resumes after revision `after`, or begins with the initial
-    /// state.
+    /// Creates a listener for a watch that resumes after revision `after`. With `None`, the watch
+    /// has to begin with the initial state.
     pub fn new(who: impl Into<String>, interest: Interest, after: Option<u64>) -> Self {
         let mut listener = Self {
             who: who.into(),
@@ -147,7 +147,7 @@ impl Listener {
         assert!(announced, "S10: {}: the stream ended unannounced", self.who);
     }
 
-    /// Returns all complete runs and initial states.
+    /// Returns all runs of events, and all initial states that were received completely.
     pub fn told(mut self) -> (Vec<EventRun>, Vec<Snapshot>) {
         self.runs.extend(self.run);
         (self.runs, self.snapshots)
@@ -258,7 +258,8 @@ impl Listener {
 
     fn end(&mut self, what: &str, revision: u64) {
         self.over = true;
-        // A watch cannot resume within the initial state, so the revision counts only after it.
+        // A watch cannot resume from the middle of an initial state. So if the stream ends there,
+        // discard the partial state and ignore the revision.
         if self.snapshot.take().is_none() {
             self.mark(what, revision);
         }

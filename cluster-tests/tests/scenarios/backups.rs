@@ -192,8 +192,8 @@ async fn clients_go_on_with_a_restored_cluster() {
     let lock = LockSettings { session: lock, ..LockSettings::default() };
     let mut held = living.lock("db", &lock).await.expect("it is free");
     let backup = back_up(&cluster, folder.path()).await;
-    // The second process registers after the backup. So the backup has the incarnation of the first
-    // one, which is replaced here.
+    // A second process takes over the instance `b` after the backup was made. So the backup has the
+    // first process's record, and after the restore the second process has to replace it again.
     let mut successor =
         living.keep_alive("pay", "b", registration("192.0.2.3")).await.expect("alive");
     replaced.ended().await;
@@ -232,7 +232,8 @@ async fn a_restore_goes_on_after_crashes_and_ignores_the_flag_later() {
     for id in cluster.ids() {
         cluster.wipe(id);
     }
-    // Node 1 creates the cluster, but the backup is given to node 2.
+    // Node 1 has the lowest id and would create the cluster, but only node 2 gets the backup. Node
+    // 1 has to ask for `--restore` instead of creating an empty cluster.
     cluster.start(1, &[]);
     cluster.start(2, &["--restore", text(&backup)]);
     cluster.start(3, &[]);
@@ -328,7 +329,8 @@ async fn the_last_disk_of_a_cluster_is_backed_up_and_restored() {
     let backup = files_in(&new_folder).pop().expect("a backup");
     cluster.start_all();
     cluster.ready().await;
-    // Even if a backup is restored twice, the clusters have different revisions.
+    // Each restore of the same backup gives the instance a new incarnation, higher than all
+    // revisions of the previous cluster.
     let mut newest = cluster.converged().await[0].applied;
     for _ in 0..2 {
         restore(&mut cluster, &backup).await;
@@ -372,7 +374,8 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
         let answer = at.get("/v1/tokens").await;
         let found = answer.as_ref().map_or_else(|e| e.status(), |answer| Some(answer.status));
         assert_eq!(found, Some(status), "{answer:?}");
-        // The next round restores the first snapshot, which has the records of the backup.
+        // The next round uses this cluster's first snapshot as its backup. So the last round checks
+        // that the tokens left out by `--restore-tokens false` do not come back.
         let mut snapshots =
             fs::read_dir(cluster.data_dir(1).join(SNAPSHOTS_DIR)).expect("a folder");
         fs::copy(snapshots.next().expect("one").expect("a file").path(), &file).expect("copied");
@@ -404,8 +407,9 @@ async fn a_node_sends_one_backup_at_a_time() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let at = client.at(1);
-    // The backup must be larger than the buffers between the node and a client that does not read.
-    // Random payloads alternate, and equal ones are too far apart to be compressed.
+    // The backup must be larger than the buffers between the node and a client that does not read,
+    // so that the first download stays in progress. To defeat compression, the instances cycle
+    // through ten random payloads, which puts equal payloads too far apart for the compressor.
     let mut seed = Seed::from_env("backups");
     let letters: Vec<_> = ('A'..='Z').chain('a'..='z').chain('0'..='9').collect();
     let payload = |_| (0..60 << 10).map(|_| letters[seed.below(letters.len())]).collect();
@@ -424,7 +428,7 @@ async fn a_node_sends_one_backup_at_a_time() {
     assert_eq!((second.status(), second.code()), (Some(429), "rate-limited"));
     drop(first);
     let backup = until("the slot is free again", READY_WITHIN, async || {
-        // A backup has a low priority, and a busy machine leaves it little time.
+        // Nodes send backups at low priority, which can take minutes on a busy machine.
         at.begin(at.request(Method::GET, "/v1/backup").timeout(Duration::from_mins(5))).await
     })
     .await;

@@ -1,4 +1,4 @@
-//! Nodes in distant places.
+//! Clusters with long round-trip times between their nodes.
 
 use std::time::Duration;
 
@@ -30,8 +30,9 @@ async fn three_continents_are_served_with_a_longer_election_timeout() {
     serves_and_replaces_its_leader(plan).await;
 }
 
-/// The leader waits for the others before each turn of its evictions. If it took that for a stall of
-/// its own, its clock for leases would run at a fraction of the right speed.
+/// Without lease reads, the leader waits for a majority to confirm its leadership before each check
+/// for expired sessions. It must not mistake this wait for a stall of its own process. Stalls do
+/// not count towards TTLs, so sessions would expire far too late.
 #[tokio::test]
 async fn distance_does_not_lengthen_ttls() {
     let plan = three_nodes().apart(CONTINENTS).set("--election-timeout", "1s");
@@ -42,7 +43,8 @@ async fn distance_does_not_lengthen_ttls() {
         let metrics = Metrics::of(&at).await.expect("metrics");
         metrics.value("roster_lease_clock_paused_seconds_total", &[])
     };
-    // On a busy machine, there are real stalls now and then.
+    // On a busy machine, the leader really stalls now and then. So retry until one TTL passes
+    // without a stall.
     until("a TTL passes without a pause of the clock", READY_WITHIN, async || {
         let before = paused().await;
         at.register("pay", "a", "1s").await.expect("registered");

@@ -1,5 +1,5 @@
-//! Documents of apps: replicated, kept through restarts and snapshots, and guarded by their
-//! revisions.
+//! Documents of apps: they are replicated, survive restarts and snapshots, and support conditional
+//! writes with `If-Match`.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use crate::{newest_snapshot, three_nodes};
 const DOCUMENTS: &str = "/v1/apps/pay/documents";
 const FLOW: &str = "/v1/apps/pay/documents/flow";
 
-/// Number of races of two writers for one document.
+/// Number of times that two writers race to update one document.
 const RACES: u64 = 20;
 
 #[tokio::test]

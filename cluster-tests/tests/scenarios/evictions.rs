@@ -1,4 +1,5 @@
-//! An evicted or deregistered instance is removed exactly once on all nodes, together with its shard.
+//! An evicted or deregistered instance is removed exactly once on all nodes, together with its
+//! shard.
 
 use std::time::{Duration, Instant};
 
@@ -73,8 +74,8 @@ async fn a_silent_instance_is_evicted_with_its_shard_in_one_revision() {
     history.check(&cluster).await;
 }
 
-/// Returns whether the instance and its shard are listed, at one revision: repeats the two reads
-/// until they have the same revision.
+/// Returns a revision, and whether the instance and its shard exist at that revision. Repeats the
+/// two reads until both have the same revision.
 async fn shows(at: &NodeClient<'_>, id: &str) -> Result<(u64, (bool, bool)), CallError> {
     loop {
         let (first, instances) = at.list("pay").await?;
@@ -104,7 +105,8 @@ async fn a_deregistered_instance_disappears_with_its_shard_and_is_not_evicted_la
         assert!(revision >= left.revision);
         assert_eq!(shown, (false, false), "node {node}");
     }
-    // A repeated deregistration has no effect, and neither has the end of the old TTL.
+    // Repeating the deregistration has no effect. And when the TTL of the old incarnation runs out,
+    // the new incarnation must not be evicted.
     let again = client.at(followers[1]).delete(&path).await.expect_err("is refused");
     assert_eq!(again.code(), "unknown-instance");
     let next = client.at(leader).register("pay", "leaves", "1m").await.expect("registered again");

@@ -15,8 +15,8 @@ use crate::three_nodes;
 /// complete it.
 const KILLS: usize = 8;
 
-/// Latest time of a kill in milliseconds. A first start takes less, so that a kill happens before,
-/// during or just after it.
+/// Maximum number of milliseconds from starting the nodes to killing them. A first start takes less
+/// time, so a kill can come before, during or just after the creation of the cluster.
 const KILLED_WITHIN_MS: usize = 900;
 
 #[tokio::test]
@@ -37,8 +37,8 @@ async fn nodes_killed_repeatedly_during_their_first_start_form_one_cluster() {
     cluster.client().at(2).register("pay", "i1", "1m").await.expect("the cluster accepts writes");
 }
 
-/// A node that has recorded the creation of its log refuses to start without the log. So it must
-/// record this only after the log exists.
+/// A node refuses to start if `identity.json` says `log_begun` but the Raft log is missing. So the
+/// node must set `log_begun` only after the log exists on disk.
 #[tokio::test]
 async fn a_node_killed_right_after_it_created_its_log_starts_again() {
     for _ in 0..5 {
@@ -56,8 +56,9 @@ async fn a_node_killed_right_after_it_created_its_log_starts_again() {
     }
 }
 
-/// Only node 1 may write the first log entry. If it waited for others in silence, no operator
-/// would know that the cluster cannot start.
+/// Only node 1, which has the lowest id, may initialize the cluster. If it loses its disk halfway
+/// through, no other node takes over. So node 1 must tell the operator what to do, instead of
+/// waiting silently.
 #[tokio::test]
 async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what_to_do() {
     let mut cluster = three_nodes().start().await;
@@ -88,7 +89,8 @@ async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what
     cluster.ready().await;
 }
 
-/// Restores the state of a node that had recorded the cluster but had no log entry yet.
+/// Resets a node's data folder to the moment when the node had recorded the cluster id but had no
+/// log entry yet.
 fn without_log(cluster: &Cluster, id: u64) {
     let mut identity = identity(cluster, id).expect("it has one");
     identity["log_begun"] = false.into();

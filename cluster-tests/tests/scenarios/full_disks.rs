@@ -129,7 +129,8 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     heartbeats(&client, "orders", "i1").await;
     let (_, listed) = client.at(2).list("orders").await.expect("listed");
     assert_eq!(listed.len(), 20);
-    // Node 1 lacks these writes until it has space. It says so at once, instead of waiting for them.
+    // Node 1 cannot store these writes until it has space. It refuses linearizable reads
+    // immediately, instead of letting them wait for the writes.
     let refused = client.at(1).list("orders").await.expect_err("it lacks them");
     assert_eq!((refused.status(), refused.code()), (Some(503), "not-ready"), "{refused}");
     let checks = client.at(1).get("/readyz?verbose").await.expect_err("it is not ready");
@@ -162,8 +163,8 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
     let _alone = FREE_SPACE.lock().await;
     let disk = quiet_filesystem();
     let reserve = (free_bytes(&disk) - ROOM) / MIB;
-    // With this timeout, a request that the nodes neither answer nor refuse would exceed the
-    // client's own timeout and fail the test.
+    // The nodes' request timeout is longer than the client's. So a request that the nodes leave
+    // waiting, instead of refusing it, times out at the client and fails the test.
     let mut cluster = three_nodes()
         .set("--request-timeout", "1m")
         .set_at(1, "--disk-reserve-mib", reserve)
@@ -197,7 +198,7 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
     let why = reported[0]["detail"].as_str().expect("text");
     assert!(why.contains("no disk space on nodes 1 and 2"), "{why}");
     for node in [1, 2, 3] {
-        // A node learns only after a moment that the disks of others are full.
+        // A node needs a moment to learn that the disks of other nodes are full.
         until(&format!("node {node} reports the same"), Duration::from_secs(10), async || {
             let here = alarms(&client, node).await;
             if here == reported { Ok(()) } else { Err(format!("{here:?}")) }
@@ -213,8 +214,9 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
         }
     }
 
-    // While no node is ready, load balancers may keep clients away from the cluster. So their
-    // instances must not be evicted at once afterwards.
+    // While no node is ready, load balancers may keep heartbeats from reaching the cluster. So this
+    // time must not count towards TTLs: `kept` now stays silent for longer than its TTL, and has to
+    // be still registered when writes resume.
     client.at(1).heartbeat("pay", "kept", kept.incarnation).await.expect("heartbeats continue");
     holds_throughout("nothing is written", Duration::from_secs(5), async || {
         match client.at(3).register("pay", "refused", "1m").await {

@@ -82,8 +82,9 @@ async fn a_request_retried_after_the_leaders_death_gets_its_first_answer() {
     }
 }
 
-/// An election needs two writes to disk, one after the other on two nodes. If another node starts a
-/// new election before both are done, the running one fails.
+/// An election needs two fsyncs in a row: the candidate stores its vote, then a voter does. If
+/// another node starts a new election before both are done, the first election fails. With slow
+/// disks, this could repeat many times.
 #[tokio::test]
 async fn slow_disks_do_not_cause_repeated_elections() {
     const DEATHS: u64 = 6;
@@ -99,8 +100,8 @@ async fn slow_disks_do_not_cause_repeated_elections() {
     }
     let elections = client.at(cluster.leader().await).node().await.expect("answers").term - before;
     println!("{elections} elections for {DEATHS} leader crashes");
-    // On an idle machine, there are 7 elections in all. An earlier version of Roster needed more
-    // than 100.
+    // The limit leaves room for a busy machine. An idle one needs about 7 elections in total, while
+    // elections that keep interrupting each other add up to more than 100.
     assert!(elections <= 5 * DEATHS, "{elections} elections for {DEATHS} leader crashes");
 }
 

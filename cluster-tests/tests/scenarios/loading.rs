@@ -13,14 +13,15 @@ use crate::{newest_snapshot, three_nodes};
 const INSTANCES: usize = 20_000;
 const BATCH: usize = 500;
 
-/// Maximum number of restarts until the test sees the node loading. On a fast machine, loading may
+/// Maximum number of restarts to catch the node while it is loading. On a fast machine, loading may
 /// be over before the first request.
 const STARTS_MAX: usize = 10;
 
-/// Longest allowed time between two heartbeats to the loading node.
+/// TTL of the instance and of the session whose heartbeats go to the loading node.
 const TTL: &str = "5s";
 
-/// Clients may know only this node, so it has to accept their heartbeats while it loads.
+/// A client may know the address of only one node, so a node has to accept heartbeats even while it
+/// loads its state.
 #[tokio::test]
 async fn a_loading_node_accepts_heartbeats_and_refuses_other_requests() {
     let mut cluster = three_nodes().snapshot_every(20, 5).start().await;

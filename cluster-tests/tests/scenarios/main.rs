@@ -69,7 +69,7 @@ async fn role(client: &Client, asked: u64, of: u64) -> Option<String> {
     node["role"].as_str().map(str::to_owned)
 }
 
-/// Returns the log index of the newest complete snapshot. A cluster begins with one.
+/// Returns the log index of the newest complete snapshot. Even a new cluster has a snapshot.
 fn newest_snapshot(folder: &Path) -> Option<u64> {
     index_of_whole(&newest_snapshot_file(folder)?)
 }

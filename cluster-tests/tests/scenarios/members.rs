@@ -71,8 +71,7 @@ async fn a_cluster_grows_from_one_node_to_three_and_outlives_the_first() {
     let leader = cluster.leader().await;
     register(&client, leader, &history, "after-the-first-node").await;
 
-    // After a restart, added nodes find the others, although their own list of addresses has only
-    // one.
+    // After a restart, an added node finds all members, although its `--join` names only node 1.
     cluster.start(1, &[]);
     cluster.ready().await;
     cluster.stop(3).await;
@@ -150,7 +149,8 @@ async fn the_only_voter_can_be_replaced_by_another_node() {
     .await;
     client.at(next).get("/v1/apps/pay/instances/before").await.expect("it is still there");
 
-    // Unlike other removed nodes, this one has the entry with its removal in its own log.
+    // The removed node must also exit when it is started again. Unlike other removed nodes, it has
+    // the entry with its removal in its own log.
     cluster.start(1, &[]);
     let (status, log) = cluster.ends(1, ENDS_WITHIN).await;
     assert_eq!(status.code(), USAGE, "{log}");
@@ -219,8 +219,8 @@ async fn an_operator_drains_chooses_and_removes_nodes_by_commands() {
     wait_for_voters(&client, 1, &[1, 2]).await;
 }
 
-/// Runs a command until its output or its error has this text. Changes of the nodes fail during
-/// elections.
+/// Repeats a command until its stdout or stderr contains `text`. Retries are needed because
+/// membership changes fail during elections.
 async fn prints(cluster: &Cluster, command: &str, text: &str) {
     until(&format!("`roster {command}` prints {text:?}"), READY_WITHIN, async || {
         let output = cluster.run(&command.split(' ').collect::<Vec<_>>()).await;
@@ -253,7 +253,8 @@ async fn a_drained_node_does_not_lead_until_it_is_resumed() {
     assert_eq!(cluster.leader().await, leader);
 }
 
-/// After a transfer that nobody completes, Raft accepts no writes until another node is elected.
+/// If the target of a leadership transfer does not respond, Raft accepts no writes until the next
+/// election. So the leader has to refuse such a transfer.
 #[tokio::test]
 async fn the_leadership_is_not_transferred_to_a_frozen_node() {
     let cluster = three_nodes().set("--election-timeout", "2s").start().await;
@@ -268,14 +269,16 @@ async fn the_leadership_is_not_transferred_to_a_frozen_node() {
     assert_eq!(client.at(leader).node().await.expect("its status").term, term);
 }
 
-/// A node with an emptied disk first receives old log entries. In some of them, its id was a voter,
-/// perhaps the only one. It must not vote because of them (invariant S14).
+/// A node with an emptied disk first receives old log entries. These include memberships in which
+/// its id was a voter, perhaps the only one. The node must not stand for election based on such a
+/// membership (invariant S14).
 #[tokio::test]
 async fn a_new_disk_does_not_elect_itself_by_old_memberships() {
     let mut cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
     client.at(1).put("/v1/apps/pay", &json!({})).await.expect("created");
-    // The log is so large that the node has only the old entries for a while.
+    // Make the log so large that node 1 later needs a while to catch up. Until then, it sees only
+    // the old membership in which it was the only voter.
     for _ in 0..LARGE_ENTRIES {
         let text = json!({ "text": "x".repeat(LARGE_ENTRY_BYTES) });
         client.at(1).put("/v1/apps/pay/documents/large", &text).await.expect("written");
@@ -322,9 +325,9 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
     wait_for_voters(&client, leader, &voters).await;
 }
 
-/// A new node first gets the state with which the cluster began. In this state, it is not a member.
-/// A node that is cut off from the leader does not know the new member yet, either. It must not
-/// answer that the new node was removed.
+/// A new node first receives the cluster's first snapshot, in which it is not a member. A node that
+/// is cut off from the leader does not know the new member either. When the two talk to each other,
+/// the outdated node must not answer that the new node was removed.
 #[tokio::test]
 async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
     let plan = three_nodes().apart(Duration::from_millis(200)).set("--election-timeout", "2s");

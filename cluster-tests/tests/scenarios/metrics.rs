@@ -14,7 +14,8 @@ use serde_json::json;
 
 use crate::three_nodes;
 
-/// Words that must not be part of a metric's name, because they are no base units.
+/// Units that must not appear in a metric's name. Prometheus's conventions ask for base units, such
+/// as seconds and bytes.
 const NO_BASE_UNITS: [&str; 8] =
     ["ms", "milliseconds", "minutes", "hours", "kilobytes", "megabytes", "mib", "percent"];
 
@@ -115,7 +116,8 @@ async fn counters_count_what_happens() {
     let watch = follows.request(Method::GET, "/v1/watch?app=pay");
     let watch = follows.begin(watch).await.expect("it begins");
 
-    // All gauges come from the same state, but the counters may already include later changes.
+    // A scrape computes all gauges from one version of the state, but its counters may already
+    // include later changes. So wait until both a counter and a gauge show the eviction.
     let after = wait_for_metrics(&leads, "the eviction is counted", |metrics| {
         metrics.value("roster_eviction_delay_seconds_count", &[]) == 1.0
             && metrics.value("roster_instances", &[("state", "up")]) == 1.0
@@ -188,7 +190,8 @@ async fn names_given_by_clients_never_become_labels() {
     }
     let after = Metrics::read(&after);
     let series = |metrics: &Metrics| metrics.samples.len();
-    // Three routes with two kinds of methods each, with at most 25 series for each combination.
+    // The requests above use three routes, each with `GET` and with unknown methods. Each of these
+    // six combinations may add at most 25 series.
     assert!(series(&after) < series(&before) + 6 * 25, "{}", series(&after));
     let unmatched = [("route", "unmatched"), ("status", "4xx")];
     assert_eq!(after.value("roster_http_requests_total", &unmatched), 334.0);

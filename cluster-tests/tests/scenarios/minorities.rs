@@ -20,7 +20,8 @@ async fn a_leader_alone_answers_only_reads_that_may_be_stale() {
     let (leader, followers) = cluster.leader_and_followers().await;
     client.at(leader).register("pay", "a", "1m").await.expect("registered");
     followers.into_iter().for_each(|id| cluster.kill(id));
-    // The leader's lease usually still runs, so this write waits for a majority.
+    // The leader's lease has usually not expired yet, so the leader accepts this write and waits in
+    // vain for a majority.
     let write = client.at(leader).register("mail", "a", "1m").await.expect_err("no majority");
     let detail = &write.problem().detail;
     assert!(!detail.contains(" ms"), "it names another time than the client waited: {detail}");
@@ -62,8 +63,8 @@ async fn a_lone_leader_reports_a_leader_again_once_another_node_is_back() {
     at.register("pay", "b", "1m").await.expect("registered");
 }
 
-/// Waits until the only running node reports in its status, metrics and errors that there is no
-/// leader. `role` is the node's Raft role then.
+/// Waits until the only running node reports in its status, alarms and metrics that there is no
+/// leader. `role` is the role that the node has to report.
 async fn wait_for_no_leader(cluster: &Cluster, alone: u64, role: &str) {
     let client = cluster.client();
     let at = client.at(alone);
@@ -120,8 +121,8 @@ async fn serves_only_stale_reads(cluster: &mut Cluster, alone: u64) {
     })
     .await;
 
-    // With a quorum, the node works again, and the write with the unknown outcome took effect once
-    // or never.
+    // With a quorum, the node works again. If the failed write was reported to have no effect, its
+    // instance must not appear now.
     for id in cluster.ids() {
         if !cluster.runs(id) {
             cluster.start(id, &[]);

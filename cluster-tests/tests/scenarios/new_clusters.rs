@@ -119,8 +119,8 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
         let watch = format!("from={revision}&wait=10m");
         let watch = Stream::open(&at, &watch, Form::Lines).await.err().expect("it is refused");
         assert_eq!((watch.status(), watch.code()), (Some(410), "compacted"));
-        // These long polls name a revision of the earlier cluster, and must answer at once with the
-        // present state.
+        // These reads wait for a revision of the earlier cluster. The new cluster's revisions are
+        // higher, so the node must answer immediately with its current state.
         for path in [
             format!("/v1/apps/pay?index={revision}&wait=10m"),
             format!("/v1/apps/pay?consistency=stale&min_revision={revision}"),

@@ -66,8 +66,9 @@ async fn waits_outlast_a_load_balancer_that_ends_silent_connections() {
     let second = session(&at, "second", "10m").await;
     let waits = waits_for_lock(client, second.clone());
     wait_for_queue_length(&at, PATH, 2).await;
-    // Once it has ended nine more silent connections, the load balancer has ended each of the three
-    // waiting ones at least twice.
+    // Three requests are waiting: two for the lock and one for a change of the ring. Wait until the
+    // load balancer has closed nine more idle connections, so that it has interrupted each of the
+    // three at least twice.
     wait_until_silenced(&balancer, balancer.silenced() + 9).await;
     assert!(follower.error().is_none(), "{:?}", follower.error());
     release(&at, LOCK, fencing_token).await.expect("released");

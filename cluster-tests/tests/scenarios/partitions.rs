@@ -15,10 +15,11 @@ const NODES: usize = 5;
 /// Time limit for a new leader. It allows for a few elections, since a former leader may interfere.
 const NEW_LEADER_WITHIN: Duration = Duration::from_secs(30);
 
-/// Long enough that a busy machine causes no elections.
+/// An election timeout long enough that a busy machine causes no elections.
 const ELECTION_TIMEOUT: &str = "1s";
 
-/// Time for which a cluster has to go on, longer than an election timeout.
+/// Time for which writes have to keep succeeding in each partition, longer than an election
+/// timeout.
 const SPAN: Duration = Duration::from_millis(1_300);
 
 /// Connections between nodes, as pairs with the lower number first. Number 0 is the leader.
@@ -63,7 +64,7 @@ async fn cut_to(cluster: &Cluster, links: &Links) {
     cluster.network().cut(cut.map(|(a, b)| (ids[a], ids[b])));
 }
 
-/// Writes through all nodes at once, until one of them accepts it.
+/// Sends a write to all nodes concurrently; succeeds as soon as one node accepts it.
 async fn write_anywhere(client: &Client) -> Result<(), CallError> {
     let client = &client.with_timeout(Duration::from_secs(2));
     let write = |node| async move { client.at(node).register("pay", "a", "1m").await };

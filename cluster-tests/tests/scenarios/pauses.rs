@@ -22,7 +22,8 @@ const WAITING_HEARTBEATS: usize = 20;
 /// resumes.
 const WAITING_READS: usize = 20;
 
-/// Raft's own election timer would replace the leader after two election timeouts.
+/// openraft's election timer alone would replace a leader that is silent for two election timeouts.
+/// Roster waits for four, so the leader has to survive a pause of two and a half.
 #[tokio::test]
 async fn a_leader_that_pauses_for_a_moment_is_kept() {
     let cluster = three_nodes().set("--election-timeout", "1s").start().await;
@@ -41,7 +42,7 @@ async fn a_leader_that_pauses_for_a_moment_is_kept() {
 async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     let mut seed = Seed::from_env("a_resumed_leader");
     // The app `late` loses all of its instances at the end. With thresholds of 100 %, this does not
-    // start self-preservation, so the instances are evicted at once.
+    // start self-preservation, so the instances are evicted without delay.
     let plan = three_nodes()
         .set("--self-preservation-threshold", "100")
         .set("--self-preservation-app-threshold", "100");
@@ -63,8 +64,8 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     .await;
 
     let (paused, others) = cluster.leader_and_followers().await;
-    // These instances send their last heartbeat to the paused leader. If the leader acknowledges it
-    // after resuming, the TTL has to start again.
+    // These instances send their last heartbeat to the paused leader. If that node acknowledges a
+    // heartbeat after resuming, the instance has to live for a full TTL from then on (S4).
     let registering = (0..WAITING_HEARTBEATS).map(async |i| {
         let sent = Sent::now();
         let one = client.at(others[0]).register("late", &format!("l{i}"), "2s").await;

@@ -17,11 +17,11 @@ use super::three_nodes;
 /// Number of instances that exist only to be searched.
 const INSTANCES: usize = 50_000;
 
-/// Number of instances in one batch, which all belong to one app. There are more than fit on a page
-/// of a list.
+/// Number of instances that are registered in one batch. Each batch fills one app.
 const IN_ONE_BATCH: usize = 2_500;
 
-/// Numbers of instances with single heartbeats and with batched ones.
+/// Number of instances that send their own heartbeats, and number of instances that share one
+/// heartbeat batch.
 const SINGLE: usize = 24;
 const TOGETHER: usize = 1_000;
 
@@ -100,8 +100,8 @@ async fn register(client: &Client, app: &str, ids: impl Iterator<Item = usize>, 
     assert!(results.iter().all(|result| result["code"].is_null()), "{results:?}");
 }
 
-/// Returns false, after a pause, if the node was overloaded or did not answer in time, as on a busy
-/// machine. Any other error fails the test.
+/// Returns true if the request succeeded. Pauses and returns false if the node was overloaded or
+/// did not answer in time, which can happen on a busy machine. Any other error fails the test.
 async fn asked(said: CallResult) -> bool {
     match said {
         Ok(_) => true,
@@ -206,8 +206,8 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     for batch in 0..INSTANCES / IN_ONE_BATCH {
         register(&client, &format!("crowd-{batch}"), 0..IN_ONE_BATCH, "1h").await;
     }
-    // The watches open before the heartbeats begin: a node accepts connections on the threads that
-    // also serve heartbeats, and a debug build on a busy machine needs seconds for so many at once.
+    // Open the watches before the heartbeats begin. A node accepts connections on the threads that
+    // also serve heartbeats, and a debug build on a busy machine needs seconds to accept so many.
     let watching = watchers(&client).await;
     register(&client, "beating", 0..SINGLE + TOGETHER, TTL).await;
     let leader = cluster.leader().await;

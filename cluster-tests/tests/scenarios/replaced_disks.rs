@@ -136,7 +136,8 @@ async fn a_node_with_a_new_disk_catches_up_from_a_snapshot_and_votes_again() {
     history.check(&cluster).await;
 }
 
-/// The only other running node still considers the wiped node the leader.
+/// The leader loses its disk while one follower is down. The remaining follower still considers the
+/// wiped node the leader, so there is no leader that could add the new disk.
 #[tokio::test]
 async fn a_node_with_a_new_disk_waits_for_a_leader_and_says_so_once() {
     let mut cluster = three_nodes().start().await;

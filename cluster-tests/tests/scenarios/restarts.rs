@@ -66,7 +66,8 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
     let departed = wait_for_departures(&cluster, silent.len() * 3).await;
     assert_eq!(departed.len(), silent.len() * 3, "S6: {departed:?}");
     for departure in &departed {
-        // TTLs start again with the new leader's election, and no node is ready before that.
+        // TTLs start again when the new leader is elected. The nodes become ready shortly after the
+        // election, so `ready_at` is a little late, which `slack` allows for.
         let lived = departure.at.duration_since(ready_at).unwrap_or_default();
         let slack = Duration::from_millis(200);
         assert!(lived + slack >= TTL, "S4: {departure:?} only {lived:?} after the restart");
@@ -173,7 +174,8 @@ async fn write_until(
     failed
 }
 
-/// Waits for further writes, more than can be in progress now. So some of them begin later.
+/// Waits for twice as many acknowledged writes as there are writers. So at least half of these
+/// writes began after this call.
 async fn wait_for_progress(written: &AtomicUsize) {
     let wanted = written.load(Ordering::Relaxed) + 4 * WRITERS_PER_NODE;
     until("further writes are acknowledged", Duration::from_secs(20), async || {

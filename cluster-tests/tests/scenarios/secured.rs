@@ -42,7 +42,8 @@ fn certs(live: &Path, id: u64) -> String {
     live.join(id.to_string()).display().to_string()
 }
 
-/// Gives all nodes the certificates of `from`, and these CAs.
+/// Copies each node's certificate and key from the folder `from` to the folder `live`, which the
+/// nodes read, and writes `cas` to each node's `ca.crt`.
 fn install(cluster: &Cluster, from: &Path, cas: &str, live: &Path) {
     for id in cluster.ids() {
         let (from, to) = (from.join(id.to_string()), live.join(id.to_string()));
@@ -71,7 +72,8 @@ async fn wait_for_log(cluster: &Cluster, id: u64, line: &str, count: usize) {
     .await;
 }
 
-/// Sends heartbeats to all nodes, each over a new connection, until `stop` is set. Panics if one fails.
+/// Sends heartbeats to all nodes, each over a new connection, until `stop` is set. Panics if a
+/// heartbeat fails.
 fn heartbeats_over_new_connections(cluster: &Cluster, stop: Arc<AtomicBool>) -> JoinHandle<()> {
     let client = cluster.client();
     tokio::spawn(async move {
@@ -110,7 +112,8 @@ async fn an_open_cluster_is_secured_and_gets_new_certificates_and_cas_under_load
     let ca_file = live.join("clients-ca.crt");
     fs::write(&ca_file, &both_cas).expect("it is written");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
-    // This call succeeds only after all nodes know the token.
+    // `leader` asks every node, now with the token. So it returns only after all nodes know the
+    // token.
     cluster.leader().await;
     let secured = load(&cluster.client(), &history, "secured");
     open.stop().await;
@@ -188,7 +191,8 @@ impl Pair {
     }
 }
 
-/// Returns what a port answers to an HTTP request; an error if there is no answer.
+/// Sends an HTTP request and returns the first eight bytes of the answer, or an error if there is
+/// no answer.
 async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<String> {
     stream
         .write_all(b"POST /peer/hello HTTP/1.1\r\nhost: node\r\ncontent-length: 0\r\n\r\n")
@@ -198,7 +202,8 @@ async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result
     Ok(String::from_utf8_lossy(&begin).into_owned())
 }
 
-/// Like [`ask`], as a node with this certificate.
+/// Like [`ask`], but connects to the peer port over TLS and presents the certificate `pair`, as
+/// another node would.
 async fn ask_as_node(
     peer: SocketAddr,
     ca_file: &Path,
@@ -271,7 +276,8 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     let no_token = Client::new([(1, plain)].into()).at(1).get("/v1/apps").await;
     assert_eq!(no_token.expect_err("it has no token").status(), Some(401));
 
-    // More connections than the node accepts stay open after a request without a token.
+    // Open more connections than `--max-connections`, and leave each open after a request without a
+    // token. They must not lock out a client that has a token.
     let mut refused = Vec::new();
     for _ in 0..500 {
         let mut stream = TcpStream::connect(plain).await.expect("it is open");
@@ -315,7 +321,7 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     }
     let renewed = cluster.client().at(1).heartbeat("pay", "a", one.incarnation).await;
     renewed.expect("there is room for others");
-    // Nodes try again if their connection is closed to make room for newer ones.
+    // The node may close this connection to make room for newer ones. Retry, as a real peer would.
     let answer = until("a node gets an answer", Duration::from_secs(10), async || {
         ask_as_node(peer, &ca_file, Some(&node), tls13).await
     })

@@ -1,5 +1,5 @@
 //! Self-preservation: when many instances expire together, they become suspect and are evicted
-//! slowly or recover. Single expired instances are still evicted at once (invariant L2).
+//! slowly or recover. Single expired instances are still evicted immediately (invariant L2).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::three_nodes;
 
 const TTL: Duration = Duration::from_secs(2);
 
-/// Heartbeat interval of a crowd.
+/// Heartbeat interval of the instances of a [`Crowd`].
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(400);
 
 /// Time limit until effects of self-preservation are visible, on a busy machine.
@@ -35,7 +35,8 @@ fn with_eviction_time(evict_within: &str) -> Plan {
         .set("--self-preservation-evict-within", evict_within)
 }
 
-/// Instances that send heartbeats in one batch through one node, except for the silent ones.
+/// A group of instances whose heartbeats go through one node in one batch. The instances in
+/// `silent` are left out of the batch.
 struct Crowd {
     ids: Vec<String>,
     silent: Arc<Mutex<BTreeSet<String>>>,
@@ -272,8 +273,9 @@ async fn instances_behind_an_unreachable_node_are_not_evicted() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    // The 20 instances behind the node that will be paused are too small a part of the app to start
-    // self-preservation for the app.
+    // The 20 `far` instances send their heartbeats through the node that will be paused. They are
+    // too small a part of the app to start self-preservation for the app, so only self-preservation
+    // for that node can protect them.
     let _near = Crowd::start(&client, leader, "pay", "near", 100).await;
     let _far = Crowd::start(&client, followers[0], "pay", "far", 20).await;
     let single = Crowd::start(&client, followers[1], "pay", "single", 1).await;

@@ -1,4 +1,5 @@
-//! Sentinel's heartbeats, byte for byte, over a raw socket.
+//! Heartbeats of Alibaba Sentinel's clients, sent over a raw socket exactly as real clients send
+//! them. Sentinel calls an instance a machine.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::three_nodes;
 
-/// Longest time that a real sender waits for the answer.
+/// Longest time that a real Sentinel client waits for the answer to a heartbeat.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a recorded heartbeat of Sentinel's simple-http transport, with another app and port.
@@ -47,9 +48,9 @@ fn netty_http(app: &str, port: u16) -> String {
     )
 }
 
-/// Sends a heartbeat as a real sender does: on a new connection, closed after the answer. Parses
-/// the answer by the sender's rules: the status is the second word, lines are short and end in
-/// CRLF.
+/// Sends a heartbeat as a real Sentinel client does: on a new connection, closed after the answer.
+/// Parses the answer by that client's rules: the status is the second word, and lines are short and
+/// end in CRLF.
 async fn send(to: SocketAddr, request: &str) -> String {
     let exchange = async {
         let mut stream = TcpStream::connect(to).await.expect("it connects");
@@ -199,8 +200,9 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
     let cluster = three_nodes().set("--sentinel-ttl", "6s").start().await;
     let client = cluster.client();
     let hostnames = ["3f2a9c1b77aa", "77b1d0e2c4f5", "a90c12de3f4b", "e4d5f60718a9"];
-    // The machines replace each other's record until the leader notices, by the second heartbeat of
-    // one of them, that they share an id.
+    // All machines report the same address, and so have the same instance id. They overwrite each
+    // other's record until the leader notices the conflict, which takes a second heartbeat from one
+    // of them.
     containers_beat(&cluster, &hostnames).await;
     containers_beat(&cluster, &hostnames).await;
     let before = client.at(1).node().await.expect("status").applied;
@@ -217,7 +219,8 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
         }
     }
 
-    // Only one machine still sends heartbeats, so the record becomes its own.
+    // Once only one machine still sends heartbeats, the record has to show its hostname, and the
+    // alarm has to end.
     until("one machine is left", ttl * 3, async || {
         containers_beat(&cluster, &hostnames[2..3]).await;
         let record = client.at(1).get("/v1/apps/pay/instances/172.17.0.2:8719").await;
@@ -245,8 +248,8 @@ async fn observe(client: &Client, node: u64) -> Result<u16, String> {
     }
 }
 
-/// Returns the time of the last heartbeat that the machine sent itself, in milliseconds, and
-/// whether only heartbeats of others keep it registered.
+/// Returns the timestamp in milliseconds of the last heartbeat that the machine sent itself, and
+/// whether only heartbeats with `observed=true` keep the machine registered.
 async fn last_heartbeat(client: &Client, node: u64) -> Result<(u64, bool), String> {
     let machine = client.at(node).get(MACHINE).await.map_err(|e| e.to_string())?.json();
     let listed = client.at(node).get("/app/gateway/machines.json").await;
@@ -292,8 +295,8 @@ async fn heartbeats_by_others_keep_a_machine_registered_and_are_told_apart_by_ev
     observed_by(&followers).await;
     assert!(!last_heartbeat(&client, followers[0]).await.expect("it is registered").1);
 
-    // An instance of another app gets the same address. From now on, others can no longer send
-    // heartbeats for the machine.
+    // An instance of another app registers the same address. A dashboard can no longer tell which
+    // of the two it reached, so heartbeats with `observed=true` are refused from now on.
     let newcomer = serde_json::json!({"ip": "192.0.2.3", "port": 8719, "ttl": "1h"});
     let registered = client.at(followers[0]).put("/v1/apps/new/instances/x", &newcomer).await;
     registered.expect("registered");

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{newest_snapshot, newest_snapshot_file, three_nodes};
 
-/// The number of entries alone would not cause a snapshot: there are few, but large ones.
+/// The test writes few but large entries, so only their size can trigger the snapshot.
 #[tokio::test]
 async fn a_snapshot_is_written_after_a_number_of_bytes() {
     let cluster = three_nodes().nodes(1).set("--snapshot-every-mib", 1).start().await;
@@ -35,8 +35,9 @@ async fn a_snapshot_is_written_after_a_number_of_bytes() {
     .await;
 }
 
-/// If large states were written after the same amount of log as small ones, a large cluster would
-/// spend most of its time writing snapshots.
+/// The next snapshot is due only when the log has grown by the size of the last snapshot, even if
+/// `--snapshot-every-mib` is smaller. Otherwise a cluster with a large state would spend most of
+/// its time writing snapshots.
 #[tokio::test]
 async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
     let cluster = three_nodes().nodes(1).set("--snapshot-every-mib", 1).start().await;

@@ -1,6 +1,6 @@
-//! Soak test: many sessions send heartbeats, some stop, alone or together, and leaders are killed
-//! again and again. No session with heartbeats is evicted, and each silent one is evicted once (S4,
-//! S6, S10).
+//! Soak test: many sessions send heartbeats while leaders are killed again and again. Some sessions
+//! fall silent, one by one or many together. No session with heartbeats may be evicted, and each
+//! silent one has to be evicted exactly once (S4, S6, S10).
 //!
 //! A short version runs with the other tests. The long one has 200,000 sessions, takes about 13
 //! minutes and needs a `dist` build, at least of the nodes:
@@ -60,7 +60,7 @@ struct Soak {
     /// One in this many instances belongs to the crowd. The crowd is an app, most of whose
     /// instances fall silent at the same moment.
     crowd_one_of: usize,
-    /// Time from the start until the crowd falls silent.
+    /// Time from the start until the instances of the crowd app fall silent together.
     crowd_after: Duration,
     self_preservation_window: Duration,
     /// Value of `--self-preservation-evict-within`.
@@ -68,9 +68,9 @@ struct Soak {
 }
 
 impl Soak {
-    /// The first kill happens while the crowd is silent, the second while it is being evicted. More
-    /// than a TTL remains after the last kill, because each new leader gives every session a full
-    /// TTL.
+    /// Returns the settings of the short version. The first leader is killed while the instances of
+    /// the crowd app are silent, the second while they are being evicted. More than a TTL remains
+    /// after the last kill, because each new leader gives every session a full TTL.
     fn short() -> Self {
         Self {
             binary: env!("CARGO_BIN_EXE_roster-under-test").into(),
@@ -115,13 +115,13 @@ impl Soak {
             .set("--self-preservation-evict-within", text(self.self_preservation_evict_within))
     }
 
-    /// Time limit for the last evictions. Several leaders may have evicted the crowd one after the
-    /// other, and the machine may be busy.
+    /// Returns the time limit for the last evictions. It is generous, because each leader change
+    /// delays the eviction of the crowd app, and the machine may be busy.
     fn gone_within(&self) -> Duration {
         self.ttl * 4 + self.self_preservation_evict_within * 2 + Duration::from_secs(60)
     }
 
-    /// Returns the instances to register, first those of the crowd.
+    /// Returns the instances to register, beginning with those of the app [`CROWD`].
     fn new_instances(&self) -> Vec<NewInstance> {
         let crowd = self.sessions / self.crowd_one_of;
         let app_of = |number: usize| match number.checked_sub(crowd) {
@@ -152,7 +152,8 @@ fn given<T: FromStr>(variable: &str, usual: T) -> T {
     }
 }
 
-/// The app of the crowd.
+/// The crowd: an app that loses most of its instances at the same moment, which starts
+/// self-preservation.
 const CROWD: &str = "crowd";
 
 /// One in this many instances of the crowd keeps sending heartbeats.
@@ -217,7 +218,8 @@ async fn soak(soak: &Soak, mut seed: Seed) {
     population.stop().await;
 }
 
-/// Silences some instances at random times, and most of the crowd at once.
+/// Stops the heartbeats of some instances at random times, and those of most instances of [`CROWD`]
+/// at the same moment.
 fn stop_some_heartbeats(
     soak: &Soak,
     population: &Population,
@@ -248,7 +250,8 @@ fn stop_some_heartbeats(
     })
 }
 
-/// Registers some of the evicted instances again; the new incarnations have to stay.
+/// A task that registers some of the evicted instances again. Their new incarnations send
+/// heartbeats and must not be evicted.
 struct Reregistrations {
     enough: Arc<AtomicBool>,
     task: JoinHandle<()>,
@@ -288,8 +291,8 @@ impl Reregistrations {
     }
 }
 
-/// Kills and restarts leaders until the time is over or an instance is lost; returns the number of
-/// kills.
+/// Kills and restarts leaders until the failure period is over, or until an instance is evicted
+/// despite its heartbeats. Returns the number of kills.
 async fn kill_leaders(
     soak: &Soak,
     cluster: &mut Cluster,
@@ -315,8 +318,8 @@ async fn kill_leaders(
     }
 }
 
-/// Waits until every watch has reported an eviction for each silent instance, or an instance is
-/// lost.
+/// Waits until every watch has reported an eviction for each silent instance. Returns early if an
+/// instance was evicted despite its heartbeats.
 async fn wait_for_evictions(
     soak: &Soak,
     population: &Population,
@@ -388,8 +391,8 @@ async fn list_all(at: &NodeClient<'_>) -> (u64, Vec<Listed>) {
 struct SoakReport<'a> {
     beating: BTreeSet<&'a Incarnation>,
     removals: BTreeMap<&'a Incarnation, Removal>,
-    /// Times from the end of the TTL to the visible eviction, for each instance outside the crowd
-    /// and each node.
+    /// Delays from the end of an instance's TTL until a watch reported its eviction, one per
+    /// instance and node. Excludes the app [`CROWD`], whose evictions are slowed down on purpose.
     lateness: Vec<Duration>,
     streams: usize,
     suspicions: usize,
@@ -431,8 +434,9 @@ impl<'a> SoakReport<'a> {
 
     fn removed(&mut self, node: u64, member: &'a Member, removal: Removal) {
         let (life, ttl) = (&member.life, member.ttl);
-        // This comparison needs no tolerance: the call was sent before the leader received it, and
-        // the eviction was seen after it happened.
+        // `silence` can be compared with the TTL without a tolerance, because it errs on the long
+        // side: it begins before the leader received the heartbeat, and ends after the eviction
+        // happened.
         let silence = removal.seen.saturating_duration_since(member.last_heard());
         assert!(
             member.is_silent(),

@@ -240,7 +240,8 @@ async fn a_node_with_a_damaged_snapshot_names_it_and_does_not_start() {
     }
     let aside = newest.with_extension("aside");
     fs::rename(&newest, &aside).expect("it is moved");
-    // Without the newest snapshot, the node only knows that one must be missing, not which.
+    // The node can tell that a snapshot is missing, but not its file name. So the error names the
+    // folder.
     does_not_start(&mut cluster, &snapshots, "is missing").await;
     fs::rename(&aside, &newest).expect("it is moved back");
     starts_with_everything(&mut cluster).await;

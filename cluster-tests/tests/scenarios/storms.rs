@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::three_nodes;
 
-/// Number of slots per second.
+/// Number of time slots per second in which the fleet counts heartbeats; see [`SLOT`].
 const SECOND: usize = (1_000 / SLOT.as_millis()) as usize;
 
 /// Number of sessions in the outage, each with a heartbeat every 10 s.
@@ -106,8 +106,8 @@ async fn wait_for_heartbeats(fleet: &Fleet, more: u64) {
     .await;
 }
 
-/// Value of `--max-heartbeats-per-second`, and the number of sessions, which send twice as many
-/// heartbeats.
+/// Value of `--max-heartbeats-per-second`. The sessions below send twice as many heartbeats, which
+/// starts TTL scaling.
 const RATE: u64 = 50;
 const BUSY_SESSIONS: usize = 300;
 const BUSY_TTL: &str = "9s";
@@ -203,8 +203,8 @@ async fn ttl_scale_at(client: &Client, node: u64) -> (u64, u64) {
 async fn wait_for_evictions(cluster: &Cluster, apps: &[&str]) {
     until("all silent instances are evicted", Duration::from_secs(120), async || {
         let departures = departures(cluster);
-        let is_gone = |app: &&&str| !departures.iter().any(|d| d.life.app == **app);
-        match apps.iter().find(is_gone) {
+        let is_not_evicted = |app: &&&str| !departures.iter().any(|d| d.life.app == **app);
+        match apps.iter().find(is_not_evicted) {
             None => Ok(()),
             Some(app) => Err(format!("{app} is left")),
         }

@@ -1,5 +1,5 @@
-//! Nodes of two versions in one cluster. Run this before each release, with a build of the last
-//! one's tag or commit:
+//! Nodes of two versions in one cluster. Run this test before each release, with a build of the
+//! previous release's tag or commit:
 //!
 //! ```text
 //! git worktree add /tmp/last-release TAG && cargo build --manifest-path /tmp/last-release/Cargo.toml

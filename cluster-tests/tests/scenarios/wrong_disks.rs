@@ -108,7 +108,8 @@ async fn a_node_with_its_old_replaced_disk_does_not_vote_and_reports_why() {
 #[tokio::test]
 async fn a_running_node_cannot_be_replaced() {
     let mut cluster = three_nodes().start().await;
-    // A node whose list is right except for its own address.
+    // A second process claims to be node 2 with a replaced disk. Its `--cluster` list has the real
+    // nodes 1 and 3, but its own address for node 2.
     let mut stranger = three_nodes().set_at(2, "--replace-disk", true).prepare();
     let list = format!(
         "{},{},{}",

@@ -36,13 +36,14 @@ const APPS: [&str; 2] = ["pay", "pay/eu"];
 const IDS: [&str; 3] = [" ", "a", "b"];
 const SETS: [&str; 2] = ["S", "T"];
 
-/// A log entry before it is adapted to the state.
+/// A randomly generated log entry. [`World::step`] turns it into a command by filling in values
+/// from the current state.
 #[derive(Clone, Debug)]
 pub struct Act {
     kind: Kind,
-    /// The cluster time since the previous entry.
+    /// Milliseconds of cluster time since the previous entry.
     pass_ms: u64,
-    /// The amount by which the stamp goes back, for tests that need it.
+    /// Milliseconds by which the test of clocks moves the entry's timestamp back.
     pub back_ms: u64,
     new_term: bool,
 }
@@ -209,7 +210,8 @@ enum Item {
     },
 }
 
-/// The choice among values in the state: none, a right one, a wrong one.
+/// The way to fill in a value that must match the state, such as a session or a fencing token: omit
+/// it, take a matching value from the state, or use one that does not match.
 #[derive(Clone, Copy, Debug)]
 enum Pick {
     None,
@@ -232,7 +234,8 @@ pub struct World {
 }
 
 impl World {
-    /// Returns a cluster that begins after this revision with a backup of this one.
+    /// Returns a new cluster, restored from a backup of this one, whose log begins after
+    /// `began_after`.
     pub fn restored(&self, began_after: Revision) -> Self {
         let backup = self.catalog.for_backup();
         let session_key = SessionKey::new([7; 16]);
@@ -469,7 +472,7 @@ impl World {
         }
     }
 
-    /// One of the requests for a lock.
+    /// Picks one of the requests in a lock's queue.
     fn lock_request(&self, lock: &LockKey, pick: Pick) -> Option<&LockRequest> {
         let known = self.catalog.lock(lock)?;
         match pick {
@@ -482,7 +485,7 @@ impl World {
         }
     }
 
-    /// The owner of the request. Without a request, an owner that has none.
+    /// Returns the owner of `lock_request`, or for `None` an owner that has not requested any lock.
     fn lock_owner(&self, lock_request: Option<&LockRequest>) -> LockOwner {
         let nobody = || LockOwner {
             session: self.session(Pick::Right(0)).unwrap_or_default(),
@@ -627,13 +630,13 @@ pub fn short_lived(app: AppName) -> PutApp {
     PutApp { app, policy, condition: Condition::Any }
 }
 
-/// Up to `most` entries, beginning with an empty catalogue. A third of the sequences begin with
-/// rings and shard sets over everything, and then mostly use these; another third do the same with
-/// sessions and locks.
+/// Generates up to `most` entries for an empty catalogue. A third of the sequences first set up
+/// rings and shard sets for all apps, then mostly send commands that affect them. Another third
+/// first open sessions, then mostly send lock commands. The rest are fully random.
 pub fn acts(most: usize) -> impl Strategy<Value = Vec<Act>> {
     let any = vec(act(kind()), 0..most);
-    let stable_epochs = most.saturating_sub(beginning().len()).max(1);
-    let at_work = vec(act(prop_oneof![1 => kind(), 3 => kind_at_work()]), 0..stable_epochs);
+    let remaining = most.saturating_sub(beginning().len()).max(1);
+    let at_work = vec(act(prop_oneof![1 => kind(), 3 => kind_at_work()]), 0..remaining);
     let at_work = at_work.prop_map(|acts| beginning().into_iter().chain(acts).collect());
     let sessions = || (0..4).map(|_| alone(Kind::Open { request: None }));
     let locked =

@@ -71,7 +71,8 @@ impl Lives {
                     assert_eq!(life, instance.incarnation, "{key} was replaced without an end");
                     self.last.insert(key.clone(), now.clone());
                     if event.puts_shard() {
-                        // The event repeats if the address of the shard's instance changes.
+                        // `puts_shard` is also true for a change of address, so this incarnation
+                        // may already be in the set.
                         self.begun.insert((key.clone(), life));
                     }
                 }
@@ -105,7 +106,7 @@ impl Lives {
         assert_eq!(deleted, shards_gone, "instances and shards go together");
     }
 
-    /// Checks that the events result in the state.
+    /// Checks that the instances reconstructed from events match the catalogue.
     pub fn hold_against(&self, catalog: &Catalog) {
         let mut count = 0;
         for (name, app) in catalog.apps_after(None) {
@@ -158,7 +159,7 @@ impl Rings {
         }
     }
 
-    /// Checks that the events result in the state.
+    /// Checks that the rings reconstructed from events match the catalogue.
     pub fn hold_against(&self, catalog: &Catalog) {
         let apps = catalog.apps_after(None);
         let rings: BTreeMap<_, _> =
@@ -222,7 +223,8 @@ impl Work {
         }
     }
 
-    /// Checks that there is one holder at a time, and that a fencing token names a single one.
+    /// Records an assignment. Checks that a shard has one holder at a time, and that each new
+    /// holder gets a higher fencing token.
     fn put(&mut self, at: At, key: (ShardSetName, ShardId), task: Task) {
         let known = self.tasks.get(&key);
         assert_ne!(known, Some(&task), "duplicate event for {key:?}");
@@ -237,8 +239,8 @@ impl Work {
         self.tasks.insert(key, task);
     }
 
-    /// Checks that the events result in the state after the entry `at`, that holders are alive, and
-    /// that an epoch has a single assignment.
+    /// Checks that the assignments reconstructed from events match the catalogue after the entry
+    /// `at`, that holders are alive, and that each epoch has a single assignment.
     pub fn hold_against(&mut self, at: At, catalog: &Catalog) {
         let mut tasks = BTreeMap::new();
         for (name, set) in catalog.shard_sets() {
@@ -276,7 +278,8 @@ impl Work {
 #[derive(Default)]
 pub struct Locks {
     lock_requests: BTreeMap<(LockKey, Revision), LockRequest>,
-    /// Kept when a lock is deleted, since a lock with the same name may follow.
+    /// The highest fencing token of each lock. Kept when the lock is deleted, since a lock with the
+    /// same name may follow.
     newest: BTreeMap<LockKey, Revision>,
 }
 
@@ -327,8 +330,9 @@ impl Locks {
         );
     }
 
-    /// Checks that the events result in the state, that holders come before waiters, that there is
-    /// one holder or all share, and that nobody waits who could hold the lock.
+    /// Checks that the locks reconstructed from events match the catalogue. Also checks that
+    /// holders come before waiters, that several holders all hold in shared mode, and that no
+    /// request waits although it could hold the lock.
     pub fn hold_against(&self, catalog: &Catalog) {
         let mut lock_requests = BTreeMap::new();
         for (key, lock) in locks_of(catalog) {
@@ -351,7 +355,8 @@ impl Locks {
     }
 }
 
-/// Removes the id of the last request, which a repeated request changes without an event.
+/// Returns a copy with `last_request` cleared for comparisons, because a repeated request changes
+/// that field without an event.
 fn without_repeats(lock_request: &LockRequest) -> LockRequest {
     LockRequest { last_request: 0, ..lock_request.clone() }
 }

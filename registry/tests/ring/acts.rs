@@ -5,7 +5,8 @@ use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision};
 use roster_registry::ring::{Joined, Ring};
 
-/// Ids that sort differently by bytes, UTF-16 units and length. One is too long for inline strings.
+/// Ids whose order depends on whether they are sorted by bytes, by UTF-16 units or by length. One
+/// id is too long to be stored as an inline string.
 pub const IDS: [&str; 8] =
     ["a", "b", "ab", "é", "\u{ffee}", "\u{1f600}", "fetcher-00001@10.20.0.1:8719", "0"];
 
@@ -63,7 +64,8 @@ pub fn perform(ring: &mut Ring, act: &Act) -> bool {
     }
 }
 
-/// Applies a log entry: all operations in order, then the epoch if one of them changed something.
+/// Applies a log entry: performs its operations in order, and sets the epoch to `index` if any of
+/// them changed the ring. Returns whether the ring changed.
 pub fn apply(ring: &mut Ring, index: u64, acts: &[Act]) -> bool {
     let changes = acts.iter().filter(|act| perform(ring, act)).count();
     if changes > 0 {

@@ -29,8 +29,8 @@ fn loads(ring: &Ring, count: usize) -> BTreeMap<InstanceId, u32> {
     loads
 }
 
-/// The deviation of the loads from the shares, in standard deviations of a random distribution: the
-/// chi-squared statistic, minus its expected value, divided by its own deviation.
+/// Returns how far the workers' loads are from their weighted shares, in standard deviations: the
+/// chi-squared statistic minus its expected value, divided by its standard deviation.
 fn deviation(ring: &Ring, count: usize) -> f64 {
     let total: u64 = ring.workers().map(|(_, weight)| u64::from(weight)).sum();
     let loads = loads(ring, count);
@@ -45,7 +45,7 @@ fn deviation(ring: &Ring, count: usize) -> f64 {
     (statistic - freedom) / (2.0 * freedom).sqrt()
 }
 
-/// The keys are fixed, so this cannot fail by chance.
+/// This test is statistical, but its keys are fixed, so it is not flaky.
 #[test]
 fn loads_differ_from_the_weights_only_by_chance() {
     let cases: [(&str, Ring); 8] = [
@@ -64,7 +64,8 @@ fn loads_differ_from_the_weights_only_by_chance() {
     }
 }
 
-/// Measures the largest load over the mean for a million keys, for docs/ring.md. Slow.
+/// Measures the ratio of the largest load to the mean load for a million keys, for docs/ring.md.
+/// Slow.
 #[test]
 #[ignore = "measures; run with --ignored --nocapture"]
 fn the_largest_load_of_a_million_keys() {

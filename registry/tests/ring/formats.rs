@@ -5,7 +5,8 @@ use roster_registry::ring::Ring;
 
 use crate::acts::id;
 
-/// A ring with several weights and a vacant slot whose last holder is still on it.
+/// A ring with several weights and two vacant slots: one of a worker that left, and one of a worker
+/// that lowered its weight.
 fn ring() -> Ring {
     let mut ring = Ring::new(5, 2);
     ring.join(&id("é"), 1);
@@ -37,7 +38,8 @@ fn the_bytes_of_a_ring_in_a_snapshot() {
     insta::assert_snapshot!(json, @r#"{"ring":{"v":1,"kind":"jump-probe-1","group":"","epoch":42,"seed":5,"replicas":2,"workers":[["a",1],["b",2]],"slots":[-1,1,1,-1,0]},"vacant":[[0,"é"],[3,"b"]]}"#);
 }
 
-/// Must be equal on every node and in every version, since nodes compare hashes that include it.
+/// The fingerprint must be the same on every node and in every version, because it is part of the
+/// state hash that nodes compare.
 #[test]
 fn the_fingerprint_of_a_ring() {
     insta::assert_snapshot!(format!("{:016x}", ring().fingerprint()), @r#"809b40c07e3faec7"#);

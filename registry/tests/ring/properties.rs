@@ -22,7 +22,8 @@ fn shown(ring: &Ring) -> Shown {
     (workers, slots, holes)
 }
 
-/// The model's result for an operation, `None` if the model does not support it.
+/// Applies an operation to the model. Returns whether it changed anything, or `None` if the model
+/// does not support the operation.
 fn perform_on_model(model: &mut Model, act: &Act) -> Option<bool> {
     match act {
         Act::Join(id, weight) => Some(model.join(id, (*weight).into())),
@@ -204,7 +205,8 @@ proptest! {
         }
     }
 
-    /// Compares later operations, too, since they depend on the order of vacant slots.
+    /// Also compares the rings after further operations, whose results depend on the order of the
+    /// vacant slots.
     #[test]
     fn a_ring_from_a_snapshot_behaves_like_the_original(
         ring in any_ring(),
@@ -224,7 +226,8 @@ proptest! {
         check_derived(&read);
     }
 
-    /// Compares a ring with itself after a few operations, which often change little or nothing.
+    /// Compares a ring with a copy of it after a few operations. These often change nothing, so
+    /// both equal and unequal pairs occur.
     #[test]
     fn fingerprints_are_equal_if_rings_are(ring in any_ring(), acts in acts(6)) {
         let mut other = ring.clone();

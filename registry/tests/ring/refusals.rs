@@ -11,7 +11,7 @@ fn good() -> Value {
         "workers": [["a", 1], ["b", 2]], "slots": [0, 1, -1, 1]})
 }
 
-/// The result for a description that differs from the valid one in one field.
+/// Returns the error message for a description that is valid except for `value` in `field`.
 fn refusal(field: &str, value: Value) -> String {
     let mut description = good();
     description[field] = value;
@@ -70,7 +70,7 @@ fn unknown_fields_are_ignored() {
     assert_eq!(refusal("addresses", json!({"a": ["10.0.0.1", 80]})), "accepted");
 }
 
-/// The result for a ring in a snapshot that differs from the valid one in one field.
+/// Returns the error message for a ring in a snapshot that is valid except for `value` in `field`.
 fn state_refusal(field: &str, value: Value) -> String {
     let mut ring = Ring::new(0, 1);
     for name in ["a", "b", "c"] {

@@ -204,9 +204,9 @@ fn invalid_descriptions_in_the_vectors_are_refused() {
     }
 }
 
-/// With this key the generator of the jump hash library reaches the one state where its `+ 1`
-/// overflows: with overflow checks in that crate this test panics, and so would a node that looks
-/// up the key.
+/// This key drives the random generator of the crate `jump-consistent-hash` into the one state in
+/// which its `+ 1` overflows. `Cargo.toml` turns overflow checks off for that crate. With them on,
+/// this test would panic, and so would a node that looks up the key.
 #[test]
 fn the_key_that_overflows_the_generator_has_an_owner() {
     let key = unhex("13b98c194d74a66b");

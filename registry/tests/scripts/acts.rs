@@ -451,7 +451,7 @@ impl<'a> Words<'a> {
         Ok(Evict { term, sessions })
     }
 
-    /// With `heard`, the sessions are no longer suspect.
+    /// Parses a `suspect` line. With the word `heard`, the command clears the suspicion instead.
     fn suspect(&self) -> Result<Suspect, String> {
         let Evict { term, sessions } = self.evict()?;
         let suspect = !self.has("heard");

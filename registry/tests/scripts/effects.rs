@@ -205,8 +205,8 @@ fn format_holder(held: &ShardHolder) -> String {
     }
 }
 
-/// A ring: the holder of each slot, and the last holders of the vacant ones, the longest vacant
-/// first.
+/// Formats a ring: the holder of each slot, then the last holder of each vacant slot, oldest
+/// vacancy first.
 fn format_ring(ring: &Ring) -> String {
     let (epoch, seed, replicas) = (ring.epoch(), ring.seed(), ring.replicas());
     let mut text = format!("epoch={epoch} seed={seed} replicas={replicas} slots");
@@ -350,8 +350,8 @@ fn shown_set(name: &ShardSetName, set: &ShardSet) -> String {
     text
 }
 
-/// The state of locks: the requests in the order of the queue, each with the revision of the
-/// owner's last request.
+/// Formats all locks: the requests in queue order, each with the revision of its owner's last
+/// request.
 pub fn shown_locks(catalog: &Catalog) -> String {
     [LockKind::Lock, LockKind::Election]
         .into_iter()

@@ -15,10 +15,10 @@ pub struct Input {
     /// The worker that has each shard, or will get it. Entries with unknown workers or shards are
     /// ignored.
     pub planned: BTreeMap<ShardId, InstanceId>,
-    /// The shards that their planned worker does not hold yet: they move first.
+    /// The shards that their planned worker does not hold yet. A plan prefers to move these.
     pub soft: BTreeSet<ShardId>,
-    /// The number of workers per shard; 1 is the holder only. With more, an unassigned shard goes
-    /// to one of its standbys if one has room.
+    /// The number of workers per shard: the holder and `copies - 1` standbys. An unassigned shard
+    /// goes to one of its standbys if that worker has room.
     pub copies: u8,
     pub seed: u64,
 }
@@ -26,7 +26,7 @@ pub struct Input {
 /// The properties of a worker that matter to [`plan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// 0 counts as 1.
+    /// The worker's relative share of the shards. 0 counts as 1.
     pub weight: u16,
     /// The failure domain. An empty text is a zone, too.
     pub zone: SmolStr,
@@ -38,7 +38,8 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
         return BTreeMap::new();
     }
     let mut table = input.table();
-    // A worker outside of the plan holds the shards that others will get.
+    // The `soft` shards need a current holder other than their planned worker. This unavailable
+    // worker holds them, and gets no shards from the plan.
     let draining: InstanceId = "draining".parse().expect("a worker id");
     table.put_worker(&draining, Worker { weight: 1, zone: "".into(), available: false });
     for shard in &input.shards {

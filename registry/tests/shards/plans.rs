@@ -99,7 +99,8 @@ fn all_targets(input: &Input) -> Vec<Target> {
     targets
 }
 
-/// The maximum number of shards that can stay, judged by the loads alone.
+/// Returns the most shards that any balanced plan can leave on their current workers, computed from
+/// the workers' loads and shares alone.
 fn kept_at_most(input: &Input) -> u64 {
     let all = weights(input);
     let (mut kept, mut quotas, mut saving) = (0, 0, 0);
@@ -215,7 +216,7 @@ fn an_unassigned_shard_goes_to_its_standby_if_that_has_room() {
     let unassigned = input.planned.iter().filter(|(_, worker)| **worker == lost);
     let preferred = unassigned
         .filter(|(shard, _)| standbys(&input, shard, None).first() == plan(&input).get(*shard));
-    // The first 10 unassigned shards certainly find room: 40 shards are 13 or 14 for each of 3
-    // workers.
+    // The lost worker had 10 shards. Each of the 3 remaining workers has room for only 3 or 4 of
+    // them (13 or 14 shards in all), so some shards may not fit on their standby.
     assert!(preferred.count() >= 4);
 }

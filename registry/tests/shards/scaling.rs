@@ -16,7 +16,7 @@ fn some_policy() -> impl Strategy<Value = ScalingPolicy> {
     })
 }
 
-/// Delays, and the number of shards after each.
+/// Generates changes of the load: a delay in milliseconds, and the number of shards after it.
 fn changes() -> impl Strategy<Value = Vec<(u64, u64)>> {
     vec((0..60_000_u64, 0..2_000_u64), 1..60)
 }
@@ -83,8 +83,8 @@ proptest! {
     ) {
         let mut state = next(&policy, None, base, 0);
         let desired = state.desired;
-        // The lowest number of shards that still needs all workers, with the headroom. All numbers
-        // from this to `base` must have no effect.
+        // The lowest shard count that, with 10 % headroom added, still reaches `base`. No count
+        // between `fewest` and `base` may change the desired number of workers.
         let fewest = (base * 10).div_ceil(11);
         let mut now_ms = 0;
         for (later_ms, part) in loads {

@@ -1,4 +1,4 @@
-//! Scenarios in which handovers, lost workers and deletions meet.
+//! Scenarios that combine handovers, lost workers and deletions.
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{RebalanceReason, Shard, ShardTable, Worker};

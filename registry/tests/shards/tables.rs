@@ -10,8 +10,8 @@ use roster_registry::shards::{Changed, Shard, ShardTable, Worker};
 use crate::acts::{Op, decision, shard, some_shard, some_worker, up, worker};
 use crate::reference::{Reference, records};
 
-/// An operation. If it is a release and the flag is true, it is later adapted to the shard's holder
-/// and fencing token.
+/// Generates an operation and a flag. If the flag is true, [`fitted`] makes a release valid by
+/// giving it the shard's current holder and fencing token.
 fn op() -> impl Strategy<Value = (Op, bool)> {
     let release =
         (some_worker(), some_shard(), 0..40_u64).prop_map(|(worker, shard, fencing_token)| {
@@ -245,7 +245,7 @@ proptest! {
         prop_assert!(build(&order) == build(&sorted));
     }
 
-    /// `rebalance_due` is reliable: without it, a rebalance changes nothing.
+    /// `rebalance_due` misses nothing: if it returns `None`, a rebalance changes nothing.
     #[test]
     fn a_needed_rebalance_is_always_reported(entries in entries()) {
         let (mut table, mut reference) = (ShardTable::new(0, 1), Reference::new(0, 1));

@@ -21,9 +21,10 @@ enum Act {
     /// The cluster removes a worker that has stopped.
     Declare(InstanceId),
     Decide(Op),
-    /// A worker learns the state as of some entries ago, but never an older state than it knows.
+    /// A worker sees the state as it was this many entries ago, unless it already knows a newer
+    /// one.
     Learn(InstanceId, usize),
-    /// A message arrives, and perhaps once more later.
+    /// The message with this index arrives. If the flag is true, it arrives again later.
     Deliver(usize, bool),
 }
 
@@ -44,7 +45,7 @@ fn act() -> impl Strategy<Value = Act> {
 /// The state of a worker process.
 #[derive(Debug)]
 struct Process {
-    /// The newest version of the shard set that it knows.
+    /// The index in `World::versions` of the newest state that the worker knows.
     seen: usize,
     acting: BTreeMap<ShardId, Revision>,
     /// The shards that the worker released, with their fencing tokens. It never works on a shard

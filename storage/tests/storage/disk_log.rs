@@ -1,4 +1,5 @@
-//! Tests of the log after crashes and damage: acknowledged data exists, or the node does not start.
+//! Tests of the log after crashes and damage: either all acknowledged data is still there, or the
+//! node refuses to start.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -15,8 +16,8 @@ use tempfile::TempDir;
 /// Small chunks, so that tests have several.
 const SMALL: LogOptions = LogOptions { chunk_bytes: 4096, cache_bytes: 1024 };
 
-/// The maximum number of checks whether another thread has truncated a file. They take some
-/// seconds.
+/// The maximum number of times that a test polls for another thread to truncate a file. Polling
+/// this often takes a few seconds.
 const LOOKS_MAX: u32 = 10_000_000;
 
 fn id(index: u64) -> LogId {
@@ -268,7 +269,7 @@ async fn an_empty_last_chunk_is_set_aside_and_the_one_before_may_be_torn() {
     assert_eq!(last_index(&mut log).await, Some(10));
 }
 
-/// Formats digits as a chunk name, with the separators of an example.
+/// Returns the chunk file name `example` with its digits replaced by `digits`.
 fn regroup(digits: &str, example: &str) -> String {
     let mut digits = digits.chars().rev();
     let name = example.chars().rev().map(|c| match c {

@@ -402,7 +402,7 @@ async fn a_crash_before_the_old_snapshot_is_renamed_leaves_the_new_one() {
     assert_eq!(files(folder.path()), ["snapshot-00000000000000000006.roster", SPARE]);
 }
 
-/// The file of the previous snapshot.
+/// The file of the previous snapshot, which is kept so that the next snapshot can overwrite it.
 const SPARE: &str = "snapshot.spare";
 
 fn inode(path: &Path) -> u64 {
@@ -497,7 +497,8 @@ async fn a_received_snapshot_is_installed_published_and_survives_a_restart() {
     let received = send(&sent, there.path()).finish(sent.bytes, sent.checksum).expect("all came");
     assert!(received.path.extension().is_some_and(|e| e == "tmp"), "not before it is installed");
     receiver.install_snapshot(&sent.meta, received).await.expect("it is installed");
-    // The state may still be loading, but the next entry is applied to it.
+    // The receiver may still be loading the snapshot. The next entry must nevertheless be applied
+    // on top of it.
     for machine in [&mut sender, &mut receiver] {
         apply(machine, vec![register(51)]).await;
     }

@@ -45,7 +45,7 @@ fn revisions_that_were_never_appended_are_a_gap_with_a_reason() {
     append(&history, 70, 90);
     history.note_gap(Revision(95), GapReason::SnapshotInstalled);
     append(&history, 95, 100);
-    // The history already has the revisions up to 100.
+    // This append overlaps the revisions up to 100, which the history already has.
     append(&history, 80, 105);
     history.sync(0).expect("it works");
     let expected = [gap(50, 70, GapReason::Overflow), gap(90, 95, GapReason::SnapshotInstalled)];
@@ -155,7 +155,8 @@ fn a_wall_time_finds_the_last_revision_before_it() {
     assert_eq!(history.last_revision_before(0), None);
 }
 
-/// Leaders' clocks may be minutes apart: the changes since a time include all that came later.
+/// The clocks of successive leaders may be minutes apart, so wall times can go back. A search for
+/// the changes since a time must still include every change with a later time.
 #[test]
 fn no_change_since_a_wall_time_is_left_out() {
     let home = tempfile::tempdir().expect("a folder");
@@ -177,7 +178,7 @@ fn no_change_since_a_wall_time_is_left_out() {
     assert_eq!(history.since(first.stamp.wall_ms - 1).after(), Revision(0));
 }
 
-/// A block with lock events only, which belong to no app.
+/// Lock events belong to no app, so a block with only such events must be found by its locks.
 #[test]
 fn a_block_with_lock_events_only_is_found_by_its_locks() {
     let home = tempfile::tempdir().expect("a folder");
@@ -200,7 +201,8 @@ fn a_block_with_lock_events_only_is_found_by_its_locks() {
     assert_eq!(history.last_revision_before(newest.stamp.wall_ms + 1), Some(newest.revision));
 }
 
-/// A row is one value in sled, however many locks its block is about, and several share a page.
+/// A block's index row is a single sled value and must stay small, however many locks the block
+/// mentions. sled would write a page with large values to a file in `blobs`, which is never synced.
 #[test]
 fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
     let home = tempfile::tempdir().expect("a folder");
@@ -227,14 +229,15 @@ fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }
 
-/// A page of sled holds up to 17 values. sled writes pages that are too large to separate files,
-/// which nothing syncs.
+/// A sled page holds up to 17 values. sled writes an oversized page to a separate file in `blobs`,
+/// which is never synced, so even a page of the largest values must stay below that size.
 #[test]
 fn pages_with_the_largest_values_stay_in_the_synced_file() {
     let home = tempfile::tempdir().expect("a folder");
     let folder = home.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
-    // Blocks that are nearly too large for sled and do not grow.
+    // Writes blocks just below the size at which they would go to a file instead of sled. The gap
+    // after each block keeps it from growing further.
     for from in (0..8_000).step_by(200) {
         let mut upto = from + 1;
         while history.pending_bytes() < 30 * 1024 && upto < from + 190 {
@@ -271,7 +274,8 @@ fn a_folder_in_use_is_not_mistaken_for_a_damaged_one() {
     assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(0, 10)]);
 }
 
-/// A block may be rewritten or removed after its row was looked up and before its bytes are read.
+/// A block may be rewritten or removed after a reader has looked up its index row, but before the
+/// reader has read its bytes.
 #[test]
 fn readers_get_correct_changes_during_writing_and_trimming() {
     let home = tempfile::tempdir().expect("a folder");
@@ -320,9 +324,10 @@ fn readers_get_correct_changes_during_writing_and_trimming() {
 enum Act {
     /// Appends this many revisions.
     Append(u64),
-    /// Appends after a gap of this many revisions.
+    /// Skips the first number of revisions, which leaves a gap, then appends the second number.
     AppendLater(u64, u64),
-    /// Appends from this many revisions back, some of which the history has already.
+    /// Goes back by the first number of revisions, then appends the second number, so that the
+    /// history gets some revisions twice.
     AppendAgain(u64, u64),
     Sync,
     /// Restarts without a sync: unsynced changes are lost.
@@ -412,7 +417,8 @@ proptest! {
                     history.note_gap(Revision(end + over), GapReason::SnapshotInstalled);
                 }
             }
-            // Missing revisions at the end become a gap only when something follows.
+            // After a `Jump`, the history ends beyond the last appended revision. An empty range
+            // records that end, so that the next append starts there.
             let end = history.appended().map_or(0, |end| end.0);
             if let Some((_, last)) = expected.appended.last() && *last < end {
                 expected.appended.push((end, end));
@@ -424,7 +430,7 @@ proptest! {
             if bytes_max == u64::MAX {
                 prop_assert_eq!(visible, synced);
             } else {
-                // Trimming removes whole blocks, the oldest first. All revisions after this one
+                // Trimming removes whole blocks, oldest first. All synced revisions after `floor`
                 // must remain.
                 let floor = visible.first().map_or(u64::MAX, |(from, _)| *from);
                 let kept = synced.iter().filter(|(_, upto)| *upto > floor);

@@ -51,11 +51,11 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The covered ranges: the revision before the first of each, and its last.
+/// Covered ranges of revisions. A range `(from, upto)` excludes `from` and includes `upto`.
 type Ranges = Vec<(u64, u64)>;
 
-/// Opens a folder that was modified, appends more changes, and opens it again: losses must still be
-/// known then. Returns the covered ranges after the first and after the second opening.
+/// Opens a damaged folder, appends more changes, and reopens it to check that lost revisions are
+/// still reported as gaps. Returns the covered ranges after the first and after the second opening.
 fn look_at(folder: &Path, newest: u64) -> (Ranges, Ranges) {
     let history = open(folder, UNLIMITED, SMALL);
     read_all(&history, newest);
@@ -68,7 +68,7 @@ fn look_at(folder: &Path, newest: u64) -> (Ranges, Ranges) {
     let ranges = assert_right(&history, newest, 50);
     let end = history.appended().map_or(newest, |end| end.0);
     append(&history, end.max(newest), newest + 100);
-    // An error disables the history; check the content that was written.
+    // The damage may make this sync fail. Whatever it has written is checked below.
     let _ = history.sync(0);
     drop(history);
     let history = open(folder, UNLIMITED, SMALL);
@@ -167,7 +167,7 @@ fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
     assert_eq!(kept, [SET_ASIDE_MAX + 1, SET_ASIDE_MAX + 2]);
 }
 
-/// The folder is kept for the version that wrote it.
+/// The folder is set aside unchanged, so that the Roster version that wrote it can still read it.
 #[test]
 fn a_history_with_another_format_is_set_aside_unchanged() {
     let (home, folder) = home();
@@ -185,8 +185,8 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
     assert_eq!(covered(&history), []);
 }
 
-/// A crash between writing blocks and their rows leaves files that no row refers to, and so does
-/// damage.
+/// A crash after writing blocks but before writing their index rows leaves files that no row refers
+/// to. Damage to the rows has the same effect.
 #[test]
 fn unreferenced_files_are_deleted_by_the_next_sync() {
     let (_home, folder) = home();
@@ -241,8 +241,8 @@ fn a_missing_file_is_never_a_silent_loss() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
-    /// After damage, sled may lose later synced changes at the next start, which results in a gap,
-    /// too.
+    /// After damage, sled may also lose changes that were synced later, when it is next opened.
+    /// That loss must show as a gap, too.
     #[test]
     fn flipped_bytes_never_cause_a_wrong_answer_or_a_silent_loss(
         places in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..4)
@@ -323,7 +323,8 @@ fn mixed(synced: &[u8], later: &[u8], left: &[Left], cut: bool) -> Vec<u8> {
 
 #[derive(Clone, Debug)]
 struct PowerCut {
-    /// True: while blocks were written to files. False: while sled was writing.
+    /// True if the power fails while large blocks are written to their files, false if it fails
+    /// afterwards, while sled writes.
     in_blocks: bool,
     left: Vec<Left>,
     /// True if the files still have the length that they had at the last sync.
@@ -367,20 +368,22 @@ fn power_cut(cut: PowerCut, strict: bool) {
     let promised = covered(&history);
     append(&history, before * step, (before + 1) * step);
     history.sync(0).expect("it works");
-    // Blocks that were being trimmed may be missing once sled was writing.
+    // If the power fails while sled writes, the interrupted sync may already have trimmed old
+    // blocks. So only the revisions after `floor` must survive.
     let floor = covered(&history).first().map_or(0, |(from, _)| *from);
     let floor = if in_blocks { 0 } else { floor };
     let later = files(&folder);
     let (_other_home, other) = home();
     copy(&folder, &other);
-    // Large blocks are synced before their rows are written, and deleted after these are gone.
+    // Puts back the block files that the interrupted sync deleted: the history deletes a file only
+    // after the removal of its index rows is synced.
     for (name, bytes) in synced.iter().filter(|(name, _)| !later.contains_key(*name)) {
         fs::write(other.join(name), bytes).expect("written");
     }
     let torn = |name: &str| (name == "db") != in_blocks;
     for (n, (name, bytes)) in later.iter().filter(|(name, _)| in_blocks || torn(name)).enumerate() {
         let synced = synced.get(name);
-        // Each file is affected separately.
+        // Rotates the list of page states, so that each file is damaged differently.
         let left = [&left[n % left.len()..], &left[..n % left.len()]].concat();
         let bytes = match synced {
             Some(synced) if !torn(name) => synced.clone(),
@@ -419,7 +422,8 @@ fn power_cut(cut: PowerCut, strict: bool) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 20, ..ProptestConfig::default() })]
 
-    /// sled cannot open every mix of pages. Then the folder is set aside, which is reported.
+    /// sled cannot open every mix of old and new pages. In that case the history must set the
+    /// folder aside and report it.
     #[test]
     fn synced_changes_survive_a_power_failure_or_their_loss_is_reported(
         cut in any_power_cut()

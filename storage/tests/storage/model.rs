@@ -184,8 +184,8 @@ pub fn open(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> History {
     }
 }
 
-/// Reads everything forwards, in pieces, and compares. Returns the ranges that could be read, each
-/// with the revision before its first and its last, and the gaps.
+/// Reads the whole history forwards, `count` changes at a time, and compares it with the model.
+/// Returns the readable ranges and the gaps. A range `(from, upto)` excludes `from`.
 pub fn read_forwards(
     history: &History,
     newest: u64,
@@ -265,8 +265,8 @@ pub fn covered(history: &History) -> Vec<(u64, u64)> {
     history.covered_ranges().iter().map(|(first, last)| (first.0 - 1, last.0)).collect()
 }
 
-/// Reads everything in both directions, for all apps and locks and for some. All changes must be
-/// right, and the ranges that could be read must be the covered ones. Returns them.
+/// Reads the whole history in both directions, with several filters. Checks that all changes match
+/// the model, and that exactly the covered ranges are readable. Returns those ranges.
 pub fn assert_right(history: &History, newest: u64, count: usize) -> Vec<(u64, u64)> {
     let all = interest(None);
     let (ranges, gaps) = read_forwards(history, newest, &all, count);

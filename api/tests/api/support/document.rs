@@ -54,7 +54,7 @@ impl Document {
     fn operation(&self, method: &str, path: &str) -> Option<Operation<'_>> {
         let method = if method == "HEAD" { "get".to_owned() } else { method.to_lowercase() };
         let of_path = |o: &Operation<'_>| o.method == method && fits(o.path, path);
-        // If several paths match, the one with the fewest parameters counts.
+        // If several path templates match, the one with the fewest parameters wins.
         self.operations().filter(of_path).min_by_key(|o| o.path.matches('{').count())
     }
 
@@ -67,7 +67,7 @@ impl Document {
         body: &[u8],
     ) {
         let path = path.split('?').next().unwrap_or_default();
-        // Sentinel's transports may send another path before `/registry/machine`.
+        // Sentinel's clients may put a path prefix before `/registry/machine`.
         let heartbeat = "/registry/machine";
         let has_context = path.ends_with(heartbeat) && !path.starts_with("/v1/");
         let path = if has_context { heartbeat } else { path };

@@ -40,8 +40,8 @@ tokio::task_local! {
     static IN_BACKGROUND: ();
 }
 
-/// Fails if called within a background job. Such a job must not wait for the leader, since other
-/// jobs would wait for seconds.
+/// Panics if called within a background job. A background job must not wait for the leader, because
+/// it could block the other jobs for seconds.
 fn assert_not_in_background() {
     assert!(IN_BACKGROUND.try_with(|()| ()).is_err(), "a background job waits for the leader");
 }
@@ -57,16 +57,16 @@ pub struct SingleNode {
     /// All received heartbeats.
     pub heartbeats: Mutex<Vec<Heartbeat>>,
     pub fail: Mutex<Option<Unavailable>>,
-    /// Number of commands after which `fail` applies.
+    /// Number of written commands after which further commands fail with the error in `fail`.
     pub fail_after: AtomicU64,
-    /// Delays the next command: it goes to `delayed`, and the answer is that its outcome is
-    /// unknown.
+    /// If set, the next command is stored in `delayed` instead of being applied, and its caller is
+    /// told that the outcome is unknown.
     pub delay_next: AtomicBool,
     pub delayed: Mutex<Option<Command>>,
     /// Number of commands that failed.
     pub failed: AtomicU64,
     pub not_ready: AtomicBool,
-    /// Applies another entry right after each read, as a busy node may.
+    /// If set, another entry is applied right after each read, as may happen on a busy node.
     pub busy_writer: AtomicBool,
     /// Revision of the last version that was read.
     pub read_at: Mutex<Option<Revision>>,
@@ -77,7 +77,8 @@ pub struct SingleNode {
     pub bodies: Mutex<Vec<HeartbeatBatchBody>>,
     /// Number of entries by which the leader is ahead of this node in its answers to heartbeats.
     pub ahead: AtomicU64,
-    /// Background jobs, with their behaviour when the pool is busy.
+    /// One entry per requested background job, saying whether it waits or is refused if the pool is
+    /// busy.
     pub background_calls: Mutex<Vec<IfBusy>>,
     /// Error returned for new background jobs, to simulate a busy pool.
     pub busy: Mutex<Option<Unavailable>>,
@@ -116,7 +117,7 @@ impl SharedCache {
     }
 }
 
-/// A subscription that reads the cache from a position on.
+/// A subscription that reads the changes after `position` from the cache.
 struct CacheReader {
     cache: Arc<SharedCache>,
     interest: EventFilter,
@@ -180,8 +181,8 @@ impl SingleNode {
         let known = catalog.session(session).ok_or(HeartbeatError::UnknownSession(session))?;
         let heard = LastHeartbeat { wall_ms: STARTED_MS + 500, ago_ms: 0, mark, is_observed };
         self.heard.lock().insert(session, heard);
-        // The sender stands for all instances of the ring here, so the epoch that it acked is
-        // stable.
+        // A real leader reports an epoch as stable once all members of the ring have acknowledged
+        // it. This fake takes the sender's acknowledgement alone as enough.
         let ttl_ms = known.ttl_ms();
         Ok(Renewed { session, ttl_ms, stable_epochs: acked_epochs, is_shared: false })
     }
@@ -634,7 +635,7 @@ impl Server {
         self.open(request.body(Body::empty()).expect("a request")).await
     }
 
-    /// Sends a request and returns the beginning of its answer.
+    /// Sends a request and returns as soon as the response headers arrive. The body is a stream.
     pub async fn open(&self, request: Request<Body>) -> Stream {
         let response = self.service.clone().oneshot(request).await.expect("infallible");
         let (parts, body) = response.into_parts();

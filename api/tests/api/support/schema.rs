@@ -137,7 +137,7 @@ fn is_of_type(wanted: &Value, value: &Value) -> bool {
     wanted.as_array().map_or_else(|| of(wanted), |types| types.iter().any(of))
 }
 
-/// Returns true if `one` is at most `other`, or if either is no number.
+/// Returns true if `one` is at most `other`, or if either is not a number.
 fn at_most(one: &Value, other: &Value) -> bool {
     let whole =
         |value: &Value| value.as_i64().map(i128::from).or_else(|| value.as_u64().map(i128::from));
@@ -147,7 +147,7 @@ fn at_most(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// Returns true if the text matches the pattern, or if the value is no text.
+/// Returns true if the value is a string that matches the pattern, or is not a string at all.
 fn matches(pattern: &Value, value: &Value) -> bool {
     thread_local! {
         static KNOWN: RefCell<HashMap<String, Regex>> = RefCell::default();

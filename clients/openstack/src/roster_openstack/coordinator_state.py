@@ -28,7 +28,7 @@ class Membership:
     payload: bytes
     """The serialized capabilities."""
     creates_group: bool = False
-    """Whether the group is created if it does not exist."""
+    """True if rejoining creates the group in case it no longer exists."""
 
 
 class CoordinatorState:
@@ -45,8 +45,8 @@ class CoordinatorState:
         self._member = member
         self._open_session = open_session
         self._is_stopped = False
-        # Guards all fields below. Code that also needs the lock of the watchers must take that lock
-        # first.
+        # Guards all fields below. Code that also needs the driver's `_watch_lock` must take that
+        # lock first.
         self._lock = threading.RLock()
         self._session = open_session()
         self._memberships: Dict[bytes, Membership] = {}
@@ -60,7 +60,7 @@ class CoordinatorState:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the coordinator is stopping or has stopped."""
+        """True if the coordinator is stopping or has stopped."""
         return self._is_stopped
 
     def stop(self) -> None:
@@ -127,7 +127,8 @@ class CoordinatorState:
             return current
 
     def _replaced_lost_session(self) -> bool:
-        """Returns whether the session had been lost. Opens another one in that case."""
+        """Renews the session to find out whether it was lost. If it was, replaces it and returns
+        true."""
         session = self.session()
         try:
             session.renew()
@@ -150,7 +151,8 @@ class CoordinatorState:
 
     def join(self, group: bytes, payload: bytes) -> None:
         """Joins a group."""
-        # Hold the lock, so that a new session after a loss also joins this group.
+        # Hold the lock until the membership is recorded. Otherwise another thread could replace a
+        # lost session in between, and would not rejoin this group.
         with self._lock:
             session = self.session()
             try:
@@ -163,8 +165,8 @@ class CoordinatorState:
             self._not_rejoined.discard(group)
 
     def create_when_rejoining(self, group: bytes) -> None:
-        """From now on, if a joined group no longer exists when this coordinator joins it again, the
-        group is created again."""
+        """Marks a joined group to be recreated if it no longer exists when this coordinator rejoins
+        it after losing its session."""
         with self._lock:
             if group in self._memberships:
                 self._memberships[group] = replace(self._memberships[group], creates_group=True)
@@ -197,9 +199,9 @@ class CoordinatorState:
                     raise
 
     def is_still_member(self, group: bytes) -> bool:
-        """Checks a joined group that does not list this coordinator. If the session was lost, joins
-        the group again and returns true. Otherwise another process has removed this member: forgets
-        the group and returns false."""
+        """Finds out why this coordinator is missing from a group that it has joined. If the session
+        was lost, joins the group again and returns true. Otherwise another process has removed this
+        member: forgets the group and returns false."""
         with self._lock:
             if group in self._memberships:
                 session = self.heartbeat()
@@ -209,8 +211,8 @@ class CoordinatorState:
             return False
 
     def _join_after_loss(self, group: bytes, payload: bytes, lost: Session) -> None:
-        """Joins a group with a new session. If this coordinator was a member before, it joins with
-        the new capabilities."""
+        """Replaces the lost session and joins a group with the new one. If this coordinator was a
+        member before, ``payload`` replaces its earlier capabilities."""
         if group in self._memberships:
             self._remember(group, payload)
         session = self.replace_session(lost)
@@ -230,8 +232,8 @@ class CoordinatorState:
                 if known or not self._is_registered(group, session):
                     raise
                 if not outcome_unknown:
-                    # An earlier call with an unknown outcome has joined the group, perhaps with
-                    # other capabilities.
+                    # The member belongs to this session, but this call did not create it. So an
+                    # earlier call of unknown outcome did, perhaps with other capabilities.
                     self._groups.update(group, self._member, payload, self._incarnations[group])
                 return
             except RosterError as error:
@@ -241,7 +243,8 @@ class CoordinatorState:
                 outcome_unknown = True
 
     def _is_registered(self, group: bytes, session: Session) -> bool:
-        """Returns whether the member in the group belongs to this session."""
+        """Returns whether the group has this coordinator's member id, registered under ``session``.
+        If so, records the member's incarnation."""
         try:
             found = self._groups.get_member(group, self._member)
         except (coordination.GroupNotCreated, coordination.MemberNotJoined):
@@ -308,8 +311,8 @@ class CoordinatorState:
             self._uncertain_locks.append((lock, session, owner))
 
     def _release_uncertain_locks(self) -> None:
-        """Releases locks whose acquisition had an unknown outcome. Handles failures like
-        :meth:`_rejoin`."""
+        """Releases the locks that were passed to :meth:`release_later`. Keeps those that fail for
+        the next heartbeat, and raises the first error at the end."""
         if not self._uncertain_locks:
             return
         until = time.monotonic() + CALL_SECONDS

@@ -21,13 +21,13 @@ class Candidacy:
     fencing_token: Optional[int]
     """The fencing token of the leadership; ``None`` while the coordinator waits."""
     notified: bool = False
-    """Whether the callbacks have been notified of the leadership."""
+    """True if the callbacks have been notified of the leadership."""
 
 
 class Elections:
-    """The elections in which this coordinator is a candidate. It waits in the queue of each
-    election and becomes the leader when its turn comes. The next run of the watchers notices
-    that."""
+    """The elections in which this coordinator is a candidate. The coordinator waits in the queue of
+    each election and becomes the leader when its turn comes. It learns of its leadership in the
+    next ``run_watchers`` call."""
 
     def __init__(self, client: Client, ids: Ids, member: bytes) -> None:
         self._client = client
@@ -108,8 +108,8 @@ class Elections:
             timeout=timeout,
         )
         campaigned = models.parse(self._client.send(call), models.parse_campaigned)
-        # Later changes of this election must be reported, even if other groups have been watched
-        # for longer.
+        # Make sure that the next poll reports every change of this election after the campaign. All
+        # watched groups and elections share one poll position.
         watched.include_changes_after(campaigned.revision)
         candidacy = Candidacy(session, campaigned.fencing_token)
         self._candidacies[group] = candidacy

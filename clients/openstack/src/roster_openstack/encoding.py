@@ -1,4 +1,4 @@
-"""Encodes ids of arbitrary bytes as Roster's ids, which are strings.
+"""Encodes tooz's ids, which are arbitrary bytes, as Roster's ids, which are strings.
 
 Printable UTF-8 is used as it is, so that people recognize it. Other ids, and those that could be
 mistaken for an encoded one, become ``b64:`` and base64url without padding.
@@ -72,7 +72,8 @@ def encode(id: bytes) -> str:
 
 
 def decode(text: str) -> bytes:
-    """Decodes an id. A string that :func:`encode` never returns is decoded as its own UTF-8."""
+    """Decodes an id. A string that :func:`encode` cannot have produced is returned as its UTF-8
+    bytes."""
     if text.startswith(_ENCODED):
         digits = text[len(_ENCODED) :]
         try:

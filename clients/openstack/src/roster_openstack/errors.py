@@ -16,7 +16,7 @@ from .encoding import printable
 
 @contextlib.contextmanager
 def translated() -> Iterator[None]:
-    """Converts errors of the client that are raised inside."""
+    """Converts a :class:`RosterError` raised in the ``with`` block to the matching tooz error."""
     try:
         yield
     except RosterError as error:
@@ -25,8 +25,9 @@ def translated() -> Iterator[None]:
 
 @contextlib.contextmanager
 def callback_named(group: bytes, callback: Any) -> Iterator[None]:
-    """Makes tooz's :class:`WatchCallbackNotFound` work for groups that are not UTF-8. Its
-    constructor fails for them with a :class:`UnicodeDecodeError`."""
+    """Makes tooz's :class:`WatchCallbackNotFound` work for group ids that are not UTF-8. Its
+    constructor fails on such ids with a :class:`UnicodeDecodeError`, which this context manager
+    replaces with the intended error."""
     try:
         yield
     except UnicodeDecodeError as error:

@@ -30,7 +30,8 @@ _JSON = {"Content-Type": "application/json"}
 # The maximum page size of lists.
 _PAGE = 10_000
 
-# Number of attempts to read a list whose revision is compacted meanwhile.
+# Maximum number of attempts to read a paged list. An attempt fails if the revision of its first
+# page is no longer available for a later page.
 _LIST_ATTEMPTS = 3
 
 
@@ -43,7 +44,7 @@ class GroupMembers(NamedTuple):
 
 
 def pack(capabilities: Optional[coordination.Capabilities]) -> bytes:
-    """Serializes capabilities. ``None`` becomes an empty string."""
+    """Serializes capabilities. ``None`` becomes empty bytes."""
     return b"" if capabilities is None else utils.dumps(capabilities)
 
 
@@ -54,9 +55,9 @@ def unpack(payload: bytes) -> Optional[coordination.Capabilities]:
 
 
 class Groups:
-    """Calls for groups and members. They raise tooz's errors for missing and existing groups and
-    members, and the client's errors otherwise. ``node_timeout`` is the time that one node gets for
-    a call, in seconds."""
+    """Calls for groups and members. They raise tooz's errors if a group or member is missing or
+    already exists, and the client's errors otherwise. ``node_timeout`` is the timeout in seconds of
+    :meth:`join`: one node's share of a call, so that the caller has time to retry."""
 
     def __init__(self, client: Client, ids: Ids, node_timeout: float) -> None:
         self._client = client
@@ -197,8 +198,9 @@ def _all_pages(client: Client, target: str, name: str, timeout: Optional[float])
         try:
             return list(_pages(client, target, name, timeout))
         except Compacted:
-            # All pages must have the revision of the first one, which only the node that served it
-            # keeps. That node has failed, so read the list again.
+            # All pages come from the state at the first page's revision, and only the node that
+            # served that page keeps this state. It is no longer available, for example after a
+            # failover, so start the list over.
             continue
     return list(_pages(client, target, name, timeout))
 

@@ -1,8 +1,9 @@
 """Waiting for a lock, with checks of the session meanwhile.
 
-A node does not answer a lock request before the wait is over. So the client cannot distinguish a
-held lock from a node that hangs or from a cluster without a quorum. Therefore the request runs in a
-thread of its own, and the waiting thread regularly reads the session from any node that answers.
+A node does not answer a lock request until the lock is acquired or the wait is over. So the client
+cannot distinguish a lock that someone else holds from a node that hangs or from a cluster without a
+quorum. Therefore the request runs in a thread of its own, and the waiting thread regularly reads
+the session from any node that answers.
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ from .session import Session
 # requests, each sent before the previous one ends, so that the place in the queue is kept.
 REQUEST_SECONDS_MAX = 600.0
 
-# Time between the start of a request and the end of the previous one.
+# During a long wait, the next request is sent this long before the previous one ends.
 OVERLAP_SECONDS = 60.0
 
-# Longest interval between checks of the session. It is shorter if the heartbeat interval is.
+# Interval between checks of the session, unless the heartbeat interval is shorter.
 _CHECK_INTERVAL_SECONDS_MAX = 1.0
 
-# Limit for one check, long enough for the election of a leader. Together with the interval, a wait
-# ends within five seconds after the cluster has become unavailable.
+# Timeout of one check of the session, long enough to outlast a Raft election. This timeout plus the
+# check interval is under five seconds, so a wait fails that soon after the cluster has become
+# unavailable.
 _CHECK_SECONDS_MAX = 3.8
 
 # Minimum time for each node to answer a check.
@@ -87,8 +89,8 @@ class LockOwner:
         )
 
     def status(self) -> QueueStatus:
-        """Reads the status from the session. Raises :class:`NotFound` (``unknown-session``) if the
-        session has ended."""
+        """Reads the session from the cluster and returns this owner's status in the lock's queue.
+        Raises :class:`NotFound` (``unknown-session``) if the session has ended."""
         session = self._client.session(
             self.session.id, timeout=_CHECK_SECONDS_MAX, node_timeout_min=_NODE_SECONDS_MIN
         )
@@ -138,12 +140,12 @@ class WaitingRequest:
         return self._started_at + self._wait
 
     def result(self) -> Optional[AcquiredLock]:
-        """Returns the acquired lock of a completed request; ``None`` if the outcome is unknown or a
-        retry may succeed. Raises other errors."""
+        """Returns the acquired lock of a completed request; ``None`` if it failed with an error
+        that is worth retrying. Raises other errors."""
         error = self._error
         if error is None:
             return self._acquired
-        # 429 means that the queue is full. That can last for long, so it is reported instead of
+        # 429 means that the queue is full. That can last a long time, so it is reported instead of
         # retried.
         if isinstance(error, RosterError) and error.retryable and error.status != 429:
             return None
@@ -155,27 +157,29 @@ class WaitingRequest:
         return self._error
 
     def cancel(self) -> None:
-        """Ends the request and its thread. If the owner has sent another request since, it keeps
-        its place in the queue, or the lock."""
+        """Ends the request and its thread. The owner keeps its place in the queue, or the lock, if
+        it has sent a newer request."""
         self._cancellation.cancel()
 
 
 class LockWait:
-    """The wait of an owner for its lock, until a monotonic time; ``None`` for no limit."""
+    """One owner's wait for a lock. ``until`` is the deadline in monotonic time, or ``None`` for no
+    limit."""
 
     def __init__(self, owner: LockOwner, until: Optional[float]) -> None:
         self._owner = owner
         self._until = until
         self._check_interval = min(owner.session.heartbeat_interval, _CHECK_INTERVAL_SECONDS_MAX)
         self._failing_since: Optional[float] = None
-        # All requests so far. Earlier ones continue, since the newest one replaces them only after
-        # it has reached a node.
+        # All requests so far. Earlier ones stay open: cancelling one before the newest has reached
+        # a node would give up the owner's place in the queue.
         self._requests: List[WaitingRequest] = []
 
     def run(self) -> Optional[AcquiredLock]:
         """Waits for the lock. Returns ``None`` if it was not free in time.
 
-        Raises errors of the client. The lock may be held then, and has to be released."""
+        Raises the client's errors. The owner may hold the lock even then, so the caller must
+        release it."""
         try:
             self._send_request()
             while not self._is_over(_GRACE_SECONDS):
@@ -184,8 +188,8 @@ class LockWait:
                 except LockHeld:
                     if self._is_over():
                         return None
-                    # The end of an older request has removed this owner from the queue, or the node
-                    # cannot follow the lock any longer. Ask again.
+                    # `lock-held` came before the deadline: an older request ended and removed this
+                    # owner from the queue, or the node can no longer watch the lock. Ask again.
                     time.sleep(_RETRY_PAUSE_SECONDS)
                     self._send_request()
                     continue
@@ -201,7 +205,7 @@ class LockWait:
                 request.cancel()
 
     def _send_request(self) -> None:
-        """Requests the lock, or the same place in its queue again."""
+        """Sends a lock request that waits. If the owner is already queued, it keeps its place."""
         left = REQUEST_SECONDS_MAX if self._until is None else max(self._until - _now(), 0.0)
         self._requests.append(WaitingRequest(self._owner, min(left, REQUEST_SECONDS_MAX)))
 
@@ -248,9 +252,9 @@ class LockWait:
             self._send_request()
 
     def _confirm(self) -> AcquiredLock:
-        """Confirms the lock with a last request. A node releases the lock when a waiting request is
-        interrupted, unless the owner has sent another one since. So all earlier requests can be
-        cancelled after this."""
+        """Confirms the lock with a final request that does not wait. When a waiting request is
+        interrupted, its node releases the lock, unless the owner has sent a newer request. This is
+        that newer request, so the earlier ones can be cancelled without losing the lock."""
         return self._owner.acquire()
 
     def _leave_queue(self) -> None:

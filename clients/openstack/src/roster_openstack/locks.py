@@ -33,7 +33,8 @@ class Acquisition:
     session: Session
     fencing_token: int
     thread: int
-    """The thread that acquired the lock. It releases its own acquisition first."""
+    """The id of the thread that acquired the lock. :meth:`RosterLock.release` prefers the calling
+    thread's own acquisition."""
 
 
 class RosterLock(locking.Lock):
@@ -56,7 +57,7 @@ class RosterLock(locking.Lock):
 
     @property
     def acquired(self) -> bool:
-        """Whether this object holds the lock, as far as this process knows. False once the session
+        """True if this object holds the lock, as far as this process knows. False once the session
         may have expired; still true after an operator has broken the lock."""
         return self._newest() is not None
 
@@ -67,8 +68,8 @@ class RosterLock(locking.Lock):
         timeout: Optional[float] = None,
     ) -> bool:
         """Acquires the lock. ``blocking`` is true to wait without limit, false not to wait, or the
-        number of seconds to wait (``1`` is one second); ``timeout`` also limits the wait, in
-        seconds.
+        number of seconds to wait (``1`` is one second); ``timeout`` limits the wait, in seconds,
+        but only if ``blocking`` is ``True``.
 
         Raises an error of tooz if the cluster becomes unavailable during the wait."""
         seconds = _seconds_to_wait(blocking, timeout)
@@ -79,9 +80,9 @@ class RosterLock(locking.Lock):
         if acquisition is None:
             return False
         with self._mutex:
-            # An exclusive acquisition shows that earlier ones have ended, so those of this thread
-            # are dropped. Those of other threads are kept, although they have ended too: otherwise
-            # a release by such a thread would release this acquisition.
+            # Getting the lock exclusively proves that all earlier acquisitions have ended, so drop
+            # this thread's. Keep those of other threads: `release` in a thread without an
+            # acquisition of its own would fall back to this new one and release it.
             kept = [a for a in self._acquisitions if shared or a.thread != acquisition.thread]
             self._acquisitions = [*kept, acquisition]
         return True
@@ -136,7 +137,8 @@ class RosterLock(locking.Lock):
                 )
         except tooz.ToozError as error:
             if not isinstance(error.__cause__, StaleFencingToken):
-                # Callers such as cinder only log the error, and the session would keep the lock.
+                # Retry with the next heartbeat. Callers such as Cinder only log the error, so the
+                # lock would otherwise stay held for as long as the session lives.
                 self._driver.release_later(self._lock_name, acquisition.session, acquisition.owner)
                 raise
             released = False

@@ -39,7 +39,8 @@ class RosterPartitioner(partitioner.Partitioner):
     def __init__(
         self, driver: RosterDriver, group_id: bytes, partitions: int = DEFAULT_PARTITION_NUMBER
     ) -> None:
-        # The constructor of tooz's class is not called, since it can miss members.
+        # Skip the constructor of tooz's class, which misses members that join between its listing
+        # of the group and its registering of the watches.
         self.partitions = partitions
         self.group_id = group_id
         self._coord: RosterDriver = driver
@@ -51,8 +52,8 @@ class RosterPartitioner(partitioner.Partitioner):
 
     @property
     def ring(self) -> hashring.HashRing:  # type: ignore[override]
-        """The hash ring of the known members. It never changes; a change of the members or of their
-        weights replaces it."""
+        """The hash ring of the known members. The returned ring is never modified: a change of the
+        members or of their weights builds a new one."""
         known = self._known
         members = self._coord.known_members(to_bytes(self.group_id))
         if members is not None and members is not known.members:

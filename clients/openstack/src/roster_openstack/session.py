@@ -14,8 +14,8 @@ _CLOSE_NODE_SECONDS_MIN = 0.1
 
 
 class Session:
-    """An open session, and the time until which it certainly exists. After a loss the coordinator
-    opens another one."""
+    """An open session, and the time until which it certainly exists. If the session is lost, the
+    coordinator opens another one."""
 
     def __init__(self, client: Client, ttl: float, name: str) -> None:
         self._client = client
@@ -38,7 +38,8 @@ class Session:
         """Sends a heartbeat. Raises :class:`NotFound` (``unknown-session``) if the session has
         ended."""
         sent_at = lease_now()
-        # Every node gets a turn before the session ends, even if one of them hangs.
+        # The client divides the timeout among the nodes. Limit it to the session's remaining time
+        # (at least a third of the TTL), so that a hanging node leaves time to try the others.
         left = max(self._safe_until - sent_at, self._ttl / 3)
         renewed: Renewed = self._client.session_heartbeat(
             self.id, timeout=min(left, CALL_SECONDS), node_timeout_min=_RENEW_NODE_SECONDS_MIN

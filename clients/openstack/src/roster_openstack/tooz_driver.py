@@ -4,7 +4,8 @@ Everything of one coordinator (memberships, locks, candidacies) belongs to one s
 - :meth:`RosterDriver.run_watchers` sends a single small request if nothing has changed, for any
   number of groups.
 - A coordinator that has lost its session opens another one, joins its groups again with the same
-  capabilities, and becomes a candidate again. Its locks are lost, which they report.
+  capabilities, and becomes a candidate again. Its locks are lost, which ``acquired`` and
+  ``is_still_owner()`` of each lock report.
 - Threads may share a coordinator, and so may green threads.
 """
 
@@ -42,13 +43,15 @@ T = TypeVar("T")
 # Minimum time for one node to answer a call, for any number of nodes.
 _NODE_SECONDS_MIN = 0.5
 
-# tooz sends heartbeats at half of the interval that :meth:`RosterDriver.heartbeat` returns.
+# tooz waits only half of the time that :meth:`RosterDriver.heartbeat` returns, so that method
+# multiplies the cluster's heartbeat interval by this factor.
 _TOOZ_INTERVAL_PARTS = 2
 
-# Largest deviation of the time between heartbeats, as a part of the interval.
+# Maximum jitter of the time between heartbeats, as a fraction of the interval.
 _JITTER = 0.1
 
-# Minimum time for closing the session when a stop had to wait for a heartbeat.
+# Minimum time for closing the session, even if `stop` has used up its time limit waiting for a
+# heartbeat in flight.
 _CLOSE_SECONDS_MIN = 0.3
 
 
@@ -149,12 +152,13 @@ class RosterDriver(
         super().stop()
 
     def _stop_heart(self) -> None:
-        """Stops tooz's heartbeat thread. Does not wait for a heartbeat that hangs; the thread ends
-        after it."""
+        """Stops tooz's heartbeat thread. Waits at most ``CALL_SECONDS`` for a heartbeat in flight.
+        If the heartbeat takes longer, the thread ends by itself afterwards."""
         if self.heart.is_alive():
             self.heart.stop()
             if self.heart.wait(CALL_SECONDS):
-                # The coordinator may be started again before the old thread ends.
+                # The old thread is still running. Use a new `Heart`, so that the coordinator can be
+                # started again before that thread ends.
                 self.heart = coordination.Heart(self)
 
     def _stop(self) -> None:
@@ -421,8 +425,9 @@ class RosterDriver(
 
     @contextlib.contextmanager
     def watching(self, group: bytes) -> Iterator[Dict[bytes, bytes]]:
-        """Provides the members of a group, with their capabilities, as of the last run of the
-        watchers. The next run reports the changes since then. No callbacks run inside."""
+        """Yields the members of a group, with their capabilities, as of the last run of the
+        watchers. No callbacks run during the ``with`` block, so callbacks that are registered in it
+        miss no later change."""
         with self._watch_lock:
             try:
                 self._init_watch_group(group)
@@ -432,7 +437,8 @@ class RosterDriver(
 
     def known_members(self, group: bytes) -> Optional[Dict[bytes, bytes]]:
         """Returns the members of a watched group, with their serialized capabilities, as of the
-        last run of the watchers. A change replaces the dictionary."""
+        last run of the watchers. The dictionary is never modified: a change replaces it with a new
+        one."""
         return self._watched.members.get(group)
 
     def run_watchers(self, timeout: Optional[float] = None) -> List[Any]:
@@ -521,9 +527,9 @@ class RosterDriver(
             if callback not in callbacks:
                 raise coordination.WatchCallbackNotFound(group, callback)
             if len(callbacks) == 1 and self._state is not None and not self._state.is_stopped:
-                # A leader keeps leading. A waiting candidate would lead later without a
-                # notification, so it leaves the queue. The callback is removed afterwards, so that
-                # this can be repeated after a failure.
+                # This is the last callback. A leader keeps leading, but a waiting candidate leaves
+                # the queue, since it could otherwise become the leader without anyone being told.
+                # Withdraw before removing the callback, so that the caller can retry on failure.
                 with translated():
                     self._elections.withdraw(group)
             super().unwatch_elected_as_leader(group, callback)
@@ -567,9 +573,9 @@ class RosterDriver(
         return RosterLock(self, name)  # type: ignore[arg-type]
 
     def release_later(self, lock: str, session: Session, owner: str) -> None:
-        """Releases a lock whose acquisition had an unknown outcome, with the next heartbeat. This
-        is not done at once, since the cluster has just failed to answer and the caller waits for
-        the error."""
+        """Releases a lock with the next heartbeat, after its acquisition had an unknown outcome or
+        its release failed. Trying immediately would only delay the caller's error, since the
+        cluster has just failed to answer."""
         self._started_state().release_later(lock, session, owner)
 
 

@@ -27,7 +27,8 @@ _NAMESPACE_BYTES_MAX = 256
 
 _OPTIONS = frozenset(("ca_file", "executor", "namespace", "timeout", "tls", "token_file"))
 
-# Names of options that suggest TLS, such as ``ssl`` and ``ca_cert`` of other drivers.
+# Names of options that suggest TLS, such as ``ssl`` and ``ca_cert`` of other drivers. If nothing
+# else decides on TLS, such an option is an error, so that nobody gets plain HTTP by mistake.
 _LIKE_TLS = re.compile(r"ssl|tls|https|cert|secure|verify|^ca($|[_-]|file|path)", re.IGNORECASE)
 
 
@@ -36,7 +37,8 @@ class Settings:
     """The validated settings of a URL and its options."""
 
     endpoints: Tuple[str, ...]
-    """``host:port`` of each node, with ``https://`` for TLS, or ``http://`` for a token without."""
+    """``host:port`` of each node, with ``https://`` for TLS, or ``http://`` to send a token without
+    TLS."""
     timeout: float
     """Time in seconds without a heartbeat after which a member expires, with its locks."""
     namespace: str
@@ -68,8 +70,7 @@ def parse_url(url: Any, options: Mapping[str, Any]) -> Settings:
             url.path[:40],
         )
     namespace = str(options.get("namespace", ""))
-    # Check `isprintable` first: only printable strings certainly have a UTF-8 encoding, which the
-    # length needs.
+    # Check `isprintable` first: `to_bytes` can fail on lone surrogates, which are not printable.
     if not namespace.isprintable() or len(to_bytes(namespace)) > _NAMESPACE_BYTES_MAX:
         raise invalid_url(
             f"namespace={namespace[:40]!r} must be printable and have at most "
@@ -100,7 +101,8 @@ def invalid_url(why: str) -> coordination.ToozConnectionError:
 
 
 def _scheme(options: Mapping[str, Any]) -> str:
-    """Returns the prefix of the endpoints. Only ``tls=false`` sends a token in the clear."""
+    """Returns the scheme to put before each endpoint; empty for the client's default. Only
+    ``tls=false`` sends a token in the clear."""
     if _flag("tls", options) or options.get("ca_file"):
         return "https://"
     if options.get("token_file"):

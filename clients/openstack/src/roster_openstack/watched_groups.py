@@ -15,8 +15,8 @@ from .groups import GroupMembers, Groups, payload_of
 # is listed.
 _SINGLE_READS_MAX = 4
 
-# Limits for the names in a request. Above them, the request asks for the changes of all apps and
-# elections, and those that are not watched are ignored.
+# Limits on the size and number of the app and election names in one poll. Above either limit, the
+# poll asks for the changes of all apps and elections, and the client filters them.
 _QUERY_BYTES_MAX = 30_000
 _NAMES_MAX = 1_000
 
@@ -37,7 +37,8 @@ class WatchedGroups:
         """For each changed group, the changed members; ``None`` if all may have changed."""
         self.changed_elections: Set[bytes] = set()
         """The groups whose elections have changed."""
-        # The fields above include all changes up to this revision.
+        # The revision after which the next poll asks for changes. The fields above include all
+        # changes up to it.
         self._index: Optional[int] = None
 
     def include_changes_after(self, revision: int) -> None:
@@ -45,8 +46,8 @@ class WatchedGroups:
         self._index = revision if self._index is None else min(self._index, revision)
 
     def poll(self, elections: Iterable[bytes], timeout: Optional[float]) -> None:
-        """Asks for the changes since the last poll, in one request. They include everything that
-        was acknowledged before. Sends nothing if nothing is watched."""
+        """Asks for the changes since the last poll, in one request. The answer includes every write
+        that was acknowledged before this call. Sends nothing if nothing is watched."""
         names = {self._ids.group(group): group for group in self.members}
         candidacies = {self._ids.group(group): group for group in elections}
         if self._index is None or not (names or candidacies):
@@ -57,8 +58,8 @@ class WatchedGroups:
             answer = self._client.send(Call("GET", "/v1/changes", query=query, timeout=timeout))
         except Compacted as error:
             # The node no longer has all changes since the last poll, so all groups and elections
-            # are read again. The reads include all changes up to this node's revision, where the
-            # next poll begins.
+            # are read again. Those reads include all changes up to the node's current revision, so
+            # the next poll begins there.
             self.changed = dict.fromkeys(self.members)
             self.changed_elections |= set(candidacies.values())
             self._index = error.revision or error.restart_from or self._index
@@ -100,7 +101,7 @@ class WatchedGroups:
         except coordination.GroupNotCreated as error:
             listed = GroupMembers(_revision_of(error), {})
         if self._index is None:
-            # A restarted coordinator has no index yet.
+            # A coordinator that was stopped and started again has no poll position yet.
             self.include_changes_after(listed.revision)
         return listed
 
@@ -112,8 +113,8 @@ class WatchedGroups:
 
 
 def _revision_of(error: coordination.GroupNotCreated) -> int:
-    """Returns the revision at which a group was missing. If that is unknown, returns 0, which
-    includes all changes."""
+    """Returns the revision at which a group was missing. If that is unknown, returns 0, so that a
+    poll from there misses no change."""
     cause = error.__cause__
     return cause.revision or 0 if isinstance(cause, RosterError) else 0
 

@@ -43,14 +43,16 @@ class Client:
     - ``endpoints``: the API addresses of the nodes, as a list or separated by commas:
       ``"host1:7401,host2:7402"``, or ``"https://host1:7401,https://host2:7402"`` for TLS. If a node
       does not answer or cannot serve, the next one is asked. With a single address, which may be
-      that of a load balancer, that address is asked again. If no address answers, calls go to other
-      nodes, whose addresses the client has learned from the cluster. With a token or ``ca_file``,
-      an address without a scheme uses TLS; only ``http://`` sends a token in the clear.
+      that of a load balancer, that address is asked again. If no configured address answers, calls
+      go to other nodes, whose addresses the client has learned from the cluster. With a token or
+      ``ca_file``, an address without a scheme uses TLS; only ``http://`` sends a token in the
+      clear.
     - ``timeout``: time for which a call is retried on one node after the other
     - ``node_timeout_min``: minimum time that one node gets to answer
     - ``ca_file``: PEM file with the CA certificates that the client trusts; default: the system's.
       It is read again when a node has a certificate of another CA, so a CA can be replaced while
-      the client runs. This client still trusts a CA that was removed from the file.
+      the client runs. A CA that is removed from the file stays trusted until the client is
+      recreated.
     - ``token_file``: file with the client's token. It is read again when a node refuses the token,
       so a token can be replaced while the client runs.
     - ``token``: the token itself, instead of a file
@@ -103,7 +105,7 @@ class Client:
         create_app: bool = True,
     ) -> Registered:
         """Registers an instance, or updates it if it is live. ``takeover`` replaces a live instance
-        of the same id at once; ``if_absent`` fails with ``instance-exists``
+        of the same id immediately; ``if_absent`` fails with ``instance-exists``
         (:class:`PreconditionFailed`) instead. With either, the call is not retried after an unknown
         outcome. ``create_app=False`` fails with ``unknown-app`` (:class:`NotFound`) instead of
         creating the app."""
@@ -136,9 +138,9 @@ class Client:
         least ``node_timeout_min``.
 
         ``acked_epoch`` acknowledges an epoch of the app's ring: this instance has stopped work on
-        all keys that it does not own at this epoch. It applies to this instance only.
-        ``stable_epochs`` in the response has the newest epoch that all workers have acked: work on
-        keys gained up to that epoch may start."""
+        all keys that it does not own at this epoch. The ack does not cover other instances of the
+        session. ``stable_epochs`` in the response has the newest epoch that all workers have acked:
+        work on keys gained up to that epoch may start."""
         call = Call(
             "PUT",
             _instance_path(app, instance) + "/heartbeat",
@@ -167,9 +169,9 @@ class Client:
         heartbeats: bool = False,
     ) -> List[Dict[str, Any]]:
         """Returns all instances of an app at one revision, as JSON objects of the API. ``states``
-        selects instances by their states: send requests to those that are ``("up", "suspect")``.
-        ``filter`` is a CEL expression over their fields; ``heartbeats`` adds ``last_heartbeat``,
-        the time at which the leader received the last heartbeat of each."""
+        selects instances by state; pass ``("up", "suspect")`` to get those that should receive
+        traffic. ``filter`` is a CEL expression over their fields; ``heartbeats`` adds
+        ``last_heartbeat``, the time at which the leader received the last heartbeat of each."""
         target = path("v1", "apps", app, "instances")
         flag = "true" if heartbeats else None
         state = ",".join(_strings("states", states)) or None
@@ -193,7 +195,7 @@ class Client:
 
     def open_session(self, *, ttl: Optional[float] = None, name: str = "") -> OpenedSession:
         """Opens a session, to which instances, locks and candidacies can belong. It expires without
-        heartbeats. Retries open no second session."""
+        heartbeats. An idempotency key keeps retries from opening a second session."""
         body: Dict[str, Any] = {"name": name}
         if ttl is not None:
             body["ttl"] = format_duration(ttl)
@@ -397,8 +399,9 @@ class Client:
 
         Repeating the call with the same session and owner returns the same fencing token. So if a
         connection breaks or a node fails, the call is repeated with the remaining wait.
-        ``cancellation`` lets another thread end the wait. After that, and after an error of unknown
-        outcome, the lock may be held: :meth:`leave_lock_queue` releases it."""
+        ``cancellation`` lets another thread end the wait. After a cancellation or an error of
+        unknown outcome, the owner may hold the lock without knowing it: :meth:`leave_lock_queue`
+        releases it."""
         body = {
             "session": session,
             "owner": owner,
@@ -434,7 +437,8 @@ class Client:
 
     def leave_lock_queue(self, name: str, session: str, owner: str = "") -> None:
         """Removes an owner from the queue of a lock, and releases the lock if the owner holds it.
-        Fails with :class:`StaleFencingToken` if it does neither."""
+        Fails with :class:`StaleFencingToken` if the owner neither waits for the lock nor holds
+        it."""
         self._send_once(_lock_path(name) + "/release", {"session": session, "owner": owner})
 
     def check_lock(
@@ -482,8 +486,8 @@ class Client:
         wait: Optional[float] = None,
         ttl: Optional[float] = None,
     ) -> HeldLock:
-        """Waits until this process leads an election, and leads it until it resigns: like
-        :meth:`lock`. The election publishes ``value``, such as the leader's address."""
+        """Waits until this process wins an election, and keeps the leadership until it is released.
+        Works like :meth:`lock`. The election publishes ``value``, such as the leader's address."""
         return held_lock.lead(self, name, value=value, wait=wait, ttl=ttl)
 
     def campaign(
@@ -518,9 +522,9 @@ class Client:
         return answer.json().get("holds") is True
 
     def step_down(self, name: str, *, fencing_token: Optional[int] = None) -> None:
-        """Makes the leader of an election step down, as an operator. The next candidate leads.
-        Without ``fencing_token`` the call is not retried after an unknown outcome, since the next
-        leader would have to step down too."""
+        """Forces the leader of an election to step down. Meant for operators. The next candidate
+        leads. Without ``fencing_token`` the call is not retried after an unknown outcome, since the
+        next leader would have to step down too."""
         query = _query_of(fencing_token=fencing_token)
         self.send(
             Call("DELETE", _election_path(name), query=query, repeatable=fencing_token is not None)
@@ -581,8 +585,9 @@ class Client:
             try:
                 return list(self._pages(target, name, query))
             except Compacted:
-                # All pages must have the revision of the first one, which only the node that served
-                # it keeps. That node has failed, so read the list again.
+                # All pages come from the state at the first page's revision, and only the node that
+                # served that page keeps this state. It is no longer available, for example after a
+                # failover, so start the list over.
                 continue
         return list(self._pages(target, name, query))
 

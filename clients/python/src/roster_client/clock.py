@@ -7,8 +7,9 @@ import time
 
 
 def lease_now() -> float:
-    """Returns monotonic time in seconds. On Linux it includes time in suspension, like the
-    cluster's clock, so that a lease does not look safe after the machine was suspended."""
+    """Returns monotonic time in seconds. On Linux the clock keeps running while the machine is
+    suspended. The cluster's time passes meanwhile too, so an expired lease must not look safe after
+    the machine wakes up."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()

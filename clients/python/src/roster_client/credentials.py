@@ -12,7 +12,8 @@ from .errors import InvalidRequest
 
 _log = logging.getLogger(__name__)
 
-# The characters that a header can carry. Only nodes can tell whether a token is valid.
+# Printable ASCII without spaces, which is safe to send in an HTTP header. The client checks nothing
+# else: only a node can tell whether a token is valid.
 _TOKEN = re.compile(r"[!-~]+")
 
 # Advice about certificates that OpenSSL refuses, by its error code.
@@ -23,14 +24,14 @@ _ADVICE = {
     **dict.fromkeys((62, 64), "; connect to a name that it has, or create one with this name"),
 }
 
-# OpenSSL's reasons for an answer that is not TLS.
+# OpenSSL's error reasons when the server answers with something other than TLS.
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
 def tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
-    """Returns the TLS settings for servers whose certificates are issued by a CA of this PEM file;
-    without a file, by one that the system trusts. A certificate must have the server's name among
-    its subject alternative names. Raises :class:`InvalidRequest` if the file cannot be used."""
+    """Returns a TLS context that trusts the CAs in the PEM file ``ca_file``, or the system's CAs if
+    there is no file. A certificate must have the server's name among its subject alternative names.
+    Raises :class:`InvalidRequest` if the file cannot be used."""
     try:
         context = ssl.create_default_context(cafile=ca_file or None)
     except (OSError, ValueError) as error:
@@ -42,10 +43,9 @@ def tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
 
 
 def trust_new_cas(context: ssl.SSLContext, ca_file: str, known: Mapping[str, int]) -> bool:
-    """Reads the file again, which may have further CAs by now, and trusts these as well. Returns
-    whether the context has other CAs than before, when ``known`` were its statistics: another
-    thread may have read the file meanwhile. If the file cannot be read, the trusted CAs stay the
-    same."""
+    """Reloads ``ca_file`` and adds any new CAs to ``context``. Returns whether the trusted CAs have
+    changed since the caller took ``known`` from ``cert_store_stats()``, which also covers a reload
+    by another thread. If the file cannot be read, the trusted CAs stay the same."""
     try:
         context.load_verify_locations(ca_file)
     except (OSError, ValueError) as error:
@@ -70,8 +70,8 @@ def handshake_failure(error: OSError) -> str:
 
 
 class Token:
-    """The token that a client sends with every call: a text, or the content of a file. Errors never
-    show it."""
+    """The token that a client sends with every call: given directly, or read from a file. Error
+    messages never contain the token."""
 
     def __init__(self, text: Optional[str] = None, file: Optional[str] = None) -> None:
         if text and file:
@@ -89,8 +89,8 @@ class Token:
         return self._headers
 
     def read_again(self) -> Mapping[str, str]:
-        """Reads the file again, which may have another token by now, and returns the headers. If
-        the file cannot be read, the headers stay the same."""
+        """Reloads the token file, in case the token was replaced, and returns the headers. If the
+        file cannot be read, the headers stay the same."""
         if self._file:
             try:
                 self._headers = _headers_from(self._file)

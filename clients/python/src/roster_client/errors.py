@@ -10,19 +10,20 @@ import enum
 import json
 from typing import Any, Dict, Mapping, Optional, Tuple, Type
 
-# Maximum length of the excerpt that is shown of a response without a problem document.
+# Maximum number of characters that an error quotes from a response body that is not one of the
+# API's JSON errors (problem documents).
 _SHOWN_CHARS_MAX = 200
 
 # Statuses of temporary conditions, whether a node or a proxy answers.
 _TEMPORARY = (429, 502, 503, 504)
 
-# Statuses that a proxy may answer without a problem document. With any other status, a response
-# without one comes from a server that is not a Roster node.
+# Statuses that may come from a proxy, and so may lack the API's JSON error body. Any other error
+# status without that body means that the server is not a Roster node.
 _PROXY_STATUSES = (*_TEMPORARY, 413)
 
 
 class Outcome(enum.Enum):
-    """Whether a failed call may have taken effect."""
+    """The outcome of a failed call: it either had no effect or may have had one."""
 
     NONE = "none"
     """The call has not taken effect and never will."""
@@ -131,8 +132,8 @@ class Untrusted(Unavailable):
 
 
 class UnexpectedAnswer(RosterError):
-    """The response is not one of a Roster node: another program listens on this address, or the
-    node has an incompatible version. A write may have taken effect."""
+    """The response does not look like a Roster node's: another program listens on this address, or
+    the node has an incompatible version. A write may have taken effect."""
 
 
 _BY_STATUS: Dict[int, Type[RosterError]] = {

@@ -3,8 +3,8 @@ clock.
 
 Many clients may start at the same moment, lose the connection to their cluster, or get a shorter
 interval. Their heartbeats must not all arrive at the same moments afterwards. So the first pause
-after a start, after failures and after a shorter interval is a random part of the interval. Later
-pauses have a jitter of a tenth, so that heartbeats which coincide by chance drift apart."""
+after any of these events is a random fraction of the interval. Later pauses have a jitter of 10%,
+so that heartbeats which coincide by chance drift apart."""
 
 from __future__ import annotations
 
@@ -15,34 +15,36 @@ INTERVAL_SECONDS_MIN = 0.01
 """Shortest pause between heartbeats, whatever interval a node asks for."""
 
 INTERVAL_SECONDS_MAX = 24 * 60 * 60.0
-"""Longest heartbeat interval, equal to the longest TTL. Clocks cannot wait for arbitrary times."""
+"""Longest heartbeat interval, equal to the longest TTL. Caps the interval that a node asks for,
+because timed waits fail on very large values."""
 
 RETRY_AFTER_SECONDS_MAX = 30.0
 """Maximum ``Retry-After`` that the client obeys."""
 
-# Largest deviation of a pause, as a part of the interval.
+# Maximum jitter of a pause, as a fraction of the interval.
 _JITTER = 0.1
 
-# Lower end of the first pause, as a part of the interval.
+# Lower bound of the random first pause, as a fraction of the interval.
 _FIRST_MIN = 0.1
 
-# If an answer took longer than this part of the interval, an outage has probably ended, and many
-# clients got their answers at the same moment.
+# If an answer took longer than this fraction of the interval, an outage has probably just ended,
+# and many clients got their answers at the same moment. The next pause is then random, to spread
+# their heartbeats out again.
 _LATE_PART = 0.1
 
-# Limit of the pause after the first failure: this part of the interval, but at most this number of
-# seconds. With a short pause, the client soon notices the end of an outage. The limit doubles with
-# each further failure, up to the interval.
+# Limit of the pause after the first failure: this fraction of the interval, but at most this number
+# of seconds. With a short pause, the client soon notices the end of an outage. The limit doubles
+# with each further failure, up to the interval.
 _FIRST_RETRY_PART = 0.1
 _FIRST_RETRY_SECONDS_MAX = 1.0
 
-# After a failure, a pause takes at most this part of the time for which the lease is still safe,
-# whatever a node asks for. This leaves time for another attempt.
+# After a failure, a pause takes at most this fraction of the time for which the lease is still
+# safe, even if ``Retry-After`` is longer. This leaves time for another attempt.
 _SAFE_PART = 0.5
 
 # After the lease has ended, a pause takes at most this many intervals, which is half of the TTL. A
-# new leader gives every lease its full TTL, so a client that returns this soon renews its lease in
-# time.
+# new leader gives every lease its full TTL, so a client that retries this often still renews its
+# lease in time after an outage.
 _FAILING_INTERVALS_MAX = 1.5
 
 
@@ -52,7 +54,8 @@ class HeartbeatSchedule:
 
     def __init__(self, interval: float) -> None:
         self._interval = _bounded(interval)
-        # The interval before the last answer.
+        # The interval that applied before the last answer. `_turn` needs it when the interval
+        # grows.
         self._before = self._interval
         self._fresh = True
         self._failures = 0
@@ -65,7 +68,7 @@ class HeartbeatSchedule:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last heartbeat failed."""
+        """True if the last heartbeat failed."""
         return self._failures > 0
 
     def answered(self, interval: float, took: float) -> None:
@@ -83,29 +86,31 @@ class HeartbeatSchedule:
         self._retry_after = retry_after
 
     def pause(self, safe_for: float, chance: float) -> float:
-        """Returns the pause before the next heartbeat. The pause counts from the sending of the
-        last heartbeat, or after a failure from now. ``safe_for`` is the time for which the lease is
-        still safe; ``chance`` is uniformly distributed over 0 to 1."""
+        """Returns the pause before the next heartbeat. The pause counts from when the last
+        heartbeat was sent, or from now if that heartbeat failed. ``safe_for`` is the time for which
+        the lease is still safe; ``chance`` is uniformly distributed over 0 to 1."""
         if self._failures:
             pause = self._after_failures(safe_for, chance)
         elif self._fresh:
             pause = self._interval * (_FIRST_MIN + chance * (1.0 - _FIRST_MIN))
         else:
-            # `_turn` depends on the first digits of `chance`. The later digits are independent of
-            # them.
+            # Derive a second random number, for the jitter, from the later decimal digits of
+            # `chance`. `_turn` depends on the first digits, so the two are independent.
             drift = math.fmod(chance * 1_000.0, 1.0)
             pause = self._turn(chance) * (1.0 - _JITTER + 2.0 * _JITTER * drift)
         return max(pause, INTERVAL_SECONDS_MIN)
 
     def _turn(self, chance: float) -> float:
-        """When the interval gets longer, returns a random multiple of the old interval. If all
-        clients skipped the same heartbeats, the load would come in waves."""
+        """Returns the pause before jitter, which is normally the interval. Right after the interval
+        has grown, returns a random multiple of the old interval, capped at the new one: if all
+        clients switched to the long pause together, their heartbeats would come in waves."""
         turns = max(math.ceil(self._interval / self._before), 1)
         return min(self._before * (math.floor(chance * turns) + 1), self._interval)
 
     def _after_failures(self, safe_for: float, chance: float) -> float:
-        """Returns a random part of a limit that doubles with each failure. This is added to a
-        node's ``Retry-After``, since many clients may have got the same value."""
+        """Returns the pause after a failure: the node's ``Retry-After`` plus a random backoff whose
+        limit doubles with each failure. The backoff spreads out clients that got the same
+        ``Retry-After``. The pause is capped so that the lease can still be renewed in time."""
         first = min(self._interval * _FIRST_RETRY_PART, _FIRST_RETRY_SECONDS_MAX)
         limit = min(first * (1 << min(self._failures - 1, 16)), self._interval)
         pause = min(self._retry_after or 0.0, RETRY_AFTER_SECONDS_MAX) + limit * chance

@@ -31,11 +31,11 @@ _log = logging.getLogger(__name__)
 # The longest wait of one request. Nodes refuse more.
 _WAIT_SECONDS_MAX = 600.0
 
-# The margin between the end of a lease and the earliest possible expiry, as a part of the TTL.
+# The margin between the end of a lease and the earliest possible expiry, as a fraction of the TTL.
 _MARGIN = 0.2
 
-# Interval at which a wait for the end of a lease checks it. A single wait could be too long, since
-# its clock stands still while the machine is suspended.
+# Interval at which `wait_lost` checks the lease. One long wait could overshoot the end of the
+# lease, because the clock of `Event.wait` stops while the machine is suspended.
 _CHECK_INTERVAL_SECONDS = 0.1
 
 # Limits of the time that one node gets to answer a heartbeat.
@@ -76,10 +76,11 @@ class KeptSession:
         return 0.0 if self._lost.is_set() else max(0.0, self._safe_until - lease_now())
 
     def wait_lost(self, timeout: Optional[float] = None) -> bool:
-        """Waits until the session may have ended, and returns whether that is so. Also ends when
-        the session is closed."""
+        """Waits until the session may have ended or is closed, and returns true. Returns false if
+        ``timeout`` seconds pass first."""
         until = math.inf if timeout is None else lease_now() + timeout
-        # The heartbeat thread may notice the end of the lease late, so do not only wait for it.
+        # The heartbeat thread may notice the end of the lease late, so poll the lease instead of
+        # relying on `_lost` alone.
         while self.is_safe():
             left = until - lease_now()
             if left <= 0:
@@ -175,18 +176,18 @@ class HeldLock:
         session._check = is_held
 
     def is_safe(self) -> bool:
-        """Returns whether no other process can hold the lock. If an operator breaks the lock, this
-        becomes false within a heartbeat interval."""
+        """Returns whether this process can rely on holding the lock. If an operator breaks the
+        lock, this becomes false within a heartbeat interval."""
         return self.session.is_safe()
 
     def safe_for(self) -> float:
-        """Returns for how many seconds :meth:`is_safe` stays true without an answer of the
-        cluster."""
+        """Returns how many seconds :meth:`is_safe` stays true without another acknowledged
+        heartbeat."""
         return self.session.safe_for()
 
     def wait_lost(self, timeout: Optional[float] = None) -> bool:
-        """Waits until the lock may be lost, and returns whether that is so. Also ends when the lock
-        is released. Meant for a thread that then stops the work."""
+        """Waits until the lock may be lost or is released, and returns true. Returns false if
+        ``timeout`` seconds pass first. Meant for a thread that then stops the work."""
         return self.session.wait_lost(timeout)
 
     def release(self) -> None:
@@ -223,7 +224,7 @@ class HeldLock:
         except LockLost as lost:
             if kind is None:
                 raise
-            # The block has raised an error itself, which is more useful than this one.
+            # The `with` block has raised its own exception. Do not hide it behind `LockLost`.
             _log.warning("%s", lost)
 
 
@@ -275,8 +276,8 @@ def _acquired(
     wait: Optional[float],
     ttl: Optional[float],
 ) -> HeldLock:
-    """Opens a session and waits for the lock. The session is closed if that fails, and with it the
-    place in the queue."""
+    """Opens a session and waits for the lock. On failure, closes the session, which also gives up
+    the place in the queue."""
     session = KeptSession(client, ttl=ttl, name=f"{socket.gethostname()}, process {os.getpid()}")
     until = None if wait is None else lease_now() + wait
     token: Optional[int]
@@ -294,7 +295,8 @@ def _acquired(
                     raise
                 token = None
             if token is None or not session.is_safe():
-                # Heartbeats end with the lease, so the lock would soon pass to the next waiter.
+                # The session has expired, or its lease ran out during the wait and its heartbeats
+                # have stopped for good. Even an acquired lock would soon pass to the next waiter.
                 raise Unavailable(
                     "no heartbeat was answered in time during the wait, so the session may have "
                     "expired, and the lock with it; retry when the cluster answers",

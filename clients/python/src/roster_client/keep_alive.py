@@ -30,9 +30,10 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# Heartbeat interval while a ring epoch that this instance has acked is not stable yet. The answers
-# to heartbeats report when it is. After this number of TTLs, a dead worker no longer delays the
-# epoch. The usual interval then applies again, since a live worker could delay it forever.
+# After this instance has acked a ring epoch, it sends heartbeats at this short interval, because
+# their answers report when the epoch is stable (acked by all workers). It returns to the usual
+# interval after this number of TTLs: dead workers have been evicted by then, and a live worker that
+# does not ack could keep the epoch unstable forever.
 _UNSTABLE_INTERVAL_SECONDS = 0.2
 _UNSTABLE_TTLS_MAX = 2
 
@@ -40,21 +41,22 @@ _UNSTABLE_TTLS_MAX = 2
 _NODE_TIMEOUT_SECONDS_MAX = 5.0
 _NODE_TIMEOUT_SECONDS_MIN = 0.25
 
-# The default margin between the end of a lease and the earliest possible eviction, as a part of the
-# TTL.
+# The default margin between the end of a lease and the earliest possible eviction, as a fraction of
+# the TTL.
 _MARGIN = 0.2
 
-# An incarnation without heartbeats is evicted within this many TTLs: one, and another one if the
-# leader changes in the meantime, plus the time for the election of a new leader.
+# An incarnation without heartbeats is evicted within this many TTLs plus the time for an election.
+# The second TTL allows for a leader change, which restarts every lease.
 _TTLS_UNTIL_EVICTED = 2
 _ELECTION_SECONDS_MAX = 10.0
 
-# An evicted instance registers again after a random delay of up to this time and up to the
-# heartbeat interval, so that instances which were evicted together do not all return at once.
+# An evicted instance registers again after a random delay of at most this time (or the heartbeat
+# interval, if that is shorter), so that instances which were evicted together do not all return at
+# once.
 _REREGISTRATION_DELAY_SECONDS_MAX = 1.0
 
-# Maximum number of attempts to take over an id, while other processes change its record or register
-# it as well.
+# Maximum number of attempts to take over an instance id. An attempt fails if another process
+# changes the instance's record or registers the id at the same time.
 _TAKEOVER_ATTEMPTS_MAX = 10
 
 # Errors after which the instance must be registered again.
@@ -92,15 +94,15 @@ class KeepAlive:
     """Registers an instance and keeps it alive with heartbeats from a thread, at the interval that
     the cluster asks for. The constructor raises the errors of :meth:`Client.register`.
 
-    - Each process gets its own incarnation. If another process has the id, this one replaces it at
-      once, so a restarted process need not wait until its predecessor has expired. With
+    - Each process gets its own incarnation. If another process has the id, this one replaces it
+      immediately, so a restarted process need not wait until its predecessor has expired. With
       ``if_absent``, the constructor raises :class:`PreconditionFailed` (``instance-exists``)
       instead, which names the other process.
     - In a ``with`` block, the instance is deregistered at the end.
     - If another process takes over the id, heartbeats end for good (:attr:`Ended.REPLACED`), and
       the lease with them. This process learns of it with its next heartbeat at the latest.
     - If the instance expires, it is registered again with its present data, including changes by
-      others, unless another process has registered it by then.
+      others, unless another process has registered the id by then.
 
     **Exclusive work** is allowed only while :meth:`is_safe` returns true. The lease starts when the
     last acknowledged heartbeat was *sent* and ends ``margin`` seconds before the TTL, by default a
@@ -131,9 +133,9 @@ class KeepAlive:
         self._stable_epochs: Mapping[str, int] = {}
         self._error: Optional[RosterError] = None
         self._ended: Optional[Ended] = None
-        # Set after a registration of unknown outcome, which may have created an incarnation without
-        # heartbeats. Such an incarnation has expired by this time. If the id is still taken then,
-        # another process has it.
+        # Set after a registration of unknown outcome, which may have created an incarnation that
+        # nobody renews. That incarnation is evicted by this `lease_now()` time, so if the id is
+        # still taken afterwards, another process has it.
         self._unknown_outcome_until: Optional[float] = None
         self._stop = threading.Event()
         # Interrupts the pause between heartbeats: after a stop or a newly acked epoch.
@@ -179,8 +181,9 @@ class KeepAlive:
 
     def ack_epoch(self, app: str, epoch: int) -> None:
         """Acknowledges an epoch of the app's ring: this instance has stopped work on all keys that
-        it does not own at this epoch. Sends a heartbeat with it at once; later ones repeat it.
-        Until the epoch is stable, heartbeats are sent every 200 ms, for at most two TTLs.
+        it does not own at this epoch. Sends the ack immediately in a heartbeat, and repeats it in
+        later heartbeats. Until the epoch is stable, heartbeats are sent every 200 ms, for at most
+        two TTLs.
 
         Applies to this instance only, even if others belong to the same session: each has a
         :class:`KeepAlive` of its own. Raises :class:`InvalidRequest` for another app, since an
@@ -218,7 +221,8 @@ class KeepAlive:
         return self._ended
 
     def stop(self) -> None:
-        """Stops the heartbeats, so that the instance expires. Returns when none is in flight."""
+        """Stops the heartbeats, so that the instance expires. Returns once no heartbeat is in
+        flight."""
         self._stop.set()
         self._wake.set()
         self._set_lease(self._lease)
@@ -401,14 +405,15 @@ class KeepAlive:
         self._schedule = HeartbeatSchedule(registered.heartbeat_interval)
         self._set_lease(self._lease_of(registered, sent_at))
         self._error = None
-        # Keep the acked epoch, because it may have been acked during the registration, for the ring
-        # that has the new incarnation. An epoch that an earlier incarnation has acked does no harm:
-        # it is no longer the ring's newest, and the cluster ignores all others.
+        # Keep `_acked_epoch`: during the registration, the application may already have acked the
+        # ring that contains the new incarnation. An ack left over from an earlier incarnation does
+        # no harm, because the cluster ignores acks of any epoch but the ring's newest.
         return None
 
     def _handle_existing_instance(self, error: RosterError) -> Optional[Ended]:
-        """Handles an existing registration of the id. If it may be an earlier attempt of this
-        process, waits for it to expire; otherwise another process has replaced this one."""
+        """Handles ``instance-exists`` when registering again. If the existing instance may stem
+        from this process's own attempt of unknown outcome, schedules retries until it has expired.
+        Otherwise another process has taken the id, and heartbeats end."""
         self._error = error
         until = self._unknown_outcome_until
         if until is not None and lease_now() < until:
@@ -420,7 +425,8 @@ class KeepAlive:
         last, self._error = self._error, error
         if error.code == "stale-incarnation":
             return Ended.REPLACED
-        # Go on after this error: the token may be replaced, or get the missing grant.
+        # Keep retrying after `Forbidden`: an operator may replace the token, or add the missing
+        # grant.
         forbidden = isinstance(error, Forbidden)
         if forbidden and not isinstance(last, Forbidden):
             _log.warning(
@@ -459,10 +465,10 @@ def read_record(
 
 
 def _take_over(client: Client, app: str, instance: str, registration: Registration) -> Registered:
-    """Registers a new incarnation, which replaces a live one at once. Each request has a
+    """Registers a new incarnation, which replaces a live one immediately. Each request has a
     precondition: that there is no live instance, or that its record was last changed at a certain
-    revision. So the request may be repeated. If the first one arrives late, it does not replace the
-    incarnation that the repetition has registered."""
+    revision. This makes retries safe: if the original request arrives after its retry, its
+    precondition fails, so it cannot replace the incarnation that the retry registered."""
     target, body = path("v1", "apps", app, "instances", instance), json_body(registration.body())
     replaces: Optional[int] = None
     attempts = 1

@@ -134,7 +134,7 @@ class WorkerShard:
     """True if the shard is being revoked: the worker must stop work on it and release it."""
     app: str = ""
     instance: str = ""
-    """The id of the instance in ``app`` that the shard stands for."""
+    """The id of the instance in ``app`` that the shard belongs to."""
     ip: Optional[str] = None
     """The address of the instance; ``None`` if the shard is deleted."""
     port: Optional[int] = None

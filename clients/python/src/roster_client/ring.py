@@ -161,7 +161,8 @@ class RingView:
         return min(range(len(self.workers)), key=lambda place: self._rank(h, place))
 
     def _rank(self, h: int, place: int) -> Tuple[int, int]:
-        """Returns a sort key. The highest score comes first, then the smallest id."""
+        """Returns the sort key of the worker at index ``place`` for the key hash ``h`` (weighted
+        rendezvous hashing). The highest score comes first, then the smallest id."""
         base = self._hashes[place]
         weight = self.workers[place][1]
         tokens = (mix64((base + _GAMMA * copy) & _MASK) for copy in range(weight))

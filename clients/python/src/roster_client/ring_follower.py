@@ -18,8 +18,8 @@ _log = logging.getLogger(__name__)
 
 OnChange = Callable[[Optional[RingView]], None]
 
-# Minimum interval between long polls without a change. A node may answer a long poll at once if it
-# does not know whether the ring has changed.
+# Minimum interval between long polls that report no change. Prevents a busy loop: a node may answer
+# a long poll immediately if it does not know whether the ring has changed.
 _UNCHANGED_INTERVAL_SECONDS = 1.0
 
 # Errors that mean that the app has no ring.
@@ -27,7 +27,7 @@ _NO_RING = ("no-ring", "unknown-app")
 
 
 class RingFollower:
-    """Follows the ring of an app with long polls, in a thread that starts at once.
+    """Follows the ring of an app with long polls, in a thread that the constructor starts.
 
     :attr:`view` is replaced as a whole, so reading it needs no lock. Read it once per piece of
     work, not once per key. Its epoch never decreases. It is ``None`` before the first answer and
@@ -45,8 +45,8 @@ class RingFollower:
     ) -> None:
         self.view: Optional[RingView] = None
         self.error: Optional[RosterError] = None
-        """The failure of the last poll, because of which the view may be outdated; ``None`` after a
-        success."""
+        """The error of the last poll; ``None`` after a success. While it is set, the view may be
+        outdated."""
         self._client = client
         self._app = app
         self._wait = wait

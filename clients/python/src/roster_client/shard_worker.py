@@ -21,18 +21,18 @@ _log = logging.getLogger(__name__)
 _LEASE_CHECK_SECONDS_MAX = 1.0
 _LEASE_CHECK_SECONDS_MIN = 0.02
 
-# Interval at which an ended lease is checked for its renewal.
+# Interval at which a worker whose lease has ended checks whether the lease is safe again.
 _UNSAFE_CHECK_SECONDS = 0.1
 
-# Minimum interval between long polls without a change. A node may answer a long poll at once if it
-# does not know whether the view has changed.
+# Minimum interval between long polls that report no change. Prevents a busy loop: a node may answer
+# a long poll immediately if it does not know whether the view has changed.
 _UNCHANGED_INTERVAL_SECONDS = 1.0
 
 # Maximum number of shards that nodes accept in one release.
 _RELEASES_MAX = 10_000
 
-# Limits of the pause before a failed ``stop`` is retried after the end of the lease. It doubles
-# with each failure.
+# Limits of the pause between attempts to stop a shard whose ``stop`` keeps failing after the lease
+# has ended. The pause doubles with each failure.
 _STOP_RETRY_SECONDS_MIN = 0.2
 _STOP_RETRY_SECONDS_MAX = 5.0
 
@@ -42,7 +42,8 @@ _HOLDS_NOTHING = ("unknown-shard-set", "unknown-instance", "unknown-app", "stale
 
 
 class Lease(Protocol):
-    """Says for how long this process may act for an instance. :class:`KeepAlive` implements it."""
+    """The lease during which this process may act as an instance. :class:`KeepAlive` implements
+    it."""
 
     def safe_incarnation(self) -> Optional[int]:
         """Returns the incarnation whose lease is safe now; ``None`` if there is none."""
@@ -84,7 +85,8 @@ class ShardWorker:
     - ``stop(shard)``: stops the work on a shard and returns when it has stopped
 
     ``start`` and ``stop`` are called one at a time and must be quick, so ``start`` should only
-    start a thread. All shards together must stop within the margin of the lease.
+    start a thread. Stopping all shards must take less than the ``margin`` of the
+    :class:`KeepAlive`, since the cluster may reassign them after that.
 
     All work stops when the lease ends or belongs to another incarnation, and when another process
     takes over the id of the worker. If ``start`` raises, the shard counts as not started; if
@@ -115,7 +117,7 @@ class ShardWorker:
         # Guards the state of the shards, and is held during `start` and `stop`.
         self._lock = threading.RLock()
         self._running: Dict[str, int] = {}
-        # The incarnation under which work is done.
+        # The worker's incarnation to which the running shards were assigned.
         self._incarnation: Optional[int] = None
         # Shards whose release was sent, with their fencing tokens. They are not started again under
         # the same token.
@@ -228,7 +230,7 @@ class ShardWorker:
         self._applied = (incarnation, view.epoch)
         self._forget(view)
         stopped = self._stop_lost(view, incarnation)
-        # Starts come before the release, which may take long and fail.
+        # Start new shards first, because the release is a network call that may be slow or fail.
         started = self._start_assigned(view, incarnation)
         self._release(view)
         return started and stopped
@@ -265,8 +267,8 @@ class ShardWorker:
 
     def _release(self, view: WorkerView) -> None:
         """Releases all revoked shards that have stopped, in as few calls as possible. Repeats a
-        release while the view lists the shard, even if its revocation was cancelled: the first
-        release may still take effect."""
+        release for as long as the view lists the shard, even if its revocation was cancelled: the
+        first release may still take effect, so the worker cannot safely resume the shard."""
         with self._lock:
             releasing: List[Tuple[str, int]] = [
                 (held.shard, held.fencing_token)

@@ -49,27 +49,28 @@ ENDPOINTS_MAX = 64
 # Limit for establishing a connection. Nodes are expected to be on the same network.
 _CONNECT_SECONDS = 1.5
 
-# Default minimum time that one node gets while others are left to ask. This is longer than
-# `_CONNECT_SECONDS`, so that a connection that cannot be opened is reported as such, and not as a
-# call with an unknown outcome.
+# Default minimum time that one node gets to answer before the call moves on to the next node. This
+# is longer than `_CONNECT_SECONDS`, so that a connection that cannot be opened is reported as such,
+# and not as a call with an unknown outcome.
 _NODE_TIMEOUT_SECONDS_MIN = 2.0
 
 # Minimum time for an attempt that starts shortly before the call's timeout.
 _LATE_ATTEMPT_SECONDS_MIN = 0.25
 
-# The first attempt at a single address gets this part of the timeout. Two more follow, each with
-# twice the time of the one before.
+# If only one address is configured, the first attempt gets this fraction of the call's timeout.
+# That leaves room for two retries, each with twice the time of the attempt before.
 _FIRST_PART = 1 / (1 + 2 + 4)
 
 # Maximum time without an answer for a request that waits for a change or a lock. The request is
-# then repeated, since its connection or node may have died without a message.
+# then repeated, since its connection or node may have died silently.
 _SILENCE_SECONDS_MAX = 10.0
 
-# If a connection breaks after more than this time, the node was working. The backoff and the time
-# limit for retries then start again.
+# A long poll, lock wait or watch that lasted longer than this before it broke counts as served, not
+# as a repeated failure. The backoff and the time limit for retries then start over.
 SERVED_SECONDS = 1.0
 
-# Time for a node to show that it runs, after a lock request to it has got no answer.
+# Timeout of the `/livez` probe that decides whether an interrupted lock wait is resumed at the same
+# node.
 _LIVENESS_SECONDS = 1.0
 
 # Idle connections are probed after this time, so that firewalls do not drop them.
@@ -79,14 +80,15 @@ _TCP_KEEP_ALIVE_SECONDS = 15
 _BACKOFF_SECONDS_MIN = 0.1
 _BACKOFF_SECONDS_MAX = 5.0
 
-# An idle connection that has answered within this time is alive: no firewall drops it so soon.
+# Long polls reuse an idle connection only if it got an answer within this time. No firewall drops a
+# connection that soon, so it is almost certainly alive.
 _RECENT_SECONDS = 1.0
 
 # Idle connections kept per node. Concurrent calls may open more, which are closed after use.
 _CONNECTIONS_KEPT = 16
 
-# Minimum time between two readings of the cluster's members. Up to a fifth is added at random, so
-# that clients that started together do not read them together.
+# Minimum time between two refreshes of the cluster's member list. Up to 20% of jitter is added, so
+# that clients that started together do not refresh together.
 _MEMBERS_SECONDS = 300.0
 
 # Limit for each answer while the cluster's members are read.
@@ -120,8 +122,8 @@ def path(*segments: str) -> str:
 
 class Cancellation:
     """Lets another thread end a call that waits for its response. The call's connection is closed,
-    and the call fails with :class:`Unavailable` and an unknown outcome. Usable for one call; if it
-    is cancelled before the call starts, nothing is sent."""
+    and the call fails with :class:`Unavailable` and an unknown outcome. Use each object for one
+    call only. If :meth:`cancel` comes before the call starts, nothing is sent."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -149,9 +151,9 @@ class Cancellation:
 
 def _shut_down(connection: socket.socket) -> None:
     try:
-        # A shutdown wakes the thread that waits for the response, and a close does not. The
-        # duplicate file descriptor makes TLS report a broken connection instead of a protocol
-        # error.
+        # A shutdown wakes the thread that waits for the response, and a close does not. Shutting
+        # down a duplicate of the file descriptor bypasses the TLS wrapper, so that thread sees a
+        # broken connection instead of a protocol error.
         with socket.fromfd(connection.fileno(), connection.family, connection.type) as handle:
             handle.shutdown(socket.SHUT_RDWR)
     except OSError:
@@ -169,7 +171,7 @@ class Call:
     body: Optional[bytes] = field(default=None, repr=False)
     headers: Mapping[str, str] = field(default_factory=dict)
     repeatable: bool = True
-    """Whether the request is idempotent, so that it may be retried after an unknown outcome."""
+    """True if the request is idempotent, so that it may be retried after an unknown outcome."""
     timeout: Optional[float] = None
     """Limit in seconds for all nodes together; default from the client."""
     node_timeout_min: Optional[float] = None
@@ -220,7 +222,7 @@ class Answer:
     def json(self) -> Dict[str, Any]:
         """Parses the body, which must be a JSON object.
 
-        Raises :class:`UnexpectedAnswer` otherwise. A write has taken effect nevertheless."""
+        Raises :class:`UnexpectedAnswer` otherwise. A write may have taken effect even then."""
         try:
             value = json.loads(self.body)
         except (ValueError, RecursionError) as error:
@@ -253,8 +255,9 @@ class Node:
 
     def open(self, call: Call, timeout: float) -> urllib3.BaseHTTPResponse:
         """Sends a call and returns a successful response once its headers have arrived. ``timeout``
-        limits each silence of the node in seconds, also while the body is read. If the node refuses
-        the token and the file has another one by now, the call is repeated once."""
+        is the number of seconds that the node may stay silent, including while the body is read. If
+        the node refuses the token and the token file now has a different one, the call is repeated
+        once."""
         token = self._token.headers
         response = self._request(call, timeout, token)
         if response.status == 401 and self._token.read_again() != token:
@@ -268,8 +271,9 @@ class Node:
     def _request(
         self, call: Call, timeout: float, token: Mapping[str, str]
     ) -> urllib3.BaseHTTPResponse:
-        """Sends a call and returns any response. If the client does not trust the node and the CA
-        file has new CAs by now, the call is repeated: nothing was sent before."""
+        """Sends a call and returns any response. If the node's certificate is not trusted and the
+        CA file now has new CAs, retries the call. That is safe, because the failed handshake sent
+        no request."""
         limits = urllib3.Timeout(connect=min(_CONNECT_SECONDS, timeout), read=timeout)
         if call.cancellation is not None and call.cancellation.is_cancelled:
             raise Unavailable("the call was cancelled before it was sent")
@@ -324,10 +328,10 @@ class Node:
         self._wait_pool = self._new_pool(_RecentConnection)
 
     def _pool_of(self, call: Call) -> urllib3.HTTPConnectionPool:
-        """Returns the connections for a call. An idle connection may have died without a message,
-        which a call only notices when it gets no answer. So only calls that can be repeated soon
-        may use all idle connections. Long polls only use a connection that has just answered, as
-        after the previous poll."""
+        """Returns the connection pool for a call. An idle connection may have died silently, which
+        a call only notices by timing out. So only idempotent calls that do not wait may reuse any
+        idle connection. Long polls, which would notice late, only reuse a connection that has just
+        got an answer. Calls that cannot be retried open a new connection."""
         if call.cancellation is not None:
             # The connections of other calls must not be closed by the cancellation.
             return self._new_pool(_cancellable(call.cancellation))
@@ -374,7 +378,7 @@ class _Connection(HTTPConnection):
 
 
 class _RecentConnection(_Connection):
-    """A connection that is only used again soon after its last answer."""
+    """A connection that the pool reuses only within ``_RECENT_SECONDS`` of its last answer."""
 
     _answered_at = -math.inf
 
@@ -402,7 +406,7 @@ def _cancellable(cancellation: Cancellation) -> Type[_Connection]:
 def _socket_options() -> List[Tuple[int, int, int]]:
     options = [*HTTPConnection.default_socket_options, (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)]
     for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL"):
-        # Some systems have only a common setting for all connections.
+        # Some platforms lack these per-socket options and use a system-wide setting.
         if hasattr(socket, name):
             options.append((socket.IPPROTO_TCP, getattr(socket, name), _TCP_KEEP_ALIVE_SECONDS))
     return options
@@ -497,7 +501,8 @@ class Transport:
         self._node_timeout_min = node_timeout_min
         self._current = self.nodes[0]
         self._lock = threading.Lock()
-        # A token must not go unencrypted to an address that nobody has configured.
+        # The time of the next refresh of the member list. With a token but no TLS there is never
+        # one, because the token must not go unencrypted to an address that nobody configured.
         self._next_reading = math.inf if tls is None and self.token.headers else 0.0
 
     def current(self) -> Node:
@@ -505,8 +510,8 @@ class Transport:
         return self._current
 
     def leave(self, failed: Node) -> Node:
-        """Prefers the next node, unless another call has already moved away from ``failed``.
-        Returns the node after ``failed``."""
+        """Returns the node after ``failed`` and makes it the preferred node, unless another call
+        has already moved the preference away from ``failed``."""
         with self._lock:
             place = self.nodes.index(failed) + 1 if failed in self.nodes else 0
             following = self.nodes[place % len(self.nodes)]
@@ -515,8 +520,9 @@ class Transport:
         return following
 
     def add_learned(self, following: Node) -> Node:
-        """Adds the learned nodes to those that are asked, after the configured ones gave no answer.
-        Returns the node to ask next: one that was added, or else ``following``."""
+        """Adds the nodes learned from the cluster's member list to ``nodes``. Called when no
+        configured address has answered. Returns the node to ask next: one that was added, or else
+        ``following``."""
         with self._lock:
             if not self._learned or self.nodes is not self._configured:
                 return following
@@ -528,8 +534,8 @@ class Transport:
             return self._current
 
     def answered(self, node: Node) -> None:
-        """Records that a node has answered. If the last reading of the cluster's members was some
-        time ago, a thread reads them from this node."""
+        """Records that a node has answered. If a refresh of the cluster's member list is due,
+        starts a thread that reads the list from this node."""
         now = time.monotonic()
         if now < self._next_reading:
             return
@@ -539,8 +545,8 @@ class Transport:
             threading.Thread(target=self._read_members, args=(node,), daemon=True).start()
 
     def _read_members(self, source: Node) -> None:
-        """Learns the other members of the cluster. Returns to the configured nodes if one answers
-        again."""
+        """Refreshes the learned nodes from the cluster's member list. Switches back to the
+        configured addresses if one of them answers again."""
         try:
             learned = self._reachable_members(_read(source, "/v1/cluster"))
         except (RosterError, LookupError, TypeError):
@@ -559,8 +565,8 @@ class Transport:
                     self._current = self._learned[0]
 
     def _reachable_members(self, cluster: Mapping[str, Any]) -> List[Node]:
-        """Returns the members that answer at their own addresses. Behind a proxy, these may be out
-        of reach, or lead to another cluster."""
+        """Returns the members that answer at their own addresses. If the client reaches the cluster
+        through a proxy, these addresses may be unreachable, or lead to another cluster."""
         known = {node.name: node for node in [*self._learned, *self._configured]}
         reachable = []
         for member in cluster["nodes"]:
@@ -596,9 +602,9 @@ class Transport:
                 self.answered(node)
                 return answer
             except LockHeld:
-                # This refusal is final, unless an earlier request was interrupted. The cluster may
-                # notice the end of that request late and then remove the owner from the queue, so
-                # the owner must ask again.
+                # `lock-held` is final unless an earlier attempt was interrupted. The cluster may
+                # notice that attempt's closed connection late and remove the owner from the queue,
+                # which ends this attempt early. So ask again while there is time left to wait.
                 if not unknown or time.monotonic() >= wait_until:
                     raise
                 unknown, pause = False, 0.0
@@ -639,8 +645,9 @@ class Transport:
                 call = call.with_wait(max(wait_until - asked_at, 0.0))
 
     def _keeps_waiter(self, node: Node, call: Call, error: RosterError) -> bool:
-        """Returns whether an interrupted wait for a lock is resumed at the same node. A node that
-        runs keeps the waiter's place for 2 s only, and the next node may hang."""
+        """Returns whether an interrupted wait for a lock should be resumed at the same node, which
+        is the case if that node is still up. A live node removes the waiter from the queue 2 s
+        after the connection closed, and trying another node, which may hang, could take longer."""
         if call.method != "POST" or error.status is not None or len(self.nodes) == 1:
             return False
         try:
@@ -656,8 +663,8 @@ class Transport:
             node.drop_idle_connections()
 
     def node_timeout(self, timeout: float, node_timeout_min: Optional[float] = None) -> float:
-        """Returns how many seconds one node gets at first, so that a silent one leaves time for
-        others."""
+        """Returns how many seconds of the call's ``timeout`` the first attempt gets. The rest is
+        left for other nodes, in case this one does not answer."""
         least = self._node_timeout_min if node_timeout_min is None else node_timeout_min
         part = 1 / len(self.nodes) if len(self.nodes) > 1 else _FIRST_PART
         return min(max(timeout * part, least), timeout)
@@ -693,13 +700,13 @@ class Backoff:
 
     @property
     def in_first_round(self) -> bool:
-        """Whether some nodes have not been tried since the last success."""
+        """True if some nodes have not been tried since the last success."""
         return self._failures < self._nodes
 
     def next(self, retry_after: Optional[float] = None) -> float:
         """Records a failure and returns the pause before the next attempt, in seconds.
-        ``retry_after`` is obeyed after the first round: before, the next node may be able to
-        serve."""
+        ``retry_after`` is obeyed only once every node has been tried, since until then the next
+        node may be able to serve."""
         self._failures += 1
         rounds = min(self._failures // self._nodes, 16)
         limit = min(_BACKOFF_SECONDS_MIN * (1 << rounds), _BACKOFF_SECONDS_MAX)

@@ -72,7 +72,7 @@ class Event:
     detail: str = ""
     listed: bool = False
     more: bool = False
-    """Whether another event of the same revision follows."""
+    """True if another event of the same revision follows."""
     raw: Optional[Mapping[str, Any]] = None
     """The event as the node sent it, with fields that this client does not know."""
 
@@ -158,11 +158,12 @@ class WatchState:
             known = restart_from if isinstance(restart_from, int) else None
             raise CompactedByNode(known, str(message.get("detail") or word))
         if word == "forbidden":
-            # The node may not have sent all changes up to its revision, so the position stays as it
-            # is.
+            # Unlike with `bye`, the node may not have sent all changes up to the message's
+            # revision, so the position must not advance.
             self.broken()
             raise ForbiddenByNode(str(message.get("detail") or "the token has lost its access"))
-        # A message of a newer node. The protocol lets older clients ignore it.
+        # An unknown type of message, from a newer version of Roster. The protocol lets older
+        # clients ignore it.
         return []
 
     def _change(self, event: Event, line: bytes) -> List[Event]:
@@ -256,11 +257,13 @@ class Watch:
     resumes on the next node. One thread iterates. Any thread may :meth:`close` the watch, which
     ends the iteration.
 
-    Iterating raises errors that the watch cannot recover from: a refusal, such as an unknown kind;
-    :class:`Forbidden` if the client's token has lost its access and ``token_file`` has no other
-    one; :class:`Compacted` after every node was asked and :class:`TooLarge` for a revision with more
-    than 64 MiB of changes, unless the watch may restart; and the last failure if the watch could not
-    start within the client's timeout.
+    Iterating raises the errors that the watch cannot recover from:
+
+    - a refusal of the request, such as for an unknown kind
+    - :class:`Forbidden` if the token has lost its access and ``token_file`` has no working one
+    - with ``restart=False``: :class:`Compacted` if every node has compacted the next changes, and
+      :class:`TooLarge` for a revision with more than 64 MiB of changes
+    - the last failure, if the watch could not start within the client's timeout
     """
 
     def __init__(
@@ -280,7 +283,7 @@ class Watch:
         # Number of nodes in a row that have compacted the next changes.
         self._compacted_nodes = 0
         # True after a node has reported that the token lost its access, until the next line
-        # arrives.
+        # arrives. A second such report in a row ends the watch.
         self._forbidden = False
         self._response: Optional[urllib3.BaseHTTPResponse] = None
         self._connected_at = 0.0
@@ -391,8 +394,8 @@ class Watch:
         self._state.broken()
         self._disconnect()
         if time.monotonic() > self._connected_at + SERVED_SECONDS:
-            # The connection worked for a while, so this is no repeated failure. Proxies regularly
-            # end silent connections.
+            # The connection worked for a while, so do not count this as a repeated failure: proxies
+            # routinely close idle connections.
             self._backoff.reset()
         self._try_next_node(error)
 
@@ -432,7 +435,8 @@ class Watch:
         self._ready.append(Event("compacted", restart_from or 0, detail=why.detail))
 
     def _handle_large_revision(self, why: RevisionTooLarge) -> None:
-        """Restarts or ends the watch."""
+        """Restarts the watch from the initial state, or raises :class:`TooLarge` if it may not
+        restart."""
         self._disconnect()
         if not self._restart:
             self.close()
@@ -442,8 +446,8 @@ class Watch:
         self._ready.append(Event("compacted", why.revision, detail=str(why)))
 
     def _handle_loss_of_access(self, why: ForbiddenByNode) -> None:
-        """Resumes on the same node with the token that the file has now. If that fails as well,
-        ends the watch."""
+        """Reloads the token file, so that the watch resumes on the same node with the current
+        token. If the node refuses that token as well, ends the watch."""
         self._disconnect()
         if self._forbidden:
             self.close()

@@ -39,7 +39,7 @@ async fn a_put_of_unknown_outcome_is_sent_to_the_next_node() {
 
 #[tokio::test]
 async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect() {
-    // Linux ignores attempts to connect while a listener's queue is full, like a dead host.
+    // Simulates a dead host: Linux ignores connection attempts while a listener's backlog is full.
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
     let listener = socket.listen(0).expect("it listens");
@@ -186,7 +186,7 @@ async fn when_every_node_fails_a_refusal_is_reported_before_unreachable_nodes() 
 }
 
 /// Starts a node that behaves as if it died during a request: it closes connections without an
-/// answer. If it has not read the request, the client gets a TCP reset.
+/// answer. If `reads` is false, it leaves the request unread, so the client gets a TCP reset.
 async fn dying_node(reads: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("its address");

@@ -72,8 +72,8 @@ async fn a_process_takes_over_from_the_one_that_has_its_id() {
         read(5),
         refused("precondition-failed"),
         read(6),
-        // The first request gets no response. The repetition has the same precondition, so it
-        // cannot replace a newer registration.
+        // The response to the second takeover breaks off. The client retries with the same
+        // `If-Match`, so the retry cannot replace a newer registration.
         Act::Broken,
         registered(7),
     ];

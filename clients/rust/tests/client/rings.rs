@@ -28,7 +28,7 @@ const REGISTRATIONS: &str = "PUT /v1/apps/pay/instances/me";
 fn ring(epoch: u64, slots: [i64; 2]) -> Value {
     json!({
         "v": 1, "kind": "jump-probe-1", "group": "pay", "epoch": epoch, "seed": 0, "replicas": 1,
-        "workers": [["me", 1], ["other", 1]], "slots": slots, "stable_epochs": 0,
+        "workers": [["me", 1], ["other", 1]], "slots": slots, "stable_epoch": 0,
     })
 }
 
@@ -168,7 +168,7 @@ fn registered_as(incarnation: u64, ttl: &str) -> Act {
     )
 }
 
-/// Acknowledges every heartbeat, with the present stable epoch.
+/// Acknowledges every heartbeat, with the current value of `stable_epoch`.
 fn renewed(stable_epoch: &Arc<AtomicU64>) -> Act {
     let stable_epoch = stable_epoch.clone();
     Act::Always(Box::new(move || {
@@ -332,9 +332,9 @@ async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     let client = Client::with(&endpoints(&[&node]), options).expect("a client");
     let kept = client.keep_alive("pay", "me", Registration::default()).await.expect("registered");
     node.wait_for_requests_with(HEARTBEATS, 1).await;
-    // The heartbeat was sent right after the registration, and is answered when the lease of the
-    // registration has ended. The lease of the heartbeat counts from its sending, so it has almost
-    // ended as well.
+    // The heartbeat was sent right after the registration, but the node answers it only once the
+    // registration's lease has run out. A renewed lease counts from when the heartbeat was sent, so
+    // it has almost run out as well.
     let over = async {
         while kept.lease().is_safe() {
             tokio::task::yield_now().await;

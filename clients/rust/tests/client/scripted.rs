@@ -34,7 +34,7 @@ pub enum Act {
     Broken,
     /// No response on a connection that stays open.
     Silence,
-    /// The inner act, after this notification.
+    /// The inner act, delayed until the test signals the `Notify`.
     After(Arc<Notify>, Box<Act>),
     /// The result of this function, for this request and all later ones.
     Always(Box<dyn Fn() -> Act + Send>),
@@ -76,8 +76,8 @@ pub struct Received {
 
 struct Stage {
     script: Mutex<VecDeque<Act>>,
-    /// Scripts for certain requests: those whose line contains the text, the topic. A request waits
-    /// if its topic's script has no further act.
+    /// Scripts by topic. A topic is a text that selects the requests whose line contains it. If a
+    /// topic's script is used up, its requests wait until the test adds an act.
     topics: Mutex<Vec<(&'static str, VecDeque<Act>)>>,
     received: Mutex<Vec<Received>>,
     arrival: Notify,
@@ -108,7 +108,7 @@ impl Stage {
     }
 }
 
-/// A fake node that plays its script and answers 503 after its end.
+/// A fake node that plays its script, and answers 503 once the script is used up.
 pub struct Scripted {
     pub address: SocketAddr,
     stage: Arc<Stage>,

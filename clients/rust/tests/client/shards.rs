@@ -57,12 +57,12 @@ struct Work {
     may_return: Semaphore,
 }
 
-/// Lets every stop return at once.
+/// A `stops_wait` predicate: `stop` returns immediately for every shard.
 fn none(_shard: &str) -> bool {
     false
 }
 
-/// Lets every stop wait for the test.
+/// A `stops_wait` predicate: `stop` waits for the test's permission for every shard.
 fn all(_shard: &str) -> bool {
     true
 }
@@ -283,7 +283,8 @@ async fn leaving_stops_all_work_before_it_deregisters() {
     assert_eq!(node.received_with(DEPARTURES).len(), 1);
 }
 
-/// Waits until the worker has an error, or none, and checks after each heartbeat.
+/// Waits until the worker has an error if `expected` is true, or none if it is false, and returns
+/// the error. Checks after each heartbeat.
 async fn error_of(worker: &ShardWorker, node: &Scripted, expected: bool) -> Option<String> {
     loop {
         let error = worker.error();
@@ -368,7 +369,7 @@ async fn work_that_hangs_at_the_end_of_a_lease_is_not_restarted_before_it_has_st
     drop(worker);
 }
 
-/// Blocks its thread in `start` of one shard until the test permits it to go on.
+/// Blocks its thread in `start` for `shard` until the test lets it continue.
 struct Blocking {
     shard: &'static str,
     begun: Notify,

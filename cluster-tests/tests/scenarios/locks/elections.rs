@@ -1,4 +1,4 @@
-//! Elections: the revision that removes a dead leader also elects the next candidate.
+//! Elections among clients: the revision that evicts a dead winner also elects the next candidate.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;

@@ -121,7 +121,8 @@ impl Scenario {
         scenario
     }
 
-    /// Starts a process that competes for the lock. Each process contacts another node first.
+    /// Starts a process that competes for the lock. The processes rotate their lists of nodes, so
+    /// that they spread over the cluster.
     fn start_holder(&mut self) {
         let id = format!("h{}", self.started);
         self.worker_settings.nodes = self.cluster.endpoints(self.started);
@@ -188,8 +189,9 @@ impl Scenario {
         self.cluster.leader().await;
     }
 
-    /// Calls `act` to kill or freeze the process that holds the lock, and returns the id of the
-    /// process. If it had just finished its work, calls `back` to undo this, and tries again.
+    /// Calls `act` to freeze the process that holds the lock, and returns the id of the process. If
+    /// the process turns out to have just finished its work, calls `back` to resume it, and tries
+    /// again.
     async fn stop_during_work(
         &mut self,
         act: impl Fn(&mut Worker),
@@ -215,7 +217,8 @@ impl Scenario {
     async fn the_holder_is_frozen(&mut self) {
         let id = self.stop_during_work(Worker::freeze, Worker::resume).await;
         let fencing_token = last_begin(&self.holders[&id].entries());
-        // Meanwhile the others hold the lock in turn, long after the TTL of the frozen holder.
+        // The other processes get the lock only after the frozen holder's session has expired. So
+        // the holder resumes with an outdated fencing token.
         self.wait_for_progress().await;
         let holder = self.holders.get_mut(&id).expect("it is there");
         let pid = holder.pid();

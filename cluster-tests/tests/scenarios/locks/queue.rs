@@ -21,11 +21,11 @@ const LOCK: &str = "db";
 const PATH: &str = "/v1/locks/db";
 const WAITERS: usize = 300;
 
-/// Longer than any test.
+/// A timeout that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
 
-/// A paused node forwards its requests when it resumes, although their clients have left. These
-/// requests leave the queue within this time.
+/// Time for which the test waits to see whether a late request removes a waiter from the queue. A
+/// paused node forwards its pending requests when it resumes, although their clients have left.
 const LATE_REQUEST: Duration = Duration::from_secs(10);
 
 #[tokio::test]
@@ -108,9 +108,10 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-/// The hanging node forwards the first request late. When that request ends, it removes the waiter
-/// from the queue, unless the node notices earlier that the connection is closed. In both cases the
-/// waiter must get the lock in the end.
+/// The waiter sends its request to a paused node, gives up on that node, and queues through another
+/// one. When the paused node resumes, it may still forward the abandoned request, whose end then
+/// removes the waiter from the queue. Or the node notices first that the connection is closed. In
+/// both cases the waiter must get the lock in the end.
 #[tokio::test]
 async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes() {
     let cluster = three_nodes().start().await;
@@ -138,7 +139,8 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-/// The client repeats a request that is silent for long. At a hanging node, the repetition would come
+/// The client repeats a lock request that has had no answer for a long time. If it sent the
+/// repeated request to the next node in its list, which hangs, the request would reach the leader
 /// too late to keep the waiter's place.
 #[tokio::test]
 async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
@@ -169,7 +171,8 @@ async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
     assert!(!has_left, "the waiter has lost its place: {events:?}");
 }
 
-/// The waiter leaves the queue as soon as there is a leader again, so that it never blocks others.
+/// A waiter disconnects while the cluster has no leader. Its node has to remove it from the queue
+/// as soon as there is a leader again, so that it does not block other waiters.
 #[tokio::test]
 async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_is_one() {
     let cluster = three_nodes().start().await;
@@ -188,7 +191,8 @@ async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_
     paused.iter().for_each(|node| cluster.pause(*node));
     waiting.abort();
     assert!(waiting.await.expect_err("the connection was closed").is_cancelled());
-    // As this write fails, the earlier attempt to leave the queue has failed as well.
+    // The node now tries to remove the disconnected waiter from the queue. Once this later write
+    // through the same node has failed, the node's first attempt has failed as well.
     let failed = acquire(&asked, LOCK, &holder, "0s").await.expect_err("there is no leader");
     assert!(failed.status().is_none_or(|status| status >= 500), "{failed}");
     paused.iter().for_each(|node| cluster.resume_node(*node));

@@ -1,7 +1,7 @@
-//! Changes of the members while nodes are killed, cut off from the others, or lose their disks.
+//! Membership changes while nodes are killed, cut off from the others, or lose their disks.
 //!
-//! Each run has other failures. `ROSTER_TEST_SEED` repeats those of an earlier run, and
-//! `ROSTER_TEST_RUNS=50` makes 50 runs, of about half a minute each.
+//! Each run picks its failures at random. `ROSTER_TEST_SEED` repeats the failures of an earlier
+//! run, and `ROSTER_TEST_RUNS=50` makes 50 runs of about half a minute each.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,17 +20,17 @@ use tokio::time::sleep;
 use super::{ENDS_WITHIN, USAGE};
 use crate::three_nodes;
 
-/// Round-trip time between the nodes. It makes the steps of a change last long enough for a failure
-/// between them.
+/// Round-trip time between the nodes. It slows a membership change down enough for a failure to hit
+/// between two of its steps.
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 
-/// Time limit for the right members and voters after a failure has ended.
+/// Time limit for the cluster to reach the expected members and voters after a failure has ended.
 const SETTLES_WITHIN: Duration = Duration::from_secs(60);
 
 /// Time limit for one node's answer to a request for a change.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
-/// Long enough that a busy machine causes no elections.
+/// An election timeout long enough that a busy machine causes no elections.
 const ELECTION_TIMEOUT: &str = "1s";
 
 /// Time for which a node is cut off, long enough to elect another leader.
@@ -40,7 +40,7 @@ const CUT_OFF_FOR: Duration = Duration::from_millis(2_500);
 enum Change {
     /// Two nodes join.
     Join(u64, u64),
-    /// The number of voters changes to this one.
+    /// The number of voters is set to this value.
     Voters(usize),
     /// A node loses its disk, and joins again with an empty one.
     ReplaceDisk(u64),
@@ -124,7 +124,8 @@ impl Scenario {
         *members[self.seed.below(members.len())]
     }
 
-    /// Makes a change, and lets a node fail once the log of some node has the first step of it.
+    /// Starts a membership change, and makes a random node fail as soon as the first step of the
+    /// change is in the log of a random member. Then waits until the change is complete.
     async fn make(&mut self, change: Change) {
         let leader = self.cluster.leader().await;
         let failure = [Failure::Kill, Failure::CutOff][self.seed.below(2)];
@@ -193,13 +194,13 @@ impl Scenario {
     }
 }
 
-/// Lets a node fail and recover.
+/// Makes a node fail and recover.
 async fn fail(cluster: &mut Cluster, id: u64, failure: Failure, change: Change) {
     match failure {
         Failure::Kill => {
             cluster.kill(id);
-            // A replaced disk may not belong to the cluster yet. Then the node needs the flag
-            // again.
+            // A node with a replaced disk may have been killed before it joined the cluster. In
+            // that case it needs `--replace-disk` again.
             let is_new = change == Change::ReplaceDisk(id);
             cluster.start(id, if is_new { &["--replace-disk"] } else { &[] });
         }
@@ -211,7 +212,8 @@ async fn fail(cluster: &mut Cluster, id: u64, failure: Failure, change: Change) 
     }
 }
 
-/// Asks one node after the other for a change until it is made. Nodes that join ask by themselves.
+/// Requests a change from one node after the other until one accepts it. A join or a disk
+/// replacement needs no request, because the new node asks the cluster itself.
 async fn request(client: &Client, change: Change) {
     let send = async |at: NodeClient<'_>| -> CallResult {
         match change {
@@ -233,7 +235,7 @@ async fn request(client: &Client, change: Change) {
     .await;
 }
 
-/// Returns the log index of the newest members that a node has logged.
+/// Returns the Raft log index of the newest membership that a node has reported in its log file.
 fn newest_members(cluster: &Cluster, id: u64) -> Option<u64> {
     #[derive(Deserialize)]
     struct Line {

@@ -25,17 +25,19 @@ const QUIET: &str = "quiet";
 /// Number of new epochs between two failures.
 const EPOCHS_BETWEEN: usize = 12;
 
-/// Number of entries between two snapshots, and the least number removed from the log at once.
+/// Number of log entries between two snapshots. Nodes also purge their log in batches of at least
+/// this many entries.
 const SNAPSHOT_EVERY: u64 = 20;
 
-/// Maximum number of crashes until the node must have needed a snapshot, because it missed more
-/// entries than the leader's log keeps.
+/// Maximum number of crashes to make a node catch up from a snapshot. The node needs a snapshot
+/// only if it has missed more entries than the leader's log keeps.
 const DEATHS_MAX: u32 = 5;
 
 /// Number of entries that a node keeps in its log before its snapshot.
 const LOG_KEPT: u64 = 5;
 
-/// Number of lines, or time without a line, after which the roaming watch moves to the next node.
+/// Limits after which `RoamingWatch` moves to the next node: a number of received lines, or a time
+/// without any line.
 const LINES_BEFORE_A_HOP: usize = 7;
 const HOPS_WITHOUT_A_LINE_FOR: Duration = Duration::from_millis(100);
 
@@ -101,7 +103,8 @@ async fn wait_for_new_epochs(ring_history: &RingHistory) {
     .await;
 }
 
-/// Waits until the logs of these nodes contain no entry that exists now.
+/// Waits until these nodes have a snapshot so new that they can purge all current entries from
+/// their Raft logs.
 async fn wait_for_log_truncation(cluster: &Cluster, nodes: &[u64]) {
     let client = cluster.client();
     for node in nodes {
@@ -167,9 +170,10 @@ async fn create_ring_with_vacant_slots(at: &NodeClient<'_>) {
     }
 }
 
-/// Registers a new member; returns the epoch. A new member gets vacant slots in a certain order,
-/// which ring descriptions do not show. So only a new member reveals whether a node lost this order
-/// when it loaded or received a snapshot.
+/// Registers a new member and checks which slots it gets; returns the new epoch. A new member gets
+/// vacant slots in the order in which they were vacated, and ring descriptions do not show this
+/// order. So only a new member reveals whether a node lost the order when it loaded or received a
+/// snapshot.
 async fn check_order_of_vacant_slots(cluster: &Cluster, client: &Client) -> u64 {
     let before = same_everywhere(client, &cluster.ids(), QUIET).await;
     assert_eq!(before["slots"], json!([0, 0, -1, -1, -1, -1, -1, -1, -1, -1, -1]));
@@ -189,7 +193,8 @@ fn weighing(weight: u16) -> Value {
     json!({"ip": "192.0.2.1", "port": 1, "ttl": "10m", "weight": weight})
 }
 
-/// Checks that the watch reported each epoch once, including all epochs seen by others.
+/// Checks that the watch reported every epoch that any reader saw, exactly once. Also checks that
+/// the owners returned by the nodes match those computed from the ring descriptions.
 fn check_epoch_events(ring_history: &RingHistory, run: &EventRun) {
     ring_history.told(run);
     ring_history.for_each_epoch(|description, named| {

@@ -102,7 +102,8 @@ impl Polling {
         Self(tokio::spawn(poll(client, member, number, board.clone())))
     }
 
-    /// Stops the member's heartbeats and work at once, without deregistering it.
+    /// Simulates a crash: stops the member's heartbeats and work immediately, without deregistering
+    /// it.
     async fn crash(self, number: usize, board: &Board) {
         self.0.abort();
         assert!(self.0.await.is_err_and(|why| why.is_cancelled()), "it ended by itself");
@@ -127,8 +128,8 @@ async fn poll(client: Member, member: RingMember, number: usize, board: Board) {
 }
 
 fn start_allowed_work(member: &RingMember, number: usize, keys: &[String], board: &Board) {
-    // The lock is held until the keys are recorded. So the callbacks, which need it too, find this
-    // work and can stop it.
+    // Hold the mutex from the `may_start` check until the key is recorded. The `RingWork` callbacks
+    // take the same mutex, so they cannot miss work that has just been allowed to start.
     let mut marks = board.lock();
     for key in keys {
         if member.may_start(key.as_bytes()) {
@@ -198,7 +199,7 @@ async fn every_key_has_one_owner_from_the_first_round_after_a_crash() {
     }
 }
 
-/// Waits until a member is evicted; returns the time.
+/// Waits until a member is evicted; returns the time at which the eviction was seen.
 async fn is_removed(client: &Client, node: u64, member: usize) -> Instant {
     until("the member is evicted", TTL * 5, async || {
         match client.at(node).get(&instance(APP, &id_of(member))).await {

@@ -1,4 +1,6 @@
-//! Acked and stable epochs: the new owner of a key begins when all former owners have stopped.
+//! Handover of keys between the members of a ring. A member acknowledges an epoch when it has
+//! stopped working on the keys that it lost. Once all members have done so, the epoch is stable,
+//! and the new owners may start.
 
 use cluster_tests::client::{CallError, Client, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
@@ -133,7 +135,8 @@ async fn a_new_owner_may_begin_when_the_old_one_has_stopped() {
     c.expect_not_stable(&client, &nodes, second, "neither a nor b has stopped").await;
     b.ack_epoch_with_retries(&client, followers[0], second).await;
     c.expect_not_stable(&client, &nodes, second, "a has not stopped").await;
-    // Heartbeats with the old epoch do not confirm that a has stopped its work on the keys of c.
+    // Member `a` acknowledges only the old epoch, which does not confirm that it has stopped
+    // working on the keys that moved to `c`.
     a.ack_epoch_with_retries(&client, leader, first).await;
     a.ack_epoch_with_retries(&client, followers[1], first).await;
     c.expect_not_stable(&client, &nodes, second, "a acked only the previous epoch").await;
@@ -202,7 +205,8 @@ async fn a_new_leader_reports_no_epoch_as_stable_until_all_members_have_acked_it
     assert!(kept > 0 && kept < now, "the previous epoch is stable: {kept} of {now}");
 
     cluster.kill(leader);
-    // The new leader does not know which epochs b and c have acked. Only the old one did.
+    // Acknowledgements are kept only in the leader's memory, so the new leader does not know that
+    // `b` has acknowledged the current epoch.
     a.expect_not_stable(&client, &followers, now, "the new leader has heard from a only").await;
     c.expect_not_stable(&client, &followers, now, "the new leader has not heard from b").await;
     assert_eq!(b.stable_epochs, kept, "the stable epoch went back");

@@ -24,8 +24,8 @@ const CI_SHA256: &str = "70805948526fc72dc6ada172e1cf2ac5599d6dea653cf31ca9f47ff
 
 const WATCHES: usize = 1_000;
 
-/// Starts a secured node with this `--log` and with certificates in `folder`. Returns it with a client
-/// that has the token [`CI`].
+/// Starts a secured node with this `--log` and with certificates in `folder`. Returns it with a
+/// client that has the token [`CI`].
 async fn secured_node(folder: &Path, log: &str) -> (Cluster, Client) {
     let certs = folder.join("certs");
     let mut cluster = three_nodes().nodes(1).set("--certs", certs.join("1").display()).prepare();
@@ -112,7 +112,8 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     let admin = cluster.client();
     admin.at(1).register("pay", "first", "10m").await.expect("registered");
     let mut watches = Vec::new();
-    // An HTTP/2 connection carries a limited number of requests at once.
+    // An HTTP/2 connection carries a limited number of concurrent requests, so use a new connection
+    // for every 100 watches.
     for _ in 0..WATCHES / 100 {
         let client = client.reconnected();
         for _ in 0..100 {
@@ -141,7 +142,8 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     assert!(last <= revoked, "a watch got revision {last}, the token was revoked at {revoked}");
 }
 
-/// Reads a watch until it is forbidden. Returns the revision of its last line before.
+/// Reads a watch until the node ends it with a `forbidden` line. Returns the revision of the last
+/// line before that.
 async fn last_revision(mut watch: Stream) -> u64 {
     let mut last = 0;
     loop {

@@ -123,8 +123,8 @@ struct Scenario {
 
 impl Scenario {
     async fn begin(seed: &mut Seed) -> Self {
-        // On a busy machine, heartbeats of transports may be late. They must not start
-        // self-preservation, which would delay the evictions that the test waits for.
+        // On a busy machine, many transports may miss their heartbeats together. That must not
+        // start self-preservation, which would delay the evictions that the test waits for.
         let cluster = three_nodes().set("--self-preservation-min-instances", "1000").start().await;
         let client = cluster.client();
         let folder = TempDir::with_prefix("roster-workers-").expect("a folder");
@@ -173,7 +173,7 @@ impl Scenario {
         self.workers.insert(id, worker);
     }
 
-    /// Returns a random worker after it has registered.
+    /// Picks a random worker, waits until it is registered, and returns its id.
     async fn any_worker(&self, seed: &mut Seed) -> String {
         let ids: Vec<_> = self.workers.keys().cloned().collect();
         let id = ids[seed.below(ids.len())].clone();
@@ -271,8 +271,9 @@ impl Scenario {
         let mut turn = nodes.iter().cycle();
         until("the worker is evicted", TTL * 20, async || {
             let now = self.locks_of(pid);
-            // The lock files were read before this request. So if the worker is still registered
-            // now, it was registered then.
+            // Other workers may take over the lock files only after the eviction. The files were
+            // read before this request, so if the worker is still registered now, they must be
+            // unchanged.
             let node = turn.next().expect("they come again");
             match client.at(*node).get(&path).await {
                 Ok(_) if now == *left => Err("it is there".to_owned()),
@@ -392,7 +393,8 @@ impl Scenario {
                 .locks
                 .all()
                 .into_iter()
-                // Lock files of dead workers for deleted shards are never removed.
+                // Ignore the lock files that dead workers left on deleted shards: no successor ever
+                // removes them.
                 .filter(|(shard, mark)| {
                     held.contains_key(shard) || pids.values().any(|pid| *pid == mark.pid)
                 })

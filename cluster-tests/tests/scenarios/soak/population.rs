@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Number of registrations in one call, and of concurrent calls.
+/// Number of registrations in one call, and maximum number of concurrent calls.
 const BATCH: usize = 500;
 const BATCHES_AT_ONCE: usize = 8;
 
@@ -105,7 +105,8 @@ struct HeartbeatGroup {
     encoding: Encoding,
 }
 
-/// Names by which a batch refers to its members.
+/// The way in which a heartbeat batch identifies its members: by session id, or by app, instance id
+/// and incarnation.
 #[derive(Clone, Copy)]
 enum Names {
     Sessions,
@@ -167,8 +168,9 @@ impl Population {
         let ttl = humantime::format_duration(self.shared.ttl).to_string();
         let client = self.shared.client.with_timeout(self.shared.ttl / CALL_PARTS);
         let (registered, sent) = loop {
-            // An earlier, failed call may have taken effect. That does not matter, since this
-            // registration comes later.
+            // A failed attempt may have registered the instance all the same. That is harmless: the
+            // attempt that succeeds comes later and renews the lease, so the TTL counts from
+            // `sent`.
             let sent = Instant::now();
             match client.at(any_node(&client, seed)).register(&life.app, &life.id, &ttl).await {
                 Ok(registered) => break (registered, sent),
@@ -300,8 +302,8 @@ impl HeartbeatLoad {
         }
         let acknowledged = members.len() - answer.failed.len();
         self.shared.acknowledged.fetch_add(acknowledged as u64, Ordering::Relaxed);
-        // A new leader may not have loaded the session yet; the next heartbeat shows whether it
-        // exists.
+        // `not-ready` does not mean that the instance is lost: a new leader may not have loaded its
+        // session yet. The next heartbeat shows whether the session exists.
         let lost = answer.failed.iter().filter(|failed| failed.code != "not-ready");
         let lost: Vec<_> = lost.map(|failed| format!("{failed:?}")).collect();
         self.shared.lost.lock().expect("a lock").extend(lost);

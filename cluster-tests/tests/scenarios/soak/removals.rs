@@ -75,7 +75,8 @@ async fn follow(client: Client, node: u64, mut upto: u64, observed: Arc<Mutex<Ob
             continue;
         };
         observed.lock().expect("a lock").streams += 1;
-        // Incomplete revisions are dropped when the stream breaks: the next stream repeats them.
+        // Changes of the current revision, collected until its last event arrives. If the stream
+        // breaks before that, they are dropped, and the next stream repeats them.
         let mut half = Vec::new();
         loop {
             let text = match stream.text().await {
@@ -109,8 +110,8 @@ async fn follow(client: Client, node: u64, mut upto: u64, observed: Arc<Mutex<Ob
     }
 }
 
-/// The needed fields of a line. There are hundreds of thousands of lines, so the rest is not
-/// parsed.
+/// The fields of a watch line that the test needs. The other fields are skipped for speed, since
+/// there are hundreds of thousands of lines.
 #[derive(Deserialize)]
 struct Line<'a> {
     event: &'a str,

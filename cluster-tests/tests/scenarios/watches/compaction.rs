@@ -1,4 +1,5 @@
-//! Compacted changes: watches report them and never skip any.
+//! Compaction: a watch whose next changes are no longer kept reports this, and never skips changes
+//! silently.
 
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::wait::until;
@@ -10,11 +11,12 @@ use crate::three_nodes;
 /// Size of the watch cache in changes, the smallest allowed.
 const KEPT: usize = 64;
 
-/// Number of log entries. Their events exceed the buffers of a connection and the watch cache by
-/// far.
+/// Number of log entries to write. Their events are far larger than a connection's buffers and the
+/// watch cache.
 const ENTRIES: usize = 30;
 
-/// Number of instances in an entry and metadata of each in bytes, close to the limit of an entry.
+/// Number of instances per log entry, and bytes of metadata per instance. Together they come close
+/// to the size limit of an entry.
 const INSTANCES: usize = 15;
 const BYTES: usize = 15_000;
 

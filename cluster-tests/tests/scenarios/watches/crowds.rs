@@ -1,4 +1,4 @@
-//! Limits on the number of watchers, and large changes for many of them.
+//! The limit on the number of watchers, and the delivery of very large changes to watchers.
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ async fn watches_above_the_limit_are_refused_until_others_end() {
         let path = format!("/v1/apps/pay/instances?index={known}&wait=5m");
         tokio::spawn(async move { client.at(1).get(&path).await })
     };
-    // Wait until the long poll counts as the last watcher that the node accepts.
+    // The node accepts two watchers, and the stream above is the first. Wait until the long poll
+    // counts as the second, so that further watches are refused.
     until("both places are taken", Duration::from_secs(10), async || {
         match Stream::open(&at, "", Form::Lines).await {
             Err(refused) if refused.status() == Some(503) => Ok(()),
@@ -78,7 +79,8 @@ async fn has_room(client: &Client) {
 
 #[tokio::test]
 async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
-    // A debug build on a busy machine takes seconds for the removal, which must not cause an election.
+    // A debug build on a busy machine takes seconds for the removal, which must not cause an
+    // election.
     let plan = three_nodes().set("--election-timeout", "2500ms");
     let cluster = plan.set("--watch-queue", 1).start().await;
     let client = cluster.client();

@@ -98,8 +98,8 @@ fn do_damage(history: &Path, damage: &str, seed: &mut Seed) {
         let file = OpenOptions::new().write(true).open(&largest).expect("it can be opened");
         file.set_len(bytes).expect("it can be cut");
     };
-    // Do not damage the beginning of the file, because a file without a valid beginning counts as
-    // empty.
+    // Leave the first quarter of the file intact. A file without a valid beginning counts as empty
+    // rather than damaged, so it would cause no warning.
     let written = written(&largest);
     let place = written / 4 + seed.below(written * 3 / 4);
     match damage {

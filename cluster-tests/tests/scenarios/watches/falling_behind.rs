@@ -10,15 +10,15 @@ use cluster_tests::watch::{Chronicle, Form, Interest, Listener, Stream};
 use super::{listen_up_to, reference, register, resume_from_each_revision, watch_from_snapshot};
 use crate::{newest_snapshot, three_nodes};
 
-/// Number of snapshots that the leader writes during the first pause. It doubles with each further
-/// pause.
+/// Number of snapshots that the leader writes during the follower's first pause. The number doubles
+/// with each further pause.
 const SNAPSHOTS_MISSED: usize = 5;
 
 /// Number of writes between two checks for a new snapshot.
 const WRITES_AT_ONCE: usize = 20;
 
-/// Maximum number of pauses until the node must have needed a snapshot, because it missed more
-/// entries than the leader's log keeps.
+/// Maximum number of pauses to make a node catch up from a snapshot. The node needs a snapshot only
+/// if it has missed more entries than the leader's log keeps.
 const SLEEPS_MAX: usize = 5;
 
 #[tokio::test]
@@ -67,7 +67,8 @@ async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_ev
 async fn sleeps_until_it_needs_a_snapshot(cluster: &Cluster, asleep: u64, writer: u64) {
     let client = cluster.client();
     let received = || cluster.last_log(asleep).matches("snapshot received").count();
-    // The node may have received the snapshot with which the cluster began. It does not count.
+    // The node may already have received the cluster's first snapshot at startup. Count only later
+    // snapshots.
     let first = received();
     for sleep in 0..SLEEPS_MAX {
         cluster.pause(asleep);

@@ -13,8 +13,8 @@ use crate::three_nodes;
 /// Time for which a long poll must not return while other objects change.
 const UNMOVED_FOR: Duration = Duration::from_millis(300);
 
-/// Starts a long poll with a `wait` longer than the client's timeout: it returns only after a
-/// change.
+/// Starts a long poll. Its `wait` is longer than the client's timeout, so it succeeds only if its
+/// result changes.
 fn poll(client: &Client, node: u64, path: &str, index: u64) -> JoinHandle<CallResult> {
     let (client, path) = (client.clone(), format!("{path}?index={index}&wait=5m"));
     tokio::spawn(async move { client.at(node).get(&path).await })
@@ -118,7 +118,7 @@ async fn a_long_poll_that_times_out_returns_the_current_result() {
             assert_eq!(after["counts"], before["counts"], "node {node}");
         }
     }
-    // Changes before the long poll are returned at once.
+    // A long poll returns immediately if its result has already changed since `index`.
     let old = register(&client, writer, "pay", "a").await;
     let new = register(&client, writer, "pay", "c").await;
     let listed = answer(poll(&client, followers[0], "/v1/apps/pay/instances", old)).await;

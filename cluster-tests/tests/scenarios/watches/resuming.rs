@@ -23,8 +23,8 @@ const FAULTS: usize = 3;
 /// Number of acknowledged writes between two faults.
 const WRITES_BETWEEN: usize = 40;
 
-/// Size of the watch cache in changes. A stream that resumes soon finds its changes there, but the
-/// cache is far too small for all changes of the test.
+/// Size of the watch cache in changes. A watch that resumes from a recent revision is served from
+/// the cache, and one that resumes from an older revision needs the history on disk.
 const KEPT: usize = 400;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,7 +183,7 @@ impl RandomReader {
         ids[self.seed.below(ids.len())]
     }
 
-    /// Opens one stream after the other, each from another revision on another node.
+    /// Opens one stream after the other, each from a random revision on a random node.
     async fn wander(mut self) {
         while self.is_running() {
             let node = self.any_node();
@@ -194,8 +194,9 @@ impl RandomReader {
             let form = if self.seed.below(3) == 0 { Form::Sse } else { Form::Lines };
             let mut query = format!("wait=500ms{}", interest.query());
             query += &from.map(|from| format!("&from={from}")).unwrap_or_default();
-            // Do not use `restart` with a revision that the cluster has not reached: the new
-            // initial state could be older.
+            // Do not use `restart` with a revision that the cluster may not have reached. The new
+            // initial state could then be older than `from`, which the listener reports as an
+            // error.
             let restart = self.seed.below(3) == 0;
             if restart && from.is_none_or(|from| from <= known) {
                 query += "&restart=initial-state";
@@ -213,8 +214,8 @@ impl RandomReader {
         }
     }
 
-    /// Returns a random revision: mostly a recent one, sometimes any or a future one; or `None` to
-    /// begin with the initial state.
+    /// Returns a random revision to resume from: mostly a recent one, sometimes an arbitrarily old
+    /// or a future one. `None` means that the watch begins with the initial state.
     fn any_revision(&mut self) -> Option<u64> {
         let newest = self.chronicle.newest() as usize;
         match self.seed.below(8) {
@@ -253,7 +254,8 @@ impl RandomReader {
         let number = |name: &str| problem.body[name].as_u64();
         let count = match (failed.status(), failed.code()) {
             (Some(410), "compacted") => {
-                // If no client had seen `from`, the cluster may not have reached it.
+                // `restart_from` may be lower than `from` only if the cluster had not reached
+                // `from`, which is possible only if no client had seen that revision.
                 assert!(
                     number("restart_from") >= Some(from) || from > known,
                     "S10: restart_from went back: {problem:?}"

@@ -18,9 +18,9 @@ const ENTRIES: usize = 64;
 const INSTANCES: usize = 15;
 const BYTES: usize = 15_000;
 
-/// Numbers of changes for a single slow client. The large ones exceed the buffers of its
-/// connection. In the test with a small watch cache, the small ones after them exceed this cache,
-/// so the client has to continue from the history on disk.
+/// Numbers of large and of small changes in the tests with a single slow client. The large changes
+/// fill the buffers of the client's connection. In the test with a small watch cache, the small
+/// changes that follow overflow the cache, so the watch has to continue from the history on disk.
 const LARGE_CHANGES: usize = 18;
 const SMALL_CHANGES: usize = 128;
 const AT_ONCE: usize = 32;
@@ -103,8 +103,8 @@ async fn comes_back_in_time(plan: Plan, has_history: bool) {
     for round in 1..=LARGE_CHANGES {
         put_many(&client, writer, "pay", INSTANCES, BYTES, round).await;
     }
-    // Write many instances at a time, to be fast: nodes close watches whose client reads nothing
-    // for ten seconds.
+    // Write concurrently to finish quickly: a node closes a watch whose client reads nothing for
+    // ten seconds.
     let mut end = 0;
     for _ in 0..SMALL_CHANGES / AT_ONCE {
         let ids: Vec<_> = (0..AT_ONCE).map(|n| format!("small-{n}")).collect();

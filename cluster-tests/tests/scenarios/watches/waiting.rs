@@ -12,12 +12,13 @@ use super::{
 };
 use crate::{newest_snapshot, three_nodes};
 
-/// Number of entries after which the first node writes a snapshot. Each further node does so one
-/// entry later.
+/// Number of log entries after which node 1 writes a snapshot. Snapshots are staggered, so node 2
+/// waits for one more entry and node 3 for two more.
 const SNAPSHOT_EVERY: u64 = 10;
 
-/// Clients only know revisions that their cluster has reached. So a higher one must come from an
-/// earlier cluster at the same addresses.
+/// A client can only know revisions that its cluster has reached, so a higher revision must come
+/// from another cluster that ran at the same addresses. The node answers `compacted` instead of
+/// waiting for that revision, which makes the client start over.
 #[tokio::test]
 async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
     let mut cluster = three_nodes().start().await;
@@ -34,7 +35,8 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
         assert!(is_current(refused.problem().body["restart_from"].as_u64()), "{refused:?}");
     }
 
-    // Without a majority, the node cannot know whether it lags behind.
+    // Without a majority, the node cannot tell whether the revision does not exist or the node
+    // merely lags behind. So it waits for the revision and times out.
     cluster.kill(2);
     cluster.kill(3);
     let query = format!("from={from}&wait=200ms");
@@ -85,7 +87,8 @@ async fn a_node_restarted_from_a_complete_snapshot_serves_watches_at_once() {
         let applied = client.at(node).node().await.map_err(|e| e.to_string())?.applied;
         match applied.max(written) - newest {
             0 => return Ok(()),
-            // The next snapshot is already due. It would not include a further write.
+            // The next snapshot is already due. Wait for it without writing, because the snapshot
+            // would not include a further write.
             new if new >= due_after => {}
             _ => written = register(&client, leader, "pay", "i").await,
         }

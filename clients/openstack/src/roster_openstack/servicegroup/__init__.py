@@ -1,4 +1,5 @@
-"""A Nova ServiceGroup driver for Roster. It answers which services are up from a local copy.
+"""A Nova ServiceGroup driver for Roster. It tells Nova which services are up, using a local copy of
+each group.
 
 - **Each group is an app** named ``prefix`` + topic: ``nova.compute``, ``nova.scheduler``. Regions
   that share a Roster cluster need different prefixes. Cells can share one, because their hosts have
@@ -7,9 +8,9 @@
   ``service_down_time``, and which the service's own timer renews every ``report_interval``. A host
   is up while any of its processes is registered. If another live process has the same id (two
   containers, each with a process 1), the older one continues as ``host/pid/<8 hex digits>``.
-- **Questions are answered from a copy** of the group in this process, which a watch keeps up to
-  date. In the background a majority of the nodes confirms that the copy is current. If that fails
-  for longer than ``service_down_time``, questions raise :class:`ServiceGroupUnavailable
+- **Queries are answered from a copy** of the group in this process, which a watch keeps up to date.
+  In the background a majority of the nodes confirms that the copy is current. If that fails for
+  longer than ``service_down_time``, queries raise :class:`ServiceGroupUnavailable
   <roster_openstack.servicegroup.driver.ServiceGroupUnavailable>`: the state of the services is
   unknown, which does not mean that they are down.
 

@@ -15,7 +15,7 @@ without any change to nova's files::
     endpoints = 10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401
 
 If this fails, nova refuses ``servicegroup_driver = roster`` as an unknown choice and the service
-does not start. It never runs with another driver than the configured one.
+does not start. It never falls back to a different driver.
 
 This module may be loaded before eventlet's monkey patching, so it must only import modules that
 allow that.
@@ -63,8 +63,9 @@ class ConfigSource(sources.ConfigurationSourceDriver):
     def open_source_from_opt_group(
         self, conf: cfg.ConfigOpts, group_name: str
     ) -> sources.ConfigurationSource:
-        # Programs without this option also read nova.conf. Nova itself does so before monkey
-        # patching, to find out whether to patch, and must not be imported then.
+        # `enable` imports nova, so skip it if `servicegroup_driver` is not a registered option.
+        # That is the case in other programs that read nova.conf, and in nova's own early read,
+        # which decides whether to monkey patch and must come before those imports.
         if _OPTION in conf:
             enable(conf)
         return _EmptySource()

@@ -28,7 +28,8 @@ LOG = logging.getLogger(__name__)
 
 class ServiceGroupUnavailable(exception.ServiceUnavailable):  # type: ignore[misc]
     """The state of the services is unknown, which does not mean that they are down. Nova shows the
-    message to users, so the reason with Roster's addresses is only in the cause and in the log."""
+    message to users, so the details, which include Roster's addresses, are only in ``__cause__``
+    and in the log."""
 
     msg_fmt = "The state of the services is currently unknown."
     code = 503
@@ -47,8 +48,8 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
             raise cfg.ConfigFileValueError(f"[roster]: {error}") from error
 
     def join(self, member: str, group: str, service: Any = None) -> None:
-        """Registers ``service`` of the host ``member`` at once, and sends heartbeats from the
-        service's timer. If Roster does not answer, the service starts all the same, and the timer
+        """Registers ``service`` of the host ``member`` immediately, and sends heartbeats from the
+        service's timer. If Roster does not answer, the service starts anyway, and the timer
         retries."""
         if service is None:
             raise RuntimeError("service is a mandatory argument for the Roster ServiceGroup driver")
@@ -76,8 +77,8 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
         )
 
     def leave(self, member: str, group: str) -> None:
-        """Deregisters this process from a group. The host is down at once unless other processes of
-        it are in the group. Does nothing if this process has not joined."""
+        """Deregisters this process from a group. The host counts as down immediately, unless it has
+        other processes in the group. Does nothing if this process has not joined."""
         state = self._process_state()
         joined = state.member(member, group)
         if joined is not None:
@@ -97,8 +98,8 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
         return up
 
     def updated_time(self, service_ref: Mapping[str, Any]) -> Optional[datetime.datetime]:
-        """Returns the time of the service's last heartbeat or of the last change of its row,
-        whichever is later, in UTC. The known time of the heartbeat may be up to 5 s old."""
+        """Returns the time of the service's last heartbeat or of the last change of its database
+        row, whichever is later, in UTC. The known time of the heartbeat may be up to 5 s old."""
         in_row = _in_utc(service_ref["updated_at"])
         times = self._process_state().heartbeat_times(service_ref["topic"])
         last_heartbeat = times.last_heartbeat(service_ref["host"])
@@ -176,9 +177,9 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
 
 
 def _leave_after_stop(service: Any, registrar: Registrar, member: Member) -> None:
-    """Makes a service leave its group after its ``stop`` has returned. Until then it finishes its
-    work and must be up for clients that wait for that. All ways of running a service call ``stop``,
-    while worker processes skip the interpreter's exit handlers."""
+    """Makes a service leave its group after its ``stop`` has returned. Until then the service is
+    finishing its requests, and must count as up for the clients that wait for them. Wraps ``stop``
+    instead of using ``atexit``, because worker processes skip exit handlers."""
     stop = service.stop
 
     @functools.wraps(stop)
@@ -204,7 +205,8 @@ def _leave(registrar: Registrar, member: Member) -> None:
 
 
 def _in_utc(time: object) -> Optional[datetime.datetime]:
-    """Converts the time of a row to UTC. Over RPC it is a string."""
+    """Converts a timestamp from a database row to UTC. A row that came over RPC has it as a
+    string."""
     if isinstance(time, str):
         time = timeutils.parse_isotime(time)
     if not isinstance(time, datetime.datetime):

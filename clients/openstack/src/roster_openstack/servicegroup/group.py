@@ -25,12 +25,12 @@ LOG = logging.getLogger(__name__)
 # Maximum time for which the first calls wait for the initial list, counted from the first call.
 FIRST_LIST_SECONDS_MAX = 5.0
 
-# Number of checks within the time limit of the copy, so that some may fail, and the longest
-# interval between them.
+# Number of checks per `limit`, the maximum age of the copy, so that a few may fail before the copy
+# is too old. Also the longest interval between checks, and the longest timeout of one.
 _CHECKS_PER_LIMIT = 6
 _CHECK_SECONDS_MAX = 10.0
 
-# Interval of checks before the initial list is complete, when questions may be waiting.
+# Interval between checks until the copy is first confirmed. Short, because callers may be waiting.
 _FIRST_CHECKS_SECONDS = 0.05
 
 # Minimum time that one node gets to answer a check. Short, so that all nodes get a turn before the
@@ -44,11 +44,11 @@ _LAG_SECONDS_MAX = 2.0
 # Pause before a failed watch is started again.
 _RETRY_PAUSE_SECONDS = 1.0
 
-# Longest interval between readings of the heartbeat times while they are requested.
+# Maximum time for which :class:`HeartbeatTimes` reuses the result of a successful read.
 _TIMES_SECONDS_MAX = 5.0
 
-# Limit for reading the heartbeat times, and the pause after a failure, so that the next requests do
-# not wait again.
+# Timeout for reading the heartbeat times, and the pause after a failed read. The pause keeps
+# callers from each waiting for the timeout during an outage.
 TIMES_TIMEOUT_SECONDS = 2.0
 _TIMES_PAUSE_SECONDS = 30.0
 
@@ -64,8 +64,8 @@ class _Lag(NamedTuple):
 
 
 class Group:
-    """A group that is followed from its creation on. The copy is used for up to ``limit`` seconds
-    after its last confirmation."""
+    """A local copy of a group, kept up to date by two threads that the constructor starts. The copy
+    is used for up to ``limit`` seconds after its last confirmation."""
 
     def __init__(self, client: Client, app: str, limit: float) -> None:
         self.app = app
@@ -117,7 +117,8 @@ class Group:
         raise GroupUnknown(message)
 
     def _log_once(self, unknown: bool, message: str) -> None:
-        """Logs the start and the end of an outage once each, for any number of questions."""
+        """Logs the start and the end of an outage once each, however many queries arrive during
+        it."""
         if self._logged_unknown is not unknown:
             self._logged_unknown = unknown
             LOG.log(logging.ERROR if unknown else logging.INFO, "%s", message)
@@ -206,7 +207,8 @@ class Group:
             self._close_watch()
 
     def _close_watch(self) -> None:
-        """Closes the watch. The next one starts at the node that answers calls."""
+        """Closes the watch. Unless the group is closed, :meth:`_follow` then starts a new one on
+        the client's preferred node."""
         watch = self._watch
         if watch is not None:
             watch.close()

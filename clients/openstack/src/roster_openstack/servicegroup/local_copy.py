@@ -40,8 +40,8 @@ class LocalCopy:
         # The instances of an incomplete initial state. Reads use the earlier copy until it is
         # complete.
         self._initial_state: Optional[Dict[str, str]] = None
-        # Events of an incomplete revision. A takeover, for example, deletes and registers in one
-        # revision.
+        # Events of an incomplete revision, to be applied together. A takeover, for example, deletes
+        # and registers in one revision, and readers must not see the host as down in between.
         self._buffered: List[Event] = []
         self._position: Optional[int] = None
         self._confirmed_at: Optional[float] = None
@@ -93,8 +93,8 @@ class LocalCopy:
             self._pending = None
 
     def confirm_at_revision(self, revision: int, asked_at: float) -> None:
-        """Records that the copy has all changes of the time ``asked_at`` once it reaches this
-        revision."""
+        """Records that the cluster was at ``revision`` when it was asked at ``asked_at``. The copy
+        counts as confirmed as of that time once it reaches this revision."""
         with self._lock:
             if self._position is not None and self._position >= revision:
                 self._set_confirmed(asked_at)

@@ -48,7 +48,7 @@ class ProcessState:
         self._members: Dict[tuple[str, str], Member] = {}
 
     def group(self, name: str) -> Group:
-        """Returns a group, which is followed from the first call on."""
+        """Returns the local copy of a group. The first call starts watching the group."""
         app = self.settings.app(name)
         limit = self.settings.service_down_time
         return self._get_or_create(self._groups, app, lambda: Group(self._client, app, limit))

@@ -47,14 +47,15 @@ class Registrar:
         self._name = name
         self._ttl = ttl
         # Reentrant, because a signal handler may stop the service in the thread that is registering
-        # it. Nothing may be registered after that.
+        # it. The interrupted code then sees `Member.left` and starts no further registration.
         self._lock = threading.RLock()
         self._session: Optional[str] = None
         self._members: List[Member] = []
 
     def heartbeat(self, member: Member, timeout: float) -> bool:
         """Renews a member, or registers it if the cluster does not know it. ``timeout`` limits the
-        heartbeat, in seconds. Returns whether the member was registered.
+        heartbeat, in seconds. Returns true if this call registered the member, false if it only
+        renewed it or the member has left.
 
         Raises a :class:`roster_client.RosterError` if both failed. The next heartbeat retries."""
         with self._lock:
@@ -135,9 +136,9 @@ class Registrar:
             self._session = self._client.open_session(ttl=self._ttl, name=self._name).session
         if member.left:
             return
-        # A registration from another session replaces the instance at once. So this removes what an
-        # earlier process of the same name has left, and the end of that process's session does not
-        # affect the new instance.
+        # Registering an existing id under a different session replaces the instance immediately. So
+        # this call removes any instance left by an earlier process with the same id, and the expiry
+        # of that process's session does not affect the new instance.
         registration = replace(member.registration, session=self._session)
         registered = self._client.register(member.app, member.id, registration)
         member.incarnation, member.record_revision = registered.incarnation, registered.revision

@@ -18,8 +18,8 @@ import javax.net.ssl.SSLSocketFactory;
 import javax.net.ssl.TrustManagerFactory;
 
 /**
- * The token that says who a client is, and the CAs that it trusts. Both files are read with the first request, and
- * again with each further one until that succeeds.
+ * The client's token, and the CAs that the client trusts. Both files are loaded on the first request. If loading fails,
+ * the next request tries again.
  */
 final class Credentials {
     private final Path tokenFile;
@@ -53,13 +53,15 @@ final class Credentials {
         return token;
     }
 
-    /** Reads the token's file again after a node refused a token. Returns whether there is another one now. */
+    /**
+     * Rereads the token file after a node refused a token. Returns whether the token now differs from the refused one.
+     */
     boolean readAgain(String refused) {
         if (tokenFile != null) {
             try {
                 token = readToken();
             } catch (IOException e) {
-                // While the file is being replaced, the last token stays.
+                // The file may be in the middle of being replaced, so keep the previous token.
             }
         }
         return !Objects.equals(token, refused);
@@ -76,7 +78,7 @@ final class Credentials {
         } catch (IOException e) {
             throw new IOException("cannot read roster.token-file: " + e, e);
         }
-        // The message must not show what may be a secret.
+        // Keep the file's content out of the error message, because it may be a secret.
         if (!text.matches("[!-~]+")) {
             throw new IOException("roster.token-file " + tokenFile + " has no token, which is one word: rst_…");
         }
@@ -103,7 +105,7 @@ final class Credentials {
             try {
                 sockets = readCas();
             } catch (IOException e) {
-                // While the file is being replaced, the last CAs stay.
+                // The file may be in the middle of being replaced, so keep the previous CAs.
             }
         }
     }

@@ -5,7 +5,7 @@ import java.io.Closeable;
 import java.io.IOException;
 import java.util.function.Consumer;
 
-/** Reads a path of the API once, then again after each change, until it is closed. */
+/** A long poll that reads an API path once, and again after each change, until {@link #close} is called. */
 final class LongPoll implements Closeable {
     private static final int WAIT_SECONDS = 20;
     private static final int TIMEOUT_MS = 3_000;
@@ -19,7 +19,7 @@ final class LongPoll implements Closeable {
     private volatile boolean closed;
 
     /**
-     * Reads the path for the first time before it returns, if a node answers.
+     * Starts polling. If a node answers, the first response is delivered before the constructor returns.
      *
      * @param reader gets each response with status 200 or 404, never two at the same time
      */

@@ -24,10 +24,11 @@ import javax.net.ssl.SSLException;
 import javax.net.ssl.SSLHandshakeException;
 
 /**
- * The nodes of a Roster cluster. Requests go to the node that answered last. If it fails, the next node gets the
- * request. If a node refuses the token, the token's file is read again, and the request is repeated once if the file
- * has another token. If a TLS handshake fails, the CAs' file is read again before the next one. From time to time, the
- * addresses of the cluster's other nodes are read. These nodes are asked after the configured ones.
+ * An HTTP client for the nodes of a Roster cluster. A request goes to the node that answered last, and fails over to
+ * the next node. The client periodically discovers the cluster's other nodes, and lists them after the configured ones.
+ *
+ * <p>If a node refuses the token, the client rereads the token file, and retries once if the token has changed. If a
+ * TLS handshake fails, it rereads the CA file before the next handshake.
  */
 public final class Nodes {
     private static final int CONNECT_TIMEOUT_MS = 2_000;
@@ -41,7 +42,7 @@ public final class Nodes {
     private volatile int current;
     private final AtomicLong readMembersAt = new AtomicLong(System.nanoTime());
 
-    /** Sends no token, and trusts the CAs of the JVM's trust store. */
+    /** Creates a client that sends no token, and trusts the CAs of the JVM's trust store. */
     public Nodes(String addresses) {
         this(addresses, null, null);
     }
@@ -85,7 +86,7 @@ public final class Nodes {
             this.revision = revision;
         }
 
-        /** Describes a refusal, for people. */
+        /** Formats the status and the error detail for a log line or an error message. */
         @Override
         public String toString() {
             return refusal(status, body);
@@ -133,8 +134,8 @@ public final class Nodes {
     }
 
     /**
-     * Opens a response of unlimited length on the first node that accepts the request. The stream fails when no byte
-     * arrived for {@code silenceMs}.
+     * Opens a streaming response, such as a watch, on the first node that accepts the request. Reading from the stream
+     * fails if no data arrives for {@code silenceMs}.
      */
     public InputStream open(String path, int silenceMs, String... headers) throws IOException {
         List<String> urls = this.urls;
@@ -195,7 +196,7 @@ public final class Nodes {
         return String.join(",", urls);
     }
 
-    /** Reads the other nodes of the cluster, in the background. */
+    /** Starts a background thread that asks the node {@code source} for the cluster's members, if a refresh is due. */
     private void readMembersIfDue(String source) {
         long now = System.nanoTime();
         long due = readMembersAt.get();
@@ -210,7 +211,7 @@ public final class Nodes {
         List<String> all = new ArrayList<>(configured);
         try {
             if (credentials.token() != null && !source.startsWith("https:")) {
-                return; // Without TLS, no other address gets the token.
+                return; // Never send the token in the clear to addresses that the user has not configured.
             }
             JSONObject cluster = get(source, "/v1/cluster");
             String scheme = source.substring(0, source.indexOf("://") + 3);
@@ -223,13 +224,13 @@ public final class Nodes {
             }
             urls = all;
         } catch (IOException | RuntimeException e) {
-            // The nodes that are known remain.
+            // Keep the current list of nodes until the next refresh.
         }
     }
 
     /**
-     * Returns whether this member of the cluster answers at its own address. Behind a proxy, the address may be out of
-     * reach, or lead to another cluster.
+     * Returns whether the node at {@code url} is the member {@code id} of the given cluster. If this client connects
+     * through a proxy, the address that a member advertises may be unreachable, or lead to another cluster.
      */
     private boolean isNode(String url, String cluster, String id) {
         try {
@@ -244,7 +245,7 @@ public final class Nodes {
         return JSON.parseObject(read(ask(url, "GET", path, CONNECT_TIMEOUT_MS, null, null).getInputStream()));
     }
 
-    /** Sends a request to one node and waits for the head of its answer. */
+    /** Sends a request to one node and waits for the response headers. */
     private HttpURLConnection ask(String url, String method, String path, int timeoutMs, String contentType, String body,
                                   String... headers) throws IOException {
         boolean isRepeated = false;
@@ -300,12 +301,12 @@ public final class Nodes {
                 text = problem.getString("detail");
             }
         } catch (JSONException | ClassCastException e) {
-            // Another program than Roster answered.
+            // The body is not one of Roster's JSON errors, so report it as it is.
         }
         return "HTTP " + status + " " + text;
     }
 
-    /** Describes a failure, for people. */
+    /** Describes a connection failure in plain words, for a log line or an error message. */
     private static String reason(IOException failure) {
         if (failure instanceof SSLHandshakeException
             && String.valueOf(failure.getMessage()).contains("certification path")) {

@@ -10,7 +10,7 @@ import java.io.IOException;
 import java.util.Objects;
 
 /**
- * The value of one document of an app, now and after every change.
+ * A Sentinel data source that supplies the value of one document of an app, at start and after every change.
  *
  * <p>The last good value stays while no node answers, when the document is deleted, and when its text is broken: if the
  * converter throws or returns null, or if the document has the name of a {@link RuleKind} and Sentinel could not use
@@ -32,7 +32,7 @@ public final class RosterDataSource<T> extends AbstractDataSource<String, T> imp
     private Long revision;
 
     /**
-     * Reads the document before it returns, if a node answers.
+     * Creates the data source. If a node answers, the document is loaded before the constructor returns.
      *
      * @param nodes    addresses, separated by commas
      * @param document name of the document, such as {@code flow}

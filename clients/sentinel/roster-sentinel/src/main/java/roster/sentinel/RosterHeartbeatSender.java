@@ -16,10 +16,10 @@ import java.io.IOException;
 import java.lang.management.ManagementFactory;
 
 /**
- * Sends the heartbeats of this process. If a node fails, the next one gets the same heartbeat at once. When the process
- * shuts down, its machine leaves the registry without waiting for the TTL.
+ * Sends the heartbeats of this process. If a node fails, the heartbeat is immediately retried on the next node. On
+ * shutdown, the process deregisters instead of waiting for its TTL to expire.
  *
- * <p>Sentinel finds this class by itself and prefers it to the sender of the transport.
+ * <p>Sentinel discovers this class through its SPI, and prefers it to the transport module's own sender.
  */
 @Spi(order = Spi.ORDER_HIGHEST)
 public final class RosterHeartbeatSender implements HeartbeatSender {
@@ -78,7 +78,10 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
             + "&start_time=" + ManagementFactory.getRuntimeMXBean().getStartTime();
     }
 
-    /** Refusals have HTTP status 200, too: the reason is in the body. */
+    /**
+     * Returns the reason why a heartbeat was refused, or null if it was accepted. The status alone does not tell:
+     * Sentinel's protocol reports a refusal as HTTP 200 with {@code "success": false} in the body.
+     */
     static String refusal(Nodes.Response response) {
         try {
             JSONObject body = JSON.parseObject(response.body);
@@ -111,7 +114,10 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
         }
     }
 
-    /** Returns false for the record of another process with the same address: a successor, or one behind a NAT. */
+    /**
+     * Returns whether this process registered the record. Another process can have the same address, and so the same
+     * id, if it has replaced this process or runs behind a NAT.
+     */
     private static boolean isOwn(JSONObject record) {
         JSONObject metadata = record.getJSONObject("metadata");
         return HostNameUtil.getHostName().equals(record.getString("hostname"))

@@ -17,8 +17,8 @@ import java.util.Map;
  * Applies the rules of this process's app, of all kinds, at start and after every change. Rules that Sentinel could not
  * use are logged, and the last good ones of their kind stay.
  *
- * <p>Sentinel runs this class by itself, before the first guarded call. The rules go through the command handlers that
- * dashboards use, so every kind works whose module is on the class path.
+ * <p>Sentinel runs this class automatically, before the first guarded call. The rules go through the same command
+ * handlers that dashboards use, so a kind of rule works whenever its Sentinel module is on the class path.
  */
 @InitOrder(Integer.MIN_VALUE)
 public final class RosterRules implements InitFunc {
@@ -54,7 +54,8 @@ public final class RosterRules implements InitFunc {
             if (handler == null) {
                 throw new IllegalStateException("the Sentinel module for this kind is not on the class path");
             }
-            // Encode the rules, because the handlers decode them once more than the transports do.
+            // The handlers URL-decode the rules themselves, even though a transport has already decoded the request. So
+            // they expect encoded rules here too.
             CommandRequest request = new CommandRequest();
             request.addParam("type", kind.document).addParam("data", Nodes.encode(rules));
             CommandResponse<?> result = handler.handle(request);

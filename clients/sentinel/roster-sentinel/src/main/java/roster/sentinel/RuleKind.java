@@ -39,11 +39,11 @@ public enum RuleKind {
 
     /** The document's name, as in the {@code rule-type} of Spring Cloud Alibaba. */
     public final String document;
-    /** The command of a transport that returns the rules. */
+    /** The command that reads the rules from a machine's command port. */
     public final String getCommand;
-    /** The command of a transport that replaces the rules. */
+    /** The command that replaces the rules through a machine's command port. */
     public final String setCommand;
-    /** Returns whether Sentinel would apply a rule, which is JSON. */
+    /** Sentinel's own validity check for one rule, which it takes as JSON text. */
     private final Predicate<String> validator;
     private final String[] requiredFields;
 
@@ -120,7 +120,10 @@ public enum RuleKind {
         }
     }
 
-    /** Finds the field without which the rule would be accepted. */
+    /**
+     * Explains why a rule was refused. Finds the faulty field by trial: first adds {@code refResource}, then removes
+     * one field at a time, until the rule is accepted.
+     */
     private static String explain(JSONObject rule, Predicate<JSONObject> accepts) {
         if (isAccepted(copy(rule).fluentPut("refResource", "x"), accepts)) {
             return " has no \"refResource\", which its \"strategy\" needs";
@@ -134,7 +137,10 @@ public enum RuleKind {
         return new JSONObject(new LinkedHashMap<>(rule));
     }
 
-    /** Returns whether Sentinel would apply a rule. True if this version of Sentinel lacks the module or the check. */
+    /**
+     * Returns whether Sentinel would apply a rule. Assumes that it would if the class or method that checks the rule is
+     * not on the class path.
+     */
     private boolean isValid(JSONObject rule) {
         try {
             return validator.test(rule.toJSONString());

@@ -7,7 +7,7 @@ import java.util.Locale;
 
 /** Settings from Sentinel's configuration: system properties and {@code sentinel.properties}. */
 final class Settings {
-    /** With the value {@code false}, Roster does not change the rules of this process. */
+    /** Setting that, when {@code false}, keeps Roster from changing the rules of this process. */
     static final String RULES = "roster.rules";
     static final String TOKEN_FILE = "roster.token-file";
     static final String CA_FILE = "roster.ca-file";

@@ -9,14 +9,14 @@ import roster.sentinel.RuleKind;
 
 /** A machine that is assigned to this dashboard. Only the poller's thread uses it. */
 final class Assigned {
-    /** As returned by {@link Watch#key}. */
+    /** The machine's key, as returned by {@link Watch#key}. */
     final String key;
     /** The machine's record in Roster. */
     JSONObject record;
 
     /** Time in ms at which the last requested window of metrics ends. */
     long asked;
-    /** Whether a request for metrics is on its way. */
+    /** True while a request for metrics is in flight. */
     boolean isBusy;
     final MetricLog log;
     /** Time in ms at which this dashboard got the machine. */
@@ -25,20 +25,21 @@ final class Assigned {
     /** Revisions of the rules that the machine has. */
     final Map<RuleKind, Long> applied = new EnumMap<>(RuleKind.class);
     /**
-     * Kinds of rules that are being sent to the machine. Newer rules of the same kind wait, because they could arrive
-     * first.
+     * Kinds of rules with a request to the machine in flight. Newer rules of the same kind wait for that request,
+     * because they could otherwise overtake it and be overwritten by the older rules.
      */
     final Set<RuleKind> sending = EnumSet.noneOf(RuleKind.class);
     /** Time in ms since which changed rules wait to be sent to the machine, or 0 if there are none. */
     long rulesWait;
     /**
-     * Whether the metric log or a heartbeat has proved, since {@link #rulesWait}, that this is still the same machine.
+     * True if the metric log or a heartbeat has proved, since {@link #rulesWait}, that the address still belongs to
+     * this machine. The waiting rules can then be sent safely.
      */
     boolean isRecognized;
-    /** The machine's last heartbeat as a node last reported it, and when the node was asked for it, both in ms. */
+    /** Time in ms of the machine's last heartbeat as a node last reported it, and the time in ms of that query. */
     long heartbeat;
     long heartbeatAskedAt;
-    /** Whether the rules that were on the machine at first have been passed to {@link Rules#adopt}. */
+    /** True once the rules that the machine already had have been passed to {@link Rules#adopt}. */
     boolean isAdopted;
 
     Assigned(String key, JSONObject record, MetricLog log, long now) {

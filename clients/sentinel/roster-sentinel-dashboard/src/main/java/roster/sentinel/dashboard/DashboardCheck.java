@@ -12,7 +12,10 @@ import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ApplicationContextInitializer;
 import org.springframework.context.ConfigurableApplicationContext;
 
-/** Refuses to start without nodes, or with a dashboard that lacks something that this jar replaces. */
+/**
+ * A startup check that exits if no Roster node is configured, or if the dashboard lacks a class or method that this jar
+ * replaces.
+ */
 public final class DashboardCheck implements ApplicationContextInitializer<ConfigurableApplicationContext> {
     static final List<String> REPLACED_BEANS =
         Arrays.asList("simpleMachineDiscovery", "metricFetcher", "inMemoryMetricsRepository");
@@ -26,7 +29,8 @@ public final class DashboardCheck implements ApplicationContextInitializer<Confi
         DASHBOARD + "repository.gateway.InMemApiDefinitionStore",
         DASHBOARD + "repository.gateway.InMemGatewayFlowRuleStore",
         DASHBOARD + "repository.rule.InMemParamFlowRuleStore",
-        // Dashboards before 1.8.4 have an older version of Spring Boot and of the Servlet API.
+        // This class serves as a version check: dashboards before 1.8.4 lack it, because they have older versions of
+        // Spring Boot and the Servlet API.
         "javax.servlet.http.PushBuilder");
 
     @Override
@@ -34,7 +38,7 @@ public final class DashboardCheck implements ApplicationContextInitializer<Confi
         String refusal = refusal(context);
         if (refusal != null) {
             LOG.error(refusal);
-            // After an exception, Sentinel's threads would keep the process running.
+            // Exit instead of throwing, because Sentinel's threads would keep the process running after an exception.
             System.exit(1);
         }
     }

@@ -74,7 +74,10 @@ final class Entities {
         return json;
     }
 
-    /** Gives a rule in cluster mode a flow id, by which Sentinel's token server knows it, unless it has one. */
+    /**
+     * Assigns a random flow id to a cluster-mode rule that has none. Sentinel's token server identifies rules by this
+     * id.
+     */
     static void number(JSONObject rule) {
         JSONObject cluster = rule.getBooleanValue("clusterMode") ? rule.getJSONObject("clusterConfig") : null;
         if (cluster != null && cluster.get("flowId") == null) {
@@ -82,12 +85,15 @@ final class Entities {
         }
     }
 
-    /** Returns the same text for two rules that mean the same to the dashboard. */
+    /** Returns a rule's canonical JSON, which is equal for any two rules that mean the same to the dashboard. */
     static String normal(RuleKind kind, JSONObject rule) {
         return JSON.toJSONString(write(kind, read(kind, "", null, null, rule)), SerializerFeature.MapSortField);
     }
 
-    /** Returns a positive id. The occurrence distinguishes equal rules of one app. */
+    /**
+     * Derives a positive id from a rule's canonical JSON. {@code occurrence} numbers the identical rules of one app
+     * from 1, so that they get different ids.
+     */
     static long id(String app, RuleKind kind, String normal, int occurrence) {
         try {
             String text = app + '\0' + kind + '\0' + normal + '\0' + occurrence;

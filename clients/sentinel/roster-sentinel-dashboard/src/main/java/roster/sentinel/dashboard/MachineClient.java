@@ -54,7 +54,8 @@ class MachineClient {
     /** Replaces the rules that a machine applies. */
     CompletableFuture<Void> setRules(String address, RuleKind kind, String rules) {
         HttpPost request = new HttpPost("http://" + address + "/" + kind.setCommand);
-        // Transports before 1.7.1 do not accept a charset in the content type. All decode the rules twice.
+        // Sentinel's transports before 1.7.1 do not accept a charset in the content type. All versions URL-decode the
+        // rules twice, so encode them twice.
         String form = "type=" + kind.document + "&data=" + Nodes.encode(Nodes.encode(rules));
         StringEntity body = new StringEntity(form, StandardCharsets.US_ASCII);
         body.setContentType(FORM);
@@ -67,8 +68,8 @@ class MachineClient {
     }
 
     /**
-     * Sends a request. Any status other than 200 is a failure, because a gateway also answers for machines that are
-     * gone.
+     * Sends a request. Any status other than 200 is a failure, because it may come from a gateway in front of a machine
+     * that is gone, and so must not count as a sign of life.
      */
     private CompletableFuture<String> send(HttpRequestBase request) {
         CompletableFuture<String> answer = new CompletableFuture<>();

@@ -33,8 +33,8 @@ class Machines extends SimpleMachineDiscovery {
     /** Times of the machines' own heartbeats, in ms since 1970, as a node reported them at {@link #heardAt}. */
     private volatile Map<String, Long> heartbeats = new HashMap<>();
     /**
-     * Times in ms at which the machines last answered a dashboard. They count as well, because the heartbeats of some
-     * machines reach no node.
+     * Times in ms at which the machines last answered a dashboard's poll. The pages show an answer like a heartbeat, so
+     * that a running machine is healthy even if its own heartbeats reach no node.
      */
     private volatile Map<String, Long> answers = new HashMap<>();
     private volatile long heardAt = System.currentTimeMillis();
@@ -148,7 +148,8 @@ class Machines extends SimpleMachineDiscovery {
         machine.setHostname(record.getString("hostname"));
         machine.setVersion(record.getString("version"));
         long now = System.currentTimeMillis();
-        // Count the silence only until Roster last answered, because later heartbeats are unknown.
+        // Heartbeats after heardAt are unknown here, so add the time that has passed since then. Otherwise all machines
+        // would look unhealthy while Roster is unreachable.
         long heard = lastHeartbeat(key, record) + now - heardAt;
         machine.setLastHeartbeat(Math.min(now, Math.max(heard, answers.getOrDefault(key, 0L))));
         return machine;
@@ -195,7 +196,7 @@ class Machines extends SimpleMachineDiscovery {
         return response.status == 200;
     }
 
-    /** Does nothing: Roster removes apps as their policy says. */
+    /** Does nothing: Roster removes an empty app according to the app's policy. */
     @Override
     public void removeApp(String app) {
     }

@@ -10,11 +10,14 @@ import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.RestControllerAdvice;
 import org.springframework.web.servlet.mvc.method.annotation.ResponseBodyAdvice;
 
-/** Turns refusals into messages of the dashboard's pages, and tells {@code roster.js} how old the shown state is. */
+/**
+ * Turns {@link NotSaved} exceptions into error messages on the dashboard's pages. While no node answers, also adds a
+ * response header that tells {@code roster.js} how old the displayed data is.
+ */
 @RestControllerAdvice
 class Messages implements ResponseBodyAdvice<Object> {
     private static final String SILENT_SINCE_HEADER = "Roster-Silent-Since";
-    /** Some controllers put the exception's class before its message. */
+    /** Prefix to strip from error messages: some controllers put the exception's class name before its message. */
     private static final String CLASS_PREFIX = NotSaved.class.getName() + ", ";
 
     private final Machines machines;
@@ -23,7 +26,7 @@ class Messages implements ResponseBodyAdvice<Object> {
         this.machines = machines;
     }
 
-    /** Answers as the dashboard does, with HTTP 200. */
+    /** Reports the error in the body of an HTTP 200 response, as the dashboard's own controllers do. */
     @ExceptionHandler(NotSaved.class)
     Result<Void> explain(NotSaved refusal) {
         return Result.ofFail(-1, refusal.getMessage());

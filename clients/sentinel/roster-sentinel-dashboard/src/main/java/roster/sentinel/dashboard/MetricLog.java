@@ -7,21 +7,26 @@ import java.util.Set;
 import java.util.TreeMap;
 
 /**
- * The part of a machine's metric log that the dashboards have read. Its last line proves that the machine still has its
- * address: a command port does not say to which app it belongs, but no other app has logged the same line. The
- * dashboards exchange these logs, so that each one recognizes all machines.
+ * The dashboards' progress in reading one machine's metric log.
+ *
+ * <p>The last line read also serves as the machine's fingerprint. A command port does not report its app, and addresses
+ * are reused, but no other app has logged the same line. So a response that contains the line comes from the same
+ * machine. Dashboards exchange these objects, so that any of them can recognize any machine.
  */
 final class MetricLog {
     /** End in ms of the last window that was read. */
     public volatile long until;
     /**
-     * Incarnation of the dashboard that stores each part of the metrics, by the time in ms at which the part begins. A
-     * dashboard keeps its part when it hands the machine over.
+     * Maps the start time in ms of each range of metrics to the incarnation of the dashboard that stores the range. A
+     * dashboard keeps its ranges when it hands the machine over.
      */
     public volatile TreeMap<Long, Long> storedBy = new TreeMap<>();
-    /** The last line, or null if the machine has logged too little. */
+    /** The last line read, which is the machine's fingerprint, or null if the machine has not logged enough yet. */
     public volatile String line;
-    /** Time in ms from which on a heartbeat proves that the machine itself answers, or 0 if that is proved. */
+    /**
+     * Time in ms since which the machine's identity is in doubt, or 0 if it is not. A heartbeat after this time removes
+     * the doubt, because it proves that the machine still has its address.
+     */
     public volatile long unprovenSince;
 
     MetricLog() {
@@ -42,7 +47,10 @@ final class MetricLog {
             .mapToLong(Map.Entry::getKey).min().orElse(until);
     }
 
-    /** Returns whether no dashboard stores the metrics of a time: none has read them, or that one has left. */
+    /**
+     * Returns whether no dashboard stores the metrics of {@code time}, because they were never read, or because the
+     * dashboard that read them has left.
+     */
     boolean isMissing(long time, Set<Long> alive) {
         Map.Entry<Long, Long> part = storedBy.floorEntry(time);
         return time >= until || part != null && !alive.contains(part.getValue());
@@ -74,8 +82,8 @@ final class MetricLog {
     }
 
     /**
-     * Records that the machine did not answer. If no line identifies the machine, another app may have its address from
-     * now on.
+     * Records that the machine did not answer. It may have stopped, and another app may take over its address. Without
+     * a line to tell the two apart, its identity is in doubt until its next heartbeat.
      */
     void fail(long now) {
         if (line == null) {
@@ -84,7 +92,8 @@ final class MetricLog {
     }
 
     /**
-     * Reads an answer, which begins at the last line.
+     * Checks that a response comes from this machine, and advances {@link #line}. The response must have been requested
+     * from {@link #overlap} on, so that it includes the previous line.
      *
      * @param heartbeat time of the machine's last own heartbeat, in ms since 1970
      * @return false if another app may have answered
@@ -101,8 +110,8 @@ final class MetricLog {
         }
         long known = line == null ? 0 : second();
         MetricNode last = last(answer);
-        // Sentinel does not always find the first second of a log again, so no line of that second can identify the
-        // machine.
+        // Sentinel does not always find the first second of a log again, so a line from that second is no reliable
+        // fingerprint. Advance only if the response has at least two new seconds.
         if (answer.stream().mapToLong(MetricNode::getTimestamp)
             .anyMatch(time -> time > known && time < last.getTimestamp())) {
             unprovenSince = line == null ? now : unprovenSince;
@@ -112,8 +121,8 @@ final class MetricLog {
     }
 
     /**
-     * Returns the last line of the first file in an answer. Processes of one app that share a folder for logs return
-     * the lines of several files, and only the first file is certain.
+     * Returns the last line before the timestamps in a response jump back. If processes of one app share a log folder,
+     * a response concatenates several log files, and only the first file can be relied on.
      */
     private static MetricNode last(List<MetricNode> answer) {
         MetricNode last = null;

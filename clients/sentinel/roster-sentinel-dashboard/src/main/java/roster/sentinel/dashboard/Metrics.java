@@ -24,10 +24,10 @@ class Metrics implements MetricsRepository<MetricEntity> {
     private static final long ONE_MINUTE_MS = 60_000;
     private static final long CACHED_MS = 1_000;
 
-    /** By app, then by resource, then by time in ms. */
+    /** The metrics that this dashboard has fetched: by app, then by resource, then by time in ms. */
     private final Map<String, Map<String, TreeMap<Long, MetricEntity>>> own = new ConcurrentHashMap<>();
     private final Map<String, Sum> sums = new ConcurrentHashMap<>();
-    /** Returns the metrics of an app on the other dashboards. */
+    /** Function that fetches an app's metrics since a time in ms from the other dashboards. */
     private final BiFunction<String, Long, List<MetricEntity>> others;
 
     private static final class Sum {
@@ -94,14 +94,14 @@ class Metrics implements MetricsRepository<MetricEntity> {
         return found;
     }
 
-    /** Forgets everything, because the other dashboards have fetched it again. */
+    /** Drops this dashboard's metrics after a takeover, because the other dashboards fetch them again. */
     void clear() {
         own.clear();
     }
 
     /**
-     * Returns the metrics of all dashboards. Keeps them for a moment, because an app's page asks for each resource in
-     * turn.
+     * Returns an app's metrics, summed over all dashboards. Caches the result briefly, because the app's page makes a
+     * separate query for each resource.
      */
     private Map<String, TreeMap<Long, MetricEntity>> all(String app) {
         long now = System.currentTimeMillis();

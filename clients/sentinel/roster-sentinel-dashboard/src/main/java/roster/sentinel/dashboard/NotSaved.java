@@ -1,6 +1,6 @@
 package roster.sentinel.dashboard;
 
-/** A change that was not made, or rules that cannot be shown. The dashboard's pages show the message. */
+/** Thrown when a change could not be made, or rules cannot be shown. The dashboard's pages show the message. */
 final class NotSaved extends RuntimeException {
     NotSaved(String message) {
         super("Roster: " + message);

@@ -24,7 +24,7 @@ import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import roster.sentinel.Nodes;
 
-/** Exchanges metrics with the other dashboards. One that does not answer in time is left out. */
+/** Exchanges metrics with the other dashboards. A dashboard that does not answer in time is left out of the result. */
 final class Others implements Filter {
     private static final Logger LOG = LoggerFactory.getLogger(Others.class);
     private static final String METRICS = "/roster/own-metrics";
@@ -98,7 +98,7 @@ final class Others implements Filter {
         return null;
     }
 
-    /** Answers the other dashboards, which have no login but know this one's key. */
+    /** Serves the requests of the other dashboards. They authenticate with {@link Worker#key} instead of logging in. */
     @Override
     public void doFilter(ServletRequest request, ServletResponse response, FilterChain chain)
         throws IOException, ServletException {

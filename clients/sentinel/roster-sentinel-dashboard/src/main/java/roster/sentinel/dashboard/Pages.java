@@ -33,7 +33,10 @@ class Pages {
             .replace("</body>", "<script src=\"./roster.js\"></script>\n</body>");
     }
 
-    /** Lists the machines of an app. The dashboard's own path is more specific, but matches no slashes. */
+    /**
+     * Lists the machines of an app whose name contains a slash. The dashboard's own mapping takes precedence, but
+     * matches only names without slashes.
+     */
     @GetMapping("/app/**" + MACHINES)
     Result<Collection<MachineInfo>> machines(HttpServletRequest request) {
         AppInfo app = machines.getDetailApp(app(request, MACHINES));

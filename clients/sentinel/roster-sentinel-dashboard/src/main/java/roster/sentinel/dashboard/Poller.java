@@ -21,25 +21,26 @@ import org.slf4j.LoggerFactory;
 import roster.sentinel.Nodes;
 
 /**
- * Looks after the machines that are assigned to this dashboard: fetches their metrics, keeps those registered whose own
- * heartbeats reach no node, and lets {@link RuleDelivery} bring them their rules. One thread uses all state.
+ * Polls the machines that are assigned to this dashboard: fetches their metrics, sends heartbeats for machines that
+ * cannot reach a node themselves, and has {@link RuleDelivery} deliver their rules. Only the poller's thread uses the
+ * {@link Assigned} objects; periodic queries and heartbeats run on a background thread.
  */
 final class Poller {
     private static final Logger LOG = LoggerFactory.getLogger(Poller.class);
     /**
-     * Length of the time windows in which metrics are fetched. All dashboards use the same windows, so that a chart's
-     * seconds become complete together.
+     * Length of the time windows in which metrics are fetched. All dashboards use the same window boundaries, so that
+     * their shares of a chart are complete up to the same second.
      */
     private static final long WINDOW_MS = 6_000;
-    /** Machines write a second's metrics up to this much later. */
+    /** Maximum delay with which a machine writes the metrics of a second to its log. */
     private static final long WRITE_DELAY_MS = 2_000;
     /** The requests for one window are spread over this time. */
     private static final long SPREAD_MS = 3_000;
     private static final long TICK_MS = 500;
     private static final long REFRESH_EVERY_MS = 5_000;
     /**
-     * If a machine has sent no heartbeat for this long, it has perhaps lost its node, and this dashboard sends
-     * heartbeats for it.
+     * Time without a heartbeat after which this dashboard sends heartbeats on behalf of a machine that still answers
+     * polls. Such a machine has probably lost the connection to its node.
      */
     private static final long VOUCH_AFTER_MS = 20_000;
     private static final int TIMEOUT_MS = 3_000;
@@ -54,14 +55,14 @@ final class Poller {
     private final Others others;
     private final RuleDelivery delivery;
     private final Map<String, Assigned> assigned = new HashMap<>();
-    /** Metric logs that this dashboard has read, also of former machines. */
+    /** This dashboard's progress in each machine's metric log, including machines that are no longer assigned to it. */
     private final Map<String, MetricLog> progress = new ConcurrentHashMap<>();
     /**
-     * Metric logs that the other dashboards had read when they last answered. Some of these dashboards may have died
-     * since.
+     * The other dashboards' progress in each machine's metric log, as they last reported it. The entries outlive a
+     * dashboard that dies, so that this dashboard can take over from it.
      */
     private final Map<String, MetricLog> theirs = new ConcurrentHashMap<>();
-    private boolean canVouch = true;
+    private volatile boolean canVouch = true;
     private boolean isAskingForHeartbeats;
     private long takeoverCheckedAt;
     private final ScheduledExecutorService thread = daemon("roster-poller");
@@ -110,7 +111,10 @@ final class Poller {
         thread.execute(guarded(this::tick));
     }
 
-    /** Forgets what was fetched, because the other dashboards have fetched it again. */
+    /**
+     * Drops all machines and metrics after the other dashboards have taken over. They fetch the same metrics again, so
+     * the charts would otherwise count them twice.
+     */
     void evicted() {
         thread.execute(() -> {
             assigned.clear();
@@ -183,7 +187,8 @@ final class Poller {
     }
 
     /**
-     * Stops the work on all machines if this dashboard reaches no node and the other dashboards have taken them over.
+     * Detects a takeover while this dashboard cannot reach any node, and so cannot learn of its eviction from Roster.
+     * Asks the other dashboards instead, and stops polling if they have started to read its machines' metrics.
      */
     private void noticeTakeover(long now) {
         long confirmed = worker.confirmedAt();
@@ -193,7 +198,8 @@ final class Poller {
         takeoverCheckedAt = now;
         Map<String, MetricLog> present = others.progress();
         present.values().removeIf(log -> log.until <= confirmed);
-        // The other dashboards also read this one's metrics again for machines that it handed over earlier.
+        // A takeover also shows in machines that this dashboard handed over earlier: the others refetch the part of the
+        // metrics that it stores, and no longer list it in storedBy.
         Predicate<String> isReadAgain =
             key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(worker.incarnation());
         if (present.keySet().stream().anyMatch(isReadAgain.or(assigned::containsKey))) {
@@ -242,7 +248,7 @@ final class Poller {
         }
     }
 
-    /** Returns the machine that was the last to register at each address. */
+    /** Maps each address to the key of the machine that registered there most recently. */
     private static Map<String, String> owners(Map<String, JSONObject> records) {
         Map<String, String> owners = new HashMap<>();
         records.forEach((key, record) -> owners.merge(record.getString("id"), key, (one, other) ->
@@ -250,7 +256,7 @@ final class Poller {
         return owners;
     }
 
-    /** Fetches all complete windows that no dashboard stores, for up to 5 minutes. */
+    /** Fetches the metrics that no live dashboard stores, up to the time {@code window} and at most 5 minutes back. */
     private void fetch(Assigned machine, long window, Set<Long> alive) {
         long self = worker.incarnation();
         long from = Math.max(machine.log.missingFrom(alive), window - Metrics.KEPT_MS);

@@ -36,14 +36,14 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
         this.machines = new Machines(nodes, this::wake);
         this.rules = new Rules(nodes, client, this::wake);
         this.metrics = new Metrics(others::metrics);
-        // The dashboard's default is as long as that of --sentinel-ttl, so silent machines would be evicted before they
-        // are shown as unhealthy.
+        // By default, the dashboard marks a machine as unhealthy after 60 s of silence, which is also Roster's default
+        // --sentinel-ttl. Use 30 s, so that a silent machine shows as unhealthy before it is evicted.
         if (System.getProperty(UNHEALTHY_MS) == null) {
             System.setProperty(UNHEALTHY_MS, "30000");
         }
     }
 
-    /** Removes the beans that are replaced. */
+    /** Removes the dashboard's own beans that this jar replaces. */
     @Bean
     static BeanDefinitionRegistryPostProcessor rosterReplacements() {
         return new BeanDefinitionRegistryPostProcessor() {
@@ -95,7 +95,10 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
         return new Pages(machines);
     }
 
-    /** Comes before the dashboard's login, whose order is 0. */
+    /**
+     * Registers the filter that answers the other dashboards. They do not log in, so this filter must run before the
+     * dashboard's login filter, whose order is 0.
+     */
     @Bean
     FilterRegistrationBean<Others> rosterOthers() {
         FilterRegistrationBean<Others> registration = new FilterRegistrationBean<>(others);
@@ -103,7 +106,7 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
         return registration;
     }
 
-    /** Begins to work when the port is known at which the other dashboards reach this one. */
+    /** Starts the worker and the poller once the web server is up, because the registration must include its port. */
     @Override
     public void onApplicationEvent(WebServerInitializedEvent event) {
         String address = settings.getAddress() == null ? HostNameUtil.getIp() : settings.getAddress();

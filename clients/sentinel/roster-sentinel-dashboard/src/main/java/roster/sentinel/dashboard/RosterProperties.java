@@ -27,7 +27,7 @@ public class RosterProperties {
     /** Time without heartbeats after which the other dashboards take over this one's machines. */
     private Duration ttl = Duration.ofSeconds(10);
 
-    /** Whether rules that exist only on machines are saved as documents as soon as they are seen. For a migration. */
+    /** Saves rules that exist only on machines as documents as soon as they are seen. Intended for migrations. */
     private boolean adoptRules;
 
     public String getNodes() {

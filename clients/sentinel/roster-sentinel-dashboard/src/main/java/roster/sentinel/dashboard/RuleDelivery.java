@@ -13,18 +13,22 @@ import org.slf4j.LoggerFactory;
 import roster.sentinel.RuleKind;
 
 /**
- * Sends the assigned machines the rules of their apps.
+ * Delivers each app's rules to the machines that are assigned to this dashboard.
  *
- * <p>A command port does not say to which app it belongs, and addresses are reused. So a machine gets changed rules
- * only just after a heartbeat of its own, or when it is recognized by its metric log.
+ * <p>A machine's command port does not report its app, and another app may have taken over the address. To avoid
+ * sending rules to the wrong app, a machine gets them only right after it has registered or sent a heartbeat, or after
+ * its {@link MetricLog} has proved its identity.
  */
 final class RuleDelivery {
     private static final Logger LOG = LoggerFactory.getLogger(RuleDelivery.class);
-    /** A registration proves for this long that the address belongs to the app. */
+    /** Time after a registration during which the address is assumed to still belong to the registered app. */
     private static final long NEW_MS = 2_000;
-    /** No other app can start at the address of a machine within this time after the machine's last heartbeat. */
+    /** Time after a heartbeat that is too short for another app to have started at the machine's address. */
     private static final long JUST_NOW_MS = 1_000;
-    /** The leader computes the time of the same heartbeat anew for each question, with small differences. */
+    /**
+     * Tolerance within which two reported times count as the same heartbeat. The leader recomputes a heartbeat's time
+     * for each request, so the reported value varies slightly.
+     */
     private static final long SAME_MS = 500;
 
     private final MachineClient client;
@@ -74,10 +78,11 @@ final class RuleDelivery {
     }
 
     /**
-     * Records the time of a machine's last heartbeat, or 0 if none is known. If the heartbeat is newer than the one
-     * that a node reported a moment ago, the machine is certainly still at its address, and gets its rules.
+     * Records the time of a machine's last heartbeat, which is 0 if unknown. If the heartbeat is new, and the previous
+     * query was less than {@link #JUST_NOW_MS} ago, the machine has only just sent it. The machine must then still be
+     * at its address, so it gets its rules.
      *
-     * @param askedAt time in ms at which a node was asked for it
+     * @param askedAt time in ms at which a node was asked for the heartbeat
      */
     void heard(Assigned machine, long heartbeat, long askedAt, long now) {
         boolean isNew = machine.heartbeat != 0 && heartbeat > machine.heartbeat + SAME_MS;
@@ -89,7 +94,10 @@ final class RuleDelivery {
         machine.heartbeatAskedAt = askedAt;
     }
 
-    /** Checks a machine's rules after the machine has answered. */
+    /**
+     * Follows up on a successful metrics request: checks whether the machine has lost its rules in a restart, and
+     * adopts its existing rules if {@code roster.adopt-rules} is set.
+     */
     void check(Assigned machine) {
         machine.isRecognized |= machine.log.provesIdentity();
         noticeRestart(machine);
@@ -137,8 +145,8 @@ final class RuleDelivery {
     }
 
     /**
-     * Notices a restart by the missing rules, because most transports do not report it. The machine then gets its rules
-     * again.
+     * Detects a restart, which most of Sentinel's transports do not report. If the machine returns an empty list for a
+     * kind of rule that was delivered to it, all its rules are delivered again.
      */
     private void noticeRestart(Assigned machine) {
         for (RuleKind kind : RuleKind.values()) {
@@ -154,7 +162,7 @@ final class RuleDelivery {
         }
     }
 
-    /** Saves the machine's rules of each kind of which its app has no rules yet. */
+    /** Saves the machine's rules in Roster, for each kind for which the app has no document yet. */
     private void adopt(Assigned machine) {
         for (RuleKind kind : RuleKind.values()) {
             client.rules(machine.address(), kind).thenAcceptAsync(

@@ -84,7 +84,8 @@ final class RuleInterceptor implements BeanPostProcessor {
         String method = call.getMethod().getName();
         boolean isAsync = call.getMethod().getReturnType() == CompletableFuture.class;
         if (SETTERS.containsKey(method)) {
-            // The rules are saved already. The dashboard to which the machine is assigned sends them to it.
+            // Report success without contacting the machine. The store has already saved the rules in Roster, and the
+            // dashboard to which the machine is assigned delivers them.
             return isAsync ? CompletableFuture.completedFuture(null) : (Object) true;
         }
         RuleKind kind = GETTERS.get(method);

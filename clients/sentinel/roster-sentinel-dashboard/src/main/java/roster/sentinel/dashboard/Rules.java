@@ -27,14 +27,20 @@ import roster.sentinel.RuleKind;
 class Rules {
     private static final Logger LOG = LoggerFactory.getLogger(Rules.class);
     private static final int TIMEOUT_MS = 3_000;
-    /** Maximum time that a page waits for each node. It is short, because the watch has nearly the same state. */
+    /**
+     * Timeout per node when a page loads rules. It is short, because the page can fall back on the watch's copy, which
+     * is nearly up to date.
+     */
     private static final int PAGE_TIMEOUT_MS = 1_000;
     private static final int ATTEMPTS_MAX = 10;
 
     private final Nodes nodes;
     private final MachineClient client;
     private final Watch watch;
-    /** Rules that exist only on a machine, as a page showed them. The first change saves them as a document. */
+    /**
+     * Rules that a page has read from a machine because the app has no document of that kind yet. They become the basis
+     * of the document when a user makes the first change.
+     */
     private final Map<String, Document> unsaved = new ConcurrentHashMap<>();
     private final Map<String, Document> parsed = new ConcurrentHashMap<>();
 
@@ -42,12 +48,12 @@ class Rules {
     static final class Document {
         final RuleKind kind;
         final String app;
-        /** 0 if the rules are not saved yet. */
+        /** Revision of the document, or 0 if the rules are not saved yet. */
         final long revision;
         final String text;
         final String by;
         final String changedAt;
-        /** Why Sentinel could not use the text, or null. */
+        /** The reason why Sentinel could not use the text, or null if the text is valid. */
         final String problem;
 
         Document(RuleKind kind, JSONObject document) {
@@ -59,8 +65,8 @@ class Rules {
             changedAt = document.getString("changed_at");
             String problem = null;
             try {
-                // Also check that the pages can read the rules, because they read some values more strictly than the
-                // machines.
+                // Also check that each rule converts to the dashboard's entity class. That conversion rejects some
+                // values that machines accept.
                 kind.check(kind.parse(text), rule -> Entities.read(kind, app, null, null, rule) != null);
             } catch (IllegalArgumentException e) {
                 problem = e.getMessage();
@@ -68,7 +74,7 @@ class Rules {
             this.problem = problem;
         }
 
-        /** Rules that are not saved. */
+        /** Creates a version from rules that are not saved in Roster. */
         Document(RuleKind kind, String app, JSONArray rules) {
             this(kind, new JSONObject().fluentPut("app", app).fluentPut("value", rules));
         }
@@ -145,7 +151,7 @@ class Rules {
         return entities;
     }
 
-    /** Remembers rules that only a machine has. */
+    /** Remembers rules that exist only on a machine, so that the first change saves them along with it. */
     void remember(RuleKind kind, String app, List<? extends RuleEntity> entities) {
         JSONArray rules = new JSONArray();
         entities.forEach(entity -> rules.add(Entities.write(kind, entity)));
@@ -201,7 +207,7 @@ class Rules {
         throw changed(null);
     }
 
-    /** Adds a rule without an id, or replaces the one with the same id. */
+    /** Saves a rule: adds it if it has no id yet, and otherwise replaces the rule with that id. */
     void save(RuleKind kind, RuleEntity entity, String by) {
         JSONObject rule = Entities.write(kind, entity);
         Entities.number(rule);
@@ -287,7 +293,7 @@ class Rules {
     }
 
     /**
-     * Writes a document if its revision is still the given one, 0 for one that does not exist.
+     * Writes a document if it is still at {@code revision}. Revision 0 means that the document must not exist yet.
      *
      * @return false if somebody else has changed it
      */

@@ -20,7 +20,7 @@ import roster.sentinel.Nodes;
  */
 final class Watch {
     private static final Logger LOG = LoggerFactory.getLogger(Watch.class);
-    /** Nodes send at least a bookmark every 10 s. */
+    /** Time without data after which the connection counts as dead. Nodes send a bookmark at least every 10 s. */
     private static final int SILENCE_MS = 15_000;
     private static final long PAUSE_MS_MIN = 200;
     private static final long PAUSE_MS_MAX = 5_000;
@@ -46,12 +46,15 @@ final class Watch {
         thread.start();
     }
 
-    /** The objects by {@link #key}; assignments by the key of their shard's instance. */
+    /**
+     * Returns the objects by {@link #key}. An assignment is stored under the key of the instance whose shard it
+     * assigns.
+     */
     Map<String, JSONObject> values() {
         return values;
     }
 
-    /** Joins an app and the id of an instance, or the name of a document. */
+    /** Returns the map key of an instance or a document, from its app and its id or name. */
     static String key(String app, String id) {
         return app + '\0' + id;
     }
@@ -80,7 +83,8 @@ final class Watch {
 
     private void follow() throws IOException {
         String path = "/v1/watch?" + query + (revision == null ? "" : "&restart=initial-state&from=" + revision);
-        // If the revision is refused, the next attempt begins with the present state.
+        // Forget the revision until the stream delivers a new one. If the node refuses to resume from it, the next
+        // attempt then starts over with the initial state.
         revision = null;
         try (BufferedReader lines = new BufferedReader(new InputStreamReader(
             nodes.open(path, SILENCE_MS, "Accept", "application/x-ndjson"), StandardCharsets.UTF_8))) {
@@ -133,7 +137,8 @@ final class Watch {
         if (shard == null) {
             return key(event.getString("app"), event.getString("id"));
         }
+        // A shard's id is `app/instance`, in which only the app is percent-encoded.
         int slash = shard.indexOf('/');
-        return key(Nodes.decode(shard.substring(0, slash)), Nodes.decode(shard.substring(slash + 1)));
+        return key(Nodes.decode(shard.substring(0, slash)), shard.substring(slash + 1));
     }
 }

@@ -24,8 +24,8 @@ final class Worker {
     private static final String JSON_TYPE = "application/json";
 
     /**
-     * Key with which the other dashboards prove that they may read this one's metrics. They can only get it from
-     * Roster.
+     * Secret that the other dashboards must send to read this dashboard's metrics. It is published only in the metadata
+     * of this dashboard's registration, so only callers with access to Roster know it.
      */
     final String key = UUID.randomUUID().toString();
     private final Nodes nodes;
@@ -37,10 +37,10 @@ final class Worker {
     private final Runnable evicted;
     private final Watch assignments;
     private final Watch dashboards;
-    /** 0 while this dashboard is not registered. */
+    /** Incarnation of this dashboard's registration, or 0 while it is not registered. */
     private volatile long incarnation;
     private volatile boolean replaced;
-    /** True if the other dashboards have taken over this one's machines, because it reaches no node. */
+    /** True if this dashboard cannot reach any node, and the other dashboards have taken over its machines. */
     private volatile boolean suspended;
     private volatile long confirmedAt = System.currentTimeMillis();
 
@@ -99,7 +99,10 @@ final class Worker {
         return all;
     }
 
-    /** Hands machines over to their next worker. A failed release is repeated, because the assignment stays. */
+    /**
+     * Releases revoked shards, so that their machines move to the next worker. If the request fails, the assignments
+     * remain marked as revoked, so the poller calls this method again on its next tick.
+     */
     void release(List<JSONObject> revoked) {
         JSONArray shards = new JSONArray();
         for (JSONObject assignment : revoked) {
@@ -165,8 +168,9 @@ final class Worker {
     }
 
     /**
-     * Registers this process in place of the one that has the id now, if any. The status is 412 if that has changed
-     * meanwhile. So a request that takes effect late, after its repetition at another node, replaces nothing.
+     * Registers this process, replacing the current registration of its id, if any. The write is conditional, and
+     * returns 412 if that registration has changed since it was read. Otherwise a delayed request could take effect
+     * after its retry on another node has succeeded, and replace the new registration.
      */
     private Nodes.Response takeOver(String record) throws IOException {
         JSONObject present = present();
@@ -193,7 +197,8 @@ final class Worker {
             .fluentPut("metadata", Collections.singletonMap("app_type", null));
         Nodes.Response response = create(set, body);
         if (response.status == 400) {
-            // Nodes of an older version assign all instances. Those that are no machines are ignored.
+            // Older nodes do not support the metadata filter. Without it, the set assigns all instances, and the poller
+            // ignores those that are not Sentinel machines.
             body.remove("metadata");
             response = create(set, body);
         }
@@ -223,7 +228,10 @@ final class Worker {
         }
     }
 
-    /** Returns whether this process has registered the record. Its request may have been late, after an eviction. */
+    /**
+     * Returns whether this process registered the record. That is possible even if the incarnation is unknown here: a
+     * delayed registration request may have taken effect after an eviction.
+     */
     private boolean isOwn(JSONObject record) {
         return record != null && key.equals(record.getJSONObject("metadata").getString("key"));
     }

@@ -4,8 +4,8 @@ import com.alibaba.csp.sentinel.slots.block.Rule;
 import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 
 /**
- * A rule with the same JSON as in the real dashboard's entities for authority and parameter rules. For other rules, the
- * real JSON is different.
+ * Base class of the stand-in's rule entities. Its JSON matches the real dashboard's only for authority and parameter
+ * rules.
  */
 @JsonIgnoreProperties(ignoreUnknown = true)
 public abstract class StandInEntity<T> implements RuleEntity {
