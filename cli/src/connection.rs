@@ -18,9 +18,7 @@ const TOKEN: &str = "ROSTER_TOKEN";
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectionOptions {
     /// API addresses of the nodes, HOST:PORT,… or https://HOST:PORT,…; if one does not answer, the
-    /// next is tried. `roster serve` listens on port 7400 by default. This option overrides
-    /// ROSTER_DATA_DIR and ROSTER_ENDPOINT. If both variables are set, ROSTER_DATA_DIR wins, unless
-    /// ROSTER_TOKEN or ROSTER_TOKEN_FILE is set or the directory has no admin.sock
+    /// next is tried. `roster serve` listens on port 7400 by default [env: ROSTER_ENDPOINT]
     ///
     /// Without this option, commands use the first of these that applies:
     ///

@@ -130,9 +130,9 @@ settings! {
     /// All nodes of the cluster with their peer addresses, as ID=HOST:PORT,…; the same list on
     /// every node
     cluster: String as "LIST";
-    /// Peer addresses of some nodes of a running cluster, HOST:PORT,…, which this node joins as a
-    /// standby. A node on the --cluster list needs this only with --replace-disk, if no other node
-    /// on the list is running
+    /// Join a running cluster as a standby, by way of these peer addresses of its nodes
+    /// (HOST:PORT,…). Nodes on the --cluster list do not need this, except with --replace-disk
+    /// while all other nodes of that list are down
     join: String as "ADDRESSES";
     /// Folder with this node's certificates: ca.crt, tls.crt and tls.key, as `roster cert create`
     /// writes them. Both ports then require TLS, and every call needs a token. Optional api.crt and
@@ -168,9 +168,10 @@ settings! {
     /// Time without an answer after which a standby, if there is one, takes the place of a node that
     /// votes
     replace_voter_after: Span as "DURATION" = "10m", lasts("1s", None);
-    /// Let the leader accept heartbeats while its leader lease is valid, without asking the other
-    /// nodes. false: a majority of the nodes confirms each batch of heartbeats, which is slower but
-    /// correct even if clocks run at different speeds
+    /// With true, the leader answers clients' heartbeats without asking the other nodes, as long as
+    /// its Raft leader lease is valid. With false, a majority first confirms that it still leads,
+    /// which is slower but correct even if clocks run at different speeds. Linearizable reads
+    /// always ask a majority
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     lease_reads: bool as "BOOL" = true;
     /// Heartbeat requests per second, over all nodes, above which all TTLs are scaled up and
@@ -225,8 +226,8 @@ settings! {
     self_preservation_app_threshold: u64 as "PERCENT" = 50, between(1, 100);
     /// Window within which self-preservation counts expired instances
     self_preservation_window: Span as "DURATION" = "1m", lasts("1s", Some("24h"));
-    /// Number of expired instances that an app must exceed before its self-preservation starts;
-    /// three times this number applies to all apps together
+    /// An app enters self-preservation only if more than this many of its instances have expired.
+    /// The whole registry enters it only if more than three times as many have
     self_preservation_min_instances: u64 as "INSTANCES" = 10, at_least(0);
     /// In self-preservation, all expired instances are evicted within this time
     self_preservation_evict_within: Span as "DURATION" = "15m", lasts("1s", Some("24h"));
@@ -251,8 +252,8 @@ settings! {
     /// Sentinel dashboard: time without a healthy machine after which an app is hidden [default:
     /// never; minimum: 1m]
     sentinel_hide_app: Span as "DURATION";
-    /// Sentinel dashboard: time without a healthy machine after which an app is shown as dead
-    /// [default: never; minimum: 2m]
+    /// Sentinel dashboard: time without a healthy machine after which an app is shown as dead. The
+    /// name is Sentinel's; the app is not removed [default: never; minimum: 2m]
     sentinel_remove_app: Span as "DURATION";
     /// Serve the Eureka API at /eureka/, so that Eureka clients can register and discover each
     /// other

@@ -213,7 +213,7 @@ impl LeasePosition {
     }
 }
 
-/// One shard of the lease table.
+/// One partition of the lease table.
 #[derive(Debug, Default)]
 struct Part {
     /// Indexes in `leases`, by session.

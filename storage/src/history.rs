@@ -15,8 +15,8 @@
 //!   reader wants. The same row says which revisions are covered, so losing the row causes a
 //!   visible gap. A separate index of apps could lose an entry without anybody noticing.
 //! - Only synced changes are covered: [`History::append`] buffers changes in memory,
-//!   [`History::sync`] writes them. After that they survive a power failure (`store.rs`,
-//!   `files.rs`).
+//!   [`History::sync`] writes them. After that they survive a crash. A power failure can leave
+//!   sled's file unreadable; the history is then set aside, and the loss is reported.
 //! - Changes that were never appended leave a gap, since the next block begins later. The reason
 //!   for the gap is stored, so that readers and operators learn it.
 //!
@@ -442,7 +442,7 @@ impl History {
         closed as usize + filling.map_or(0, Builder::raw_bytes)
     }
 
-    /// Writes all appended changes; after that they survive a power failure. Also removes the
+    /// Writes all appended changes; they are on disk when this returns. Also removes the
     /// oldest blocks beyond the retention limits. `now_ms` is the wall time.
     pub fn sync(&self, now_ms: u64) -> Result<(), HistoryError> {
         let mut pending = self.pending.lock();

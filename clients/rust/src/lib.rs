@@ -47,7 +47,7 @@ mod download;
 mod endpoints;
 mod error;
 mod event;
-mod failover;
+mod failures;
 mod heartbeat_schedule;
 mod held_lock;
 mod history;

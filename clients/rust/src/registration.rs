@@ -303,7 +303,8 @@ impl HeartbeatTask {
 
     fn renewed(&mut self, sent: BootTime, renewed: &Renewed) {
         let Registered { app, incarnation, .. } = &self.registered;
-        // A stable epoch stays stable, but a new leader may report an older one for a while.
+        // Keep the highest stable epoch (the newest ring that all workers have acknowledged),
+        // because a new leader may report an older one for a while.
         let stable_epoch = renewed.stable_epochs.get(app).copied().unwrap_or_default();
         let stable_epoch = stable_epoch.max(self.lease_sender.borrow().stable_epoch);
         self.lease_sender.send_replace(LeaseState {

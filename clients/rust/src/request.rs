@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::backoff::Backoff;
 use crate::connections::HttpClients;
 use crate::error::{Error, Outcome, Problem, tls_problem};
-use crate::failover::Failures;
+use crate::failures::Failures;
 use crate::ring::LONG_POLL_WAIT;
 use crate::timeouts::{RetryTimeout, Timeouts};
 use crate::{Client, endpoints};

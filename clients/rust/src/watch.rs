@@ -13,7 +13,7 @@ use crate::Client;
 use crate::backoff::Backoff;
 use crate::error::{Error, Outcome};
 use crate::event::{Event, Message};
-use crate::failover::Failures;
+use crate::failures::Failures;
 use crate::line_stream::LineStream;
 use crate::request::{Call, HEALTHY_CONNECTION_MIN};
 use crate::timeouts::{RetryTimeout, Timeouts};

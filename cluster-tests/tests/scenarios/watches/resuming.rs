@@ -254,8 +254,8 @@ impl RandomReader {
         let number = |name: &str| problem.body[name].as_u64();
         let count = match (failed.status(), failed.code()) {
             (Some(410), "compacted") => {
-                // `restart_from` may be lower than `from` only if the cluster had not reached
-                // `from`, which is possible only if no client had seen that revision.
+                // `restart_from` must be at least `from`, unless `from` may be a future revision:
+                // higher than any that a client has seen.
                 assert!(
                     number("restart_from") >= Some(from) || from > known,
                     "S10: restart_from went back: {problem:?}"
