@@ -11,7 +11,8 @@ use tokio::task::yield_now;
 use crate::registry::{IfBusy, Node, Unavailable};
 
 /// Answers with at most this many items are rendered by the thread that serves the request, larger
-/// ones in the background. Switching threads costs about as much as rendering ten items.
+/// ones in the background. That many items delay other requests only briefly, and most answers
+/// save the switch of threads.
 pub(crate) const INLINE_ITEMS_MAX: usize = 256;
 
 /// Time after which a computation yields to other tasks.

@@ -30,8 +30,9 @@ pub struct Events {
     /// assignments), lock, election, alarm or token; can be repeated [default: all except token]
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
-    /// Only changes with this reason: expired, deregistered, operator, replaced, released,
-    /// worker-left, recovered or evicted; can be repeated
+    /// Only changes with this reason: expired (evicted for missing heartbeats), deregistered,
+    /// operator, replaced, released or worker-left; for the end of self-preservation, recovered or
+    /// evicted. Can be repeated
     #[arg(long, value_name = "REASON")]
     reason: Vec<String>,
     /// Only changes after this time (2026-11-21T20:36:17Z) or revision (the number in the REVISION

@@ -228,8 +228,8 @@ struct Part {
     ended: Option<HashSet<SessionId>>,
 }
 
-/// Returns the hash of a session id. Session ids are consecutive, so those in one part are evenly
-/// spaced, and a single multiplication spreads them well.
+/// Hashes a session id for the index of its partition. A partition has the ids with the same
+/// `id % PARTS`, so `id / PARTS` counts up, and a single multiplication spreads it well.
 fn hash(session: SessionId) -> u64 {
     (session.0 / PARTS).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -172,7 +172,8 @@ pub async fn run(
     let routes = routes::router(node.clone());
     tasks.spawn(serve(peer, routes, nodes, encryption.clone(), peers_stop.clone()));
     let certificates = encryption.certificates().cloned();
-    let _followed = certificates.map(|of| AbortOnDropHandle::new(tokio::spawn(of.follow_files())));
+    let _reloader =
+        certificates.map(|certs| AbortOnDropHandle::new(tokio::spawn(certs.reload_on_change())));
     let ended = tokio::select! {
         ended = join_cluster(&node, backup, &runtimes, &stop) => ended.map(drop),
         why = node.removal.reported() => Err(StartError::Removed(why)),

@@ -100,7 +100,7 @@ impl Certificates {
     }
 
     /// Uses new certificate files as soon as they are valid. Open connections are not closed.
-    pub async fn follow_files(self: Arc<Self>) {
+    pub async fn reload_on_change(self: Arc<Self>) {
         let mut problem = RepeatedProblem::default();
         let mut last_read = Ok(self.current.load().files.clone());
         loop {
