@@ -83,7 +83,7 @@ pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 /// Items of one `POST /v1/instances:batch`.
 pub const BATCH_ITEMS_MAX: usize = 5_000;
 
-/// Targets of one `POST /v1/heartbeats`.
+/// Sessions and instances in one `POST /v1/heartbeats`.
 pub const HEARTBEATS_MAX: usize = 10_000;
 
 /// Responses are kept this long for their idempotency key, in cluster time.
