@@ -101,7 +101,8 @@ impl Identity {
         Some(Self::Token { name: name.parse().ok()?, digest: digest(text) })
     }
 
-    /// Returns the token of this identity from `access`; `None` if the identity may do everything.
+    /// Looks up this identity's token in `access`, and fails if it is unknown or its secret is
+    /// wrong or has expired. Returns `None` if the identity may do everything without a token.
     fn token<'a>(&self, access: &'a Access) -> Result<Option<&'a Token>, ApiError> {
         match self {
             Self::Anybody | Self::Local => Ok(None),
@@ -168,8 +169,9 @@ fn is_health_check(extensions: &Extensions) -> bool {
 }
 
 /// Refuses a request without a token if a browser sent it for a page of another site (cross-site
-/// request forgery). Browsers reveal this in `Sec-Fetch-Site`, `Origin` or `Referer`, which other
-/// clients do not send. With `is_local`, also checks the `Host` header.
+/// request forgery). Browsers reveal the page's site in `Sec-Fetch-Site`, `Origin` or `Referer`,
+/// which other clients do not send. With `is_local`, also requires `Host` to be `localhost` or an
+/// IP address, to prevent DNS rebinding.
 fn refuse_foreign_pages(
     headers: &HeaderMap,
     extensions: &Extensions,
@@ -309,7 +311,7 @@ impl Caller {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Subject<'a> {
     Name(&'a str),
-    /// All names.
+    /// All apps, shard sets and locks, which needs a grant for all names.
     Everything,
     /// The status of the node or of the cluster, which every caller may read.
     Node,
@@ -423,8 +425,9 @@ impl GuardedRegistry {
         self.caller.check_grants(&self.access(), check)
     }
 
-    /// Returns whether the caller may still see these events. Cheap as long as no token of the
-    /// cluster changes.
+    /// Returns whether the caller's token still permits a running watch with this filter. The
+    /// grants are checked again only if a token of the cluster has changed, so the call is usually
+    /// cheap.
     pub fn may_still_follow(&mut self, filter: &EventFilter) -> bool {
         let access = self.access();
         if !Arc::ptr_eq(&access, &self.caller.access) {
@@ -435,7 +438,7 @@ impl GuardedRegistry {
             }
             self.caller.access = access;
         }
-        // A secret can expire by the wall clock without any change of the tokens.
+        // Check the token even if no token has changed, because its secret may have expired.
         self.caller.identity.token(&self.caller.access).is_ok()
     }
 
@@ -532,7 +535,8 @@ impl GuardedRegistry {
     }
 
     /// Clears the state override of an instance that the caller is about to register, or has
-    /// deregistered. Eureka's clients expect this, so the grant to register (`join`) is enough.
+    /// deregistered. Eureka's clients expect overrides to end at these points, so the grant to
+    /// register (`join`) is enough.
     pub async fn end_override(&self, clear: ClearOverride) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require(Level::Join, clear.key.app.as_str()))?;
         self.registry.propose(Command::ClearOverride(clear), None).await?;
@@ -615,8 +619,8 @@ impl GuardedRegistry {
         &self,
         body: HeartbeatBatchBody,
     ) -> Result<(Revision, BodyAnswer), ApiError> {
-        // The leader knows only the token's name, so it cannot notice a secret that was replaced
-        // while the body arrived.
+        // Check the token again, because its secret may have been replaced while the body was
+        // arriving. The leader could not detect that, since it gets only the token's name.
         self.check_grants(|_| Ok(()))?;
         let caller = match &self.caller.identity {
             Identity::Anybody | Identity::Local => None,
@@ -652,10 +656,11 @@ fn describe_without_event(command: &Command) -> Option<String> {
 /// enough to use the session unless they have grants for all names.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionIds {
-    /// The key from which the codes are computed. `None` in a cluster of level 0, whose session ids
-    /// have no code.
+    /// The key from which the secret part of each session id is computed. `None` while the cluster
+    /// is at level 0, where session ids have no secret part.
     key: Option<SessionKey>,
-    /// True if the caller may use any session by its number alone, without the code.
+    /// True if the caller may use any session by its number alone, without the secret part of its
+    /// id.
     is_trusted: bool,
 }
 
@@ -706,23 +711,24 @@ impl SessionIds {
     /// Returns the session's number if the caller may use the session.
     pub fn check(&self, given: GivenSession) -> Option<SessionId> {
         let is_right = match given.code {
-            // A node that has not loaded its state has no key to check the code. If the caller may
-            // use any session, the id is accepted, and the leader checks whether the session
-            // exists.
+            // The code is the secret part of the id. A node that has not loaded its state has no
+            // key to verify it, and accepts the id only from a caller who may use any session. The
+            // leader then checks whether the session exists.
             Some(code) => self.key.map_or(self.is_trusted, |key| key.sign(given.id) == code),
             None => self.is_trusted,
         };
         is_right.then_some(given.id)
     }
 
-    /// Parses the id of a session that the caller may use. The error for a wrong code is the same
-    /// as for an unknown session, since the id may come from an earlier cluster with another key.
+    /// Parses a session id and checks that the caller may use the session. An id with a wrong
+    /// secret code gets the error `unknown-session`, since it may come from an earlier cluster,
+    /// which computed its codes with another key.
     pub(crate) fn read(&self, text: &str) -> Result<SessionId, ApiError> {
         let given = text.parse().map_err(Invalid::name("session"))?;
         self.check(given).ok_or_else(|| ApiError::not_your_session(given.id))
     }
 
-    /// Returns the full id, for the session's owner.
+    /// Returns the session's id including its secret code. Only the session's owner may see it.
     pub(crate) fn full(&self, session: SessionId) -> SmolStr {
         let code = self.key.map(|key| key.sign(session));
         GivenSession { id: session, code }.to_smolstr()

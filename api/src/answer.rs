@@ -104,13 +104,13 @@ impl Answer {
         self
     }
 
-    /// Sets the revision of this answer.
+    /// Sets the header `Roster-Revision`.
     pub fn at(mut self, revision: Revision) -> Self {
         self.0.headers_mut().insert(REVISION, revision_header(revision));
         self
     }
 
-    /// Sets the consistency of the read.
+    /// Sets the header `Roster-Consistency`.
     pub fn read(mut self, consistency: Consistency) -> Self {
         let word = HeaderValue::from_static(consistency.as_str());
         self.0.headers_mut().insert(CONSISTENCY, word);

@@ -10,9 +10,9 @@ use tokio::task::yield_now;
 
 use crate::registry::{IfBusy, Node, Unavailable};
 
-/// Answers with at most this many items are rendered by the thread that serves the request, larger
-/// ones in the background. That many items delay other requests only briefly, and most answers
-/// save the switch of threads.
+/// Maximum number of items in a response that is rendered on the request's own thread. Larger
+/// responses are rendered in the background. Small ones delay other requests only briefly, and so
+/// are not worth a thread switch.
 pub(crate) const INLINE_ITEMS_MAX: usize = 256;
 
 /// Time after which a computation yields to other tasks.

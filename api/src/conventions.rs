@@ -92,7 +92,8 @@ fn number_header(last: &'static LocalKey<NumberHeader>, number: u64) -> HeaderVa
     })
 }
 
-/// The state of the common layer.
+/// The state of the middleware that adds common headers and error bodies, and counts and logs
+/// requests.
 pub(crate) struct Conventions {
     registry: Arc<dyn Registry>,
     traffic: Traffic,
@@ -112,7 +113,7 @@ impl Conventions {
         Self { registry, traffic, node, ids, retry_after: RetryAfter::new(), failures, denials }
     }
 
-    /// Wraps all routes in the common layer.
+    /// Wraps all routes in this middleware.
     pub fn wrap(self: Arc<Self>, routes: Router) -> Router {
         routes.layer(CommonHeadersLayer(self))
     }
@@ -195,7 +196,7 @@ fn span(counter: &RouteCounter, request_id: &HeaderValue) -> Span {
     }
 }
 
-/// The target of log lines about single requests, by which `--log` can select them.
+/// The `tracing` target of per-request log lines, by which `--log` can select them.
 const ACCESS: &str = "roster::access";
 
 /// The target of audit log lines: requests refused for a missing token or grant, and actions of
@@ -337,7 +338,8 @@ pub(crate) fn too_many_connections(
     [head.into_bytes(), body].concat()
 }
 
-/// Generates ids for requests without one, from the node id, its start time and a counter.
+/// Generates ids for requests that have no usable `Request-Id` header. An id consists of the node's
+/// id, the node's start time and a counter.
 pub(crate) struct RequestIds {
     prefix: String,
     count: AtomicU64,

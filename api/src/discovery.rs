@@ -105,7 +105,8 @@ pub(crate) fn apps<'a>(
     one.into_iter().chain(all.into_iter().flatten())
 }
 
-/// Appends a comma and a JSON value to a list. [`array`] removes the first comma.
+/// Appends a comma and `item` as JSON to an encoded list. Even the first item gets a comma, so that
+/// lists can be concatenated; [`array`] drops the leading one.
 pub(crate) fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {
     list.push(b',');
     // Encoding cannot fail: the writer is a vector, and all keys are strings.

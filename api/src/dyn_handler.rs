@@ -26,7 +26,8 @@ impl<S: Clone + Send + Sync + 'static> DynHandler<S> {
         Self(Arc::new(move |request, state| handler.clone().call(request, state)))
     }
 
-    /// Adds the handler to a router, for the path and the methods of its description.
+    /// Adds the handler to a router, under the path and methods of its `#[utoipa::path]`
+    /// annotation.
     pub(crate) fn add_to<Description: utoipa::Path>(self, router: Router<S>) -> Router<S> {
         router.route(&Description::path(), self.on(Description::methods()))
     }

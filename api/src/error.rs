@@ -174,10 +174,11 @@ struct Problem {
     unknown: bool,
     /// The client's address, for the log of refused requests.
     client: Option<IpAddr>,
-    /// The revision at which the request was refused. If it is `None`, the answer has the revision
-    /// of the state that the request has read, or else the last one applied by this node.
+    /// The revision at which the request was refused. If `None`, the response reports the revision
+    /// that the request read or, if it read nothing, this node's last applied revision.
     revision: Option<Revision>,
-    /// The current incarnation, if the request named an older one (invariant S12) or none.
+    /// The instance's current incarnation, for the errors `stale-incarnation` (invariant S12) and
+    /// `instance-exists`.
     incarnation: Option<Incarnation>,
     /// The ring's current epoch, if the request named another one.
     epoch: Option<Revision>,
@@ -268,7 +269,8 @@ impl ApiError {
     }
 
     pub fn unknown_parameter(name: String) -> Self {
-        // The name is shortened, so that a request without a token cannot cause a large response.
+        // The error echoes the name, so truncate it. Otherwise even a client without a token could
+        // cause a large response.
         let name = format!("{name:.64}");
         let detail = format!("unknown query parameter {name:?}");
         let why = detail.clone();
@@ -421,7 +423,8 @@ impl ApiError {
         Self::new(Code::LockHeld, detail)
     }
 
-    /// A later request of the same owner has taken over its place in the queue.
+    /// Creates the error for a waiting lock request whose place in the queue was taken over by a
+    /// later request from the same lock owner.
     pub fn place_taken_over(lock: &LockKey) -> Self {
         let detail = format!(
             "a later request of this owner has taken over its place in the queue of {lock}"
@@ -443,7 +446,7 @@ impl ApiError {
         Self::new(Code::NotReady, detail)
     }
 
-    /// Converts the refusal of a command that may name a session. A command that names an
+    /// Converts the state machine's refusal of a command into an error. A command that names an
     /// instance's private session is refused with `unknown-session`, although the session exists.
     /// To avoid confusion, the error's detail then names that instance, looked up in `catalog`.
     pub fn refused(why: Refusal, catalog: &Catalog) -> Self {
@@ -759,8 +762,8 @@ pub(crate) fn decided(outcome: Outcome) -> Result<(Revision, Reply), ApiError> {
     }
 }
 
-/// Same as [`decided`], for a command that may name a session. `catalog` is this node's newest
-/// state.
+/// Same as [`decided`], but gives a clearer error if the command named an instance's private
+/// session. `catalog` is this node's newest state, in which that instance is looked up.
 pub(crate) fn decided_with_session(
     outcome: Outcome,
     catalog: &Catalog,

@@ -230,8 +230,8 @@ impl Params {
     }
 
     /// Returns the author of a change for the history: the name of the caller's token, followed by
-    /// the value of `?by=`. Without a token, it is the value of `?by=` alone, or else the caller's
-    /// address.
+    /// the value of `?by=`. Without a token, the author is the value of `?by=` or, if that is
+    /// missing too, the caller's address.
     pub fn by(&mut self, token: Option<TokenName>, origin: Origin) -> Result<SmolStr, Invalid> {
         let by = match self.text("by") {
             Some(by) if by.is_empty() => return Err(Invalid::new("by", "must not be empty")),
@@ -244,7 +244,8 @@ impl Params {
         })
     }
 
-    /// Rejects the request if parameters are left over.
+    /// Rejects the request if it has query parameters that the handler has not taken, which means
+    /// that they are unknown or repeated.
     pub fn end(self) -> Result<(), ApiError> {
         let names = self.left.into_iter().map(|(name, _)| name);
         let mut names = names.chain(self.left_bytes.into_iter().map(|(name, _)| name));
@@ -267,9 +268,9 @@ pub struct ClientConnection {
     pub kind: ConnectionKind,
 }
 
-/// Flag of a connection that is set by its first request that the API accepts. On a node that
-/// requires tokens, that is the first request with a valid token. The server closes connections
-/// without the flag early, so that strangers cannot occupy all of them.
+/// A per-connection flag that is set by the first request on the connection or, if the node
+/// requires tokens, by the first one that passes authentication. The server closes connections
+/// without the flag early, so that unauthenticated clients cannot use up the connection limit.
 #[derive(Clone, Debug, Default)]
 pub struct InUse(Arc<AtomicBool>);
 
@@ -576,8 +577,8 @@ impl Content {
     }
 
     /// Returns the request's idempotency key, if there is one, with a digest that detects reuse of
-    /// the key for a different request. The key is hashed together with the caller's name, so each
-    /// token has its own keys: a response may contain a secret session id.
+    /// the key for a different request. The key is hashed together with the caller's name, so that
+    /// one caller cannot replay another's response, which may contain a secret session id.
     pub fn idempotency_key(&self, caller: Option<TokenName>) -> Result<Option<Once>, Invalid> {
         let Some(key) = &self.idempotency_key else { return Ok(None) };
         let invalid = |why: String| Invalid::new("idempotency-key", why);
@@ -611,7 +612,8 @@ impl Content {
 }
 
 fn from_json<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ApiError> {
-    // serde would also deserialize a struct from an array, assigning items to fields by position.
+    // Reject arrays, which serde would accept for a struct by assigning the items to the fields in
+    // order.
     if bytes.trim_ascii_start().starts_with(b"[") {
         return Err(Invalid::new("body", "must be a JSON object").into());
     }

@@ -23,19 +23,19 @@ use crate::background;
 use crate::error::{ApiError, Invalid};
 use crate::registry::{IfBusy, Node};
 
-/// Maximum length of a filter.
+/// Maximum length in bytes of a `?filter=` expression.
 const FILTER_BYTES_MAX: usize = 1024;
 
 /// Maximum nesting of brackets and conditionals, which bounds the recursion of the parser.
 const FILTER_NESTING_MAX: u16 = 16;
 
-/// Maximum depth of the syntax tree.
+/// Maximum depth of a filter's syntax tree.
 const FILTER_DEPTH_MAX: usize = 48;
 
 /// Maximum number of nodes in the syntax tree, which bounds the work per instance.
 const FILTER_NODES_MAX: usize = 256;
 
-/// Maximum length of a search text.
+/// Maximum length in bytes of the search text in `?q=`.
 const SEARCH_BYTES_MAX: usize = 256;
 
 /// Stack size of the parsing thread: enough for every filter within [`FILTER_BYTES_MAX`] and
@@ -215,7 +215,8 @@ fn standard() -> Arc<Env> {
 struct Check<'a> {
     source: &'a SourceInfo,
     nodes: usize,
-    /// The variables of the current loop, if any.
+    /// The variables bound by the CEL loop (`all`, `exists`, ...) that is being checked; empty
+    /// outside a loop.
     loop_variables: Vec<&'a str>,
 }
 
@@ -311,7 +312,8 @@ impl<'a> Check<'a> {
     }
 
     fn name(&self, expression: &IdedExpr, name: &str) -> Result<(), String> {
-        // Using `metadata` as a whole in a loop would copy it in each iteration.
+        // A CEL loop may only read single entries of `metadata`, because using the whole map would
+        // copy it in each iteration.
         if name == METADATA && !self.loop_variables.is_empty() {
             return self.wrong(expression, "a loop can use only a part of metadata: metadata[key]");
         }

@@ -3,8 +3,8 @@
 use axum::extract::MatchedPath;
 use http::Extensions;
 
-/// The first segments below `/v1/` of Consul's paths. None of Roster's own paths begins with one of
-/// them.
+/// The path segments that follow `/v1/` in Consul's API. None of Roster's own paths uses them
+/// there.
 const CONSUL_ONLY: [&str; 17] = [
     "acl",
     "agent",
@@ -31,7 +31,7 @@ pub(crate) fn is_consul_request(extensions: &Extensions) -> bool {
         || extensions.get::<UnservedConsulPath>().is_some()
 }
 
-/// Marks a request for a path of Consul that has no route.
+/// A request extension that marks a path of Consul's API that Roster does not implement.
 #[derive(Clone)]
 pub(crate) struct UnservedConsulPath;
 
@@ -46,5 +46,5 @@ pub(crate) fn is_eureka_route(route: &MatchedPath) -> bool {
     route.as_str().starts_with(EUREKA_PATHS)
 }
 
-/// The beginning of all paths of Eureka's API.
+/// The common prefix of all paths of Eureka's API.
 pub(crate) const EUREKA_PATHS: &str = "/eureka/";

@@ -18,12 +18,12 @@ use crate::wire::heartbeat::{FailedHeartbeat, HeartbeatsView};
 use crate::wire::instance::heartbeat_interval;
 use crate::wire::scalar::Integer;
 
-/// Maximum size of a body: enough for [`HEARTBEATS_MAX`] instances with all fields and names of 240
-/// bytes. The limit is this low because the leader parses all bodies on the threads that serve
-/// heartbeats.
+/// Maximum size in bytes of a `POST /v1/heartbeats` body: enough for [`HEARTBEATS_MAX`] instances
+/// with all fields and names of 240 bytes. The limit is this low because the leader parses all
+/// bodies on the threads that serve heartbeats.
 pub(crate) const HEARTBEATS_BYTES_MAX: usize = HEARTBEATS_MAX * 320;
 
-/// The sessions and instances listed in a body, borrowed from it.
+/// The parsed body of a `POST /v1/heartbeats`: the sessions and instances to renew.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Batch<'a> {
@@ -32,7 +32,7 @@ pub struct Batch<'a> {
     instances: Option<Vec<InstanceHeartbeat<'a>>>,
 }
 
-/// An instance listed in a body.
+/// One instance to renew in a `POST /v1/heartbeats`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceHeartbeat<'a> {
@@ -61,7 +61,8 @@ impl InstanceHeartbeat<'_> {
         AppName::check(&self.app).is_ok() && InstanceId::check(&self.id).is_ok()
     }
 
-    /// Returns the instance's key; never `None` after [`Batch::read`].
+    /// Returns the instance's key, or `None` if a name is invalid. That cannot happen in a batch
+    /// from [`Batch::read`], which validates all names.
     pub fn key(&self) -> Option<InstanceKey> {
         Some(InstanceKey::new(self.app.parse().ok()?, self.id.parse().ok()?))
     }
@@ -96,8 +97,8 @@ impl<'a> Batch<'a> {
     /// the request then parses the body again to report the error.
     pub fn read(body: &'a HeartbeatBatchBody) -> Option<Self> {
         let batch: Self = match body.encoding {
-            // serde would also deserialize a struct from an array, assigning items to fields by
-            // position.
+            // Reject arrays, which serde would accept for a struct by assigning the items to the
+            // fields in order.
             Encoding::Json if body.bytes.trim_ascii_start().starts_with(b"[") => return None,
             Encoding::Json => serde_json::from_slice(&body.bytes).ok()?,
             Encoding::Msgpack if is_msgpack_array(&body.bytes) => return None,
@@ -139,7 +140,8 @@ fn whole_msgpack<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 pub struct Summary(HeartbeatsView);
 
 impl Summary {
-    /// Counts a renewed session. `ttl_ms` is the advertised TTL.
+    /// Counts a renewed session, whose TTL as reported to the client is `ttl_ms`. The response
+    /// recommends the shortest heartbeat interval of all renewed sessions.
     pub fn renewed(&mut self, ttl_ms: u64) {
         self.0.renewed += 1;
         let interval = heartbeat_interval(ttl_ms);

@@ -1,4 +1,5 @@
-//! Lists: pagination, the revisions pinned by cursors, and the cache of encoded lists.
+//! Pagination of lists, and the cache of encoded instance lists. A cursor pins a version of the
+//! state in memory, so that all pages of a list show the same revision.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -43,15 +44,15 @@ const PINS_MAX: usize = 256;
 /// Lifetime of a cursor after it was returned or last used.
 const PIN_IDLE: Duration = Duration::from_secs(60);
 
-/// Maximum size of the cache. When the cache is full, it is emptied; the next request for a list
-/// encodes it again.
+/// Maximum total size in bytes of the cached instance lists. A full cache is emptied, and the next
+/// request for each list encodes that list again.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Approximate overhead of a cache entry in bytes, excluding the app's name and the encoded list.
 const ENTRY_BYTES: usize = 128;
 
-/// Maximum number of instances, and maximum time, that a search processes before it yields to other
-/// tasks.
+/// Limits of one step of a search: the number of instances examined, and the time taken. Between
+/// steps, the search checks its total time and may yield to other tasks.
 const SEARCH_STEP: usize = 500;
 const SEARCH_STEP_TIME: Duration = Duration::from_millis(5);
 
@@ -59,7 +60,8 @@ const SEARCH_STEP_TIME: Duration = Duration::from_millis(5);
 /// with a cursor, so that the client does not time out and queued searches can run.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 
-/// The identity of a list. A cursor is only valid for the list that returned it.
+/// The kind and the query parameters of a list request. A cursor is valid only for a request with
+/// the same `ListId` as the request that returned the cursor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ListId {
     pub kind: &'static str,
@@ -112,8 +114,8 @@ impl Paging {
         Ok(())
     }
 
-    /// Fails unless the request is for the first page of a list. Long polls require this, because a
-    /// cursor pins its pages to one revision, so they would never change.
+    /// Fails unless the request is for the first page of a list. Long polls need the first page: a
+    /// cursor pins the later pages to one revision, so they never change.
     pub fn require_first_page(&self) -> Result<(), Invalid> {
         match self.cursor.as_ref().or(self.after.as_ref()) {
             None => Ok(()),
@@ -145,7 +147,8 @@ impl Params {
     }
 }
 
-/// A page to be filled: the version to read and the item to start after.
+/// A request for one page of a list: the version of the state to read, and the item after which the
+/// page starts.
 pub(crate) struct Page {
     pub listed: ListId,
     pub version: Arc<Version>,
@@ -158,7 +161,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Opens the first page of a version.
+    /// Opens the first page of a list, to be read from `version` of the state.
     pub fn new(
         listed: ListId,
         version: Arc<Version>,
@@ -222,8 +225,8 @@ impl Page {
 /// The versions of the state that this node keeps for cursors. They are lost when the node
 /// restarts.
 pub(crate) struct Pins {
-    /// The node's id and start time. They are part of each cursor, so that cursors of other nodes
-    /// and from before a restart are recognized.
+    /// The node's id and start time. Each cursor contains this text, so that the node can reject
+    /// cursors that another node issued or that date from before a restart.
     run: String,
     pins: Mutex<PinTable>,
 }
@@ -346,8 +349,8 @@ impl Page {
         }
     }
 
-    /// Searches the next instances; returns the last one looked at, or `None` at the end of the
-    /// list.
+    /// Examines a limited number of instances after `after`, and adds those that match to `keys`.
+    /// Returns the last instance examined, or `None` at the end of the list.
     fn step(
         &self,
         wanted: &Wanted,
@@ -376,7 +379,8 @@ impl Page {
     }
 }
 
-/// Returns the instances of one app or of all in their order, beginning after `after`.
+/// Returns the instances of `app`, or of all apps if it is `None`, in key order and starting after
+/// the key `after`.
 fn lines<'a>(
     catalog: &'a Catalog,
     app: Option<&'a AppName>,
@@ -497,13 +501,15 @@ pub(crate) fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     bytes.into()
 }
 
-/// Adds the closing bracket and the revision to a cached list.
+/// Completes a cached instance list from [`encode`] to a response body, by appending the closing
+/// bracket, a null cursor and the revision.
 pub(crate) fn list_body(encoded: Bytes, revision: Revision) -> Body {
     let tail = format!("],\"next_cursor\":null,\"revision\":{revision}}}");
     Body::new(Frames::new(vec![encoded, tail.into()]))
 }
 
-/// A body of known length, made of parts that may be shared with the cache.
+/// A response body of known length, made of several buffers so that cached lists can be sent
+/// without copying.
 pub(crate) struct Frames {
     left: std::vec::IntoIter<Bytes>,
     bytes: u64,
@@ -546,7 +552,7 @@ mod tests {
 
     use super::*;
 
-    /// Creates a page of a state with this many instances of one app.
+    /// Creates the first page of a list, in a state with one app that has `instances` instances.
     fn page(instances: usize, limit: usize) -> Page {
         let mut version = Version::default();
         for n in 0..instances {

@@ -62,8 +62,8 @@ pub(crate) fn app_changed(version: &Version, name: &AppName, index: Revision) ->
     is_known.then_some(record.revision)
 }
 
-/// Returns true if an event changes the answer about an app: its policy, or the number of its
-/// instances per state.
+/// Returns true if an event changes what a read of the app returns: the app's policy, or the number
+/// of its instances per state.
 pub(crate) fn changes_app(event: &Event) -> bool {
     match event {
         Event::InstancePut { now, before: Some(before), .. } => before.state != now.state,
@@ -99,7 +99,9 @@ pub(crate) fn instance_changed(
     }
 }
 
-/// Returns the revision at which a document last changed.
+/// Returns the revision of a document's last change, or a revision up to `index` if no document of
+/// the app has changed since `index`. Returns `None` if the app or the document may have been
+/// deleted after `index`, which only the events can show.
 pub(crate) fn document_changed(
     version: &Version,
     app: &AppName,
@@ -146,7 +148,8 @@ impl Api {
             version if version.revision() < poll.index => poll.index,
             version => match known(&version, poll.index) {
                 Some(at) if at > poll.index => return Ok(()),
-                // Nothing relevant changed up to this version.
+                // No change between `poll.index` and this version affects the result, so only later
+                // events need to be checked.
                 Some(_) => version.revision(),
                 None => poll.index,
             },
@@ -198,8 +201,8 @@ pub(crate) fn in_app<const N: usize>(
     }
 }
 
-/// Returns true if an event changes the answer about a worker of this set: its assignments, or its
-/// existence.
+/// Returns true if an event may change what a read of a worker in `set` returns: a shard is
+/// assigned or unassigned, or the worker registers or leaves.
 pub(crate) fn changes_worker(event: &Event, set: &ShardSetName) -> bool {
     match event {
         Event::AssignmentPut { set: of, .. } | Event::AssignmentEnded { set: of, .. } => of == set,

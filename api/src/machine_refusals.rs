@@ -53,7 +53,7 @@ impl MachineRefusal {
         }
     }
 
-    /// Returns what to change on the machine, for the log.
+    /// Returns advice for the log on how to fix the Sentinel client's configuration.
     fn remedy(self) -> &'static str {
         match self {
             Self::InvalidApp => "set csp.sentinel.app.name to 1 to 256 printable characters",
@@ -86,7 +86,7 @@ impl MachineRefusals {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
         if self.is_news(why, &machine, Instant::now()) {
             let (reason, remedy) = (why.as_str(), why.remedy());
-            // `detail` may quote a value of any length.
+            // Truncate `detail`, which may quote a value of any length from the client.
             let detail = format!("{detail:.200}");
             tracing::warn!(reason, machine = %machine, "Sentinel heartbeat refused: {detail:?}; {remedy}");
         }

@@ -82,8 +82,8 @@ impl Default for SentinelSettings {
 }
 
 impl SentinelSettings {
-    /// Applies the dashboard's rules: 0 means the default, and values below the minimum are raised
-    /// to it.
+    /// Creates the settings by the rules of Sentinel's dashboard: 0 selects a setting's default,
+    /// and other values below its minimum are raised to that minimum.
     pub fn new(
         unhealthy_machine_ms: i64,
         auto_remove_machine_ms: i64,
@@ -114,8 +114,8 @@ impl SentinelSettings {
         self.unhealthy_machine_ms
     }
 
-    /// Returns the age of the last heartbeat after which the dashboard removes a machine; `None` if
-    /// that is off.
+    /// Returns the time in milliseconds without a heartbeat after which Sentinel's dashboard would
+    /// remove a machine; `None` if automatic removal is off.
     pub fn dead_ms(&self) -> Option<u64> {
         Some(self.auto_remove_machine_ms).filter(|ms| *ms > 0)
     }

@@ -10,13 +10,15 @@ use parking_lot::Mutex;
 use roster_registry::limits::HEARTBEATS_PER_TTL;
 use roster_registry::names::InstanceKey;
 
-/// Maximum TTL that a machine gets because of its long heartbeat interval.
+/// Upper limit of the longer TTL given to a Sentinel machine (a client process) whose heartbeats
+/// are too far apart for the normal TTL.
 const TTL_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Time after which a registration is forgotten.
+/// Age at which a machine's last registration may be dropped from the table to make room.
 const REMEMBERED: Duration = Duration::from_secs(60 * 60);
 
-/// Maximum number of machines that are remembered. New ones are ignored until some are forgotten.
+/// Maximum number of machines whose last registration is tracked. At the limit, new machines are
+/// ignored until older entries expire after [`REMEMBERED`].
 const MACHINES_MAX: usize = 10_000;
 
 /// The last registration of each machine. This table need not be replicated: a Sentinel client
@@ -78,7 +80,7 @@ mod tests {
             [0, 90, 181, 270].map(|at| ttl("a", at)),
             [None, None, Some(Some(seconds(273))), Some(Some(seconds(267)))]
         );
-        // Registrations after restarts have no regular interval.
+        // Irregular intervals, such as those between restarts of a process, give no longer TTL.
         assert_eq!([0, 90, 300, 370].map(|at| ttl("b", at)), [None; 4]);
         assert_eq!([0, 500, 1_000].map(|at| ttl("c", at)), [None, None, Some(Some(TTL_MAX))]);
         assert_eq!([0, 700, 1_400].map(|at| ttl("d", at)), [None, None, Some(None)]);

@@ -21,8 +21,8 @@ use smol_str::SmolStr;
 #[async_trait]
 pub trait Registry: Node {
     /// Proposes a command to the Raft log, forwarding it to the leader if that is another node. The
-    /// command is never sent twice; an error says whether it may still take effect. `author` is the
-    /// token under which it was requested, for the history.
+    /// command is never sent twice; an error says whether it may still take effect. `author` names
+    /// the caller's token, which the event history records with the change.
     async fn propose(
         &self,
         command: Command,
@@ -69,8 +69,8 @@ pub trait Registry: Node {
     ) -> Result<(Revision, Result<Renewed, HeartbeatError>), Unavailable>;
 
     /// Renews the sessions and instances listed in the body of a `POST /v1/heartbeats`, which only
-    /// the leader parses. The returned revision has the same meaning as that of
-    /// [`Self::heartbeat`].
+    /// the leader parses. As with [`Self::heartbeat`], the returned revision is at least as high as
+    /// that of any earlier response.
     async fn heartbeats(
         &self,
         body: HeartbeatBatchBody,
@@ -110,9 +110,9 @@ pub trait Node: Send + Sync + 'static {
     async fn covered_ranges(&self) -> Vec<(Revision, Revision)>;
 
     /// Returns the revision to start after in order to read all changes since `wall_ms`
-    /// (milliseconds since 1970), or 0 if the history has no change that old. The clocks of
-    /// successive leaders may differ by minutes, so timestamps can go back. A change with an older
-    /// timestamp than an earlier change is treated as having that earlier change's timestamp.
+    /// (milliseconds since 1970), or 0 if the history has no change that old. Timestamps can go
+    /// back, because the clocks of successive leaders may differ by minutes. So each change counts
+    /// as having the highest timestamp up to its revision.
     async fn start_revision_for_time(&self, wall_ms: u64) -> Revision;
 
     /// Returns the last revision in the history whose time is before a wall-clock time, given in
@@ -201,10 +201,10 @@ pub trait Feed: Send {
 /// An item of a [`Feed`].
 #[derive(Clone, Debug)]
 pub enum FeedItem {
-    /// Changes in order, each with at least one event that the subscription asked for. All such
-    /// events up to the last of these changes have been delivered.
+    /// The next changes in revision order, each with at least one event that matches the
+    /// subscription's filter. No matching change is skipped.
     Changes(Vec<Arc<Change>>),
-    /// Everything up to this revision was delivered.
+    /// No new changes: the feed has delivered all matching changes up to this revision.
     UpTo(Revision),
     /// The reader was too slow; everything up to this revision was delivered. Ends the feed.
     Lagging(Revision),
@@ -234,7 +234,7 @@ pub struct HistoryQuery {
     pub interest: EventFilter,
     /// The query begins after this revision.
     pub after: Revision,
-    /// The last revision of the query.
+    /// The highest revision to include.
     pub upto: Revision,
     pub newest_first: bool,
     /// Approximate number of changes to read in one call.
@@ -247,9 +247,9 @@ pub struct HistoryPage {
     /// Changes in the requested order, each with at least one event that matches the filter. May be
     /// empty although there are more.
     pub changes: Vec<Arc<Change>>,
-    /// The position at which the next call continues: the revision up to which this call has read
-    /// (inclusive) or, with `newest_first`, down to which it has read (exclusive). If the position
-    /// has not moved, the next changes are still being written, and the caller should try again.
+    /// The revision at which the next query continues. This query has read up to and including
+    /// `reached` or, with `newest_first`, down to but excluding it. If the query made no progress,
+    /// the next changes are still being written, and the caller should try again.
     pub reached: Revision,
 }
 
@@ -309,7 +309,8 @@ pub struct Sender {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HeartbeatTarget {
     Session(SessionId),
-    /// The session of an instance; with an incarnation, only if that is the current one.
+    /// The session of an instance. If `incarnation` is given, the heartbeat is refused unless that
+    /// is the instance's current incarnation.
     Instance {
         key: InstanceKey,
         incarnation: Option<Incarnation>,
@@ -387,7 +388,8 @@ pub enum BodyAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewed {
     pub session: SessionId,
-    /// The TTL advertised to the client, with the leader's TTL scaling applied.
+    /// The TTL in milliseconds to report to the client. The leader lengthens it while there are too
+    /// many heartbeats (TTL scaling).
     pub ttl_ms: u64,
     /// The stable epoch of each ring for which the heartbeat acknowledged an epoch. The stable
     /// epoch is the newest one that all instances of the ring have acknowledged. An instance that
@@ -431,8 +433,8 @@ pub struct LastHeartbeat {
     pub ago_ms: u64,
     /// The number that the client sent with that heartbeat, see [`Heartbeat::heartbeat_version`].
     pub mark: Option<i64>,
-    /// True if only heartbeats with `observed=true`, which other processes send, keep the session
-    /// alive.
+    /// True if the session is kept alive only by heartbeats that other processes send on its behalf
+    /// (`observed=true`).
     #[serde(default)]
     pub is_observed: bool,
 }
@@ -455,7 +457,7 @@ pub enum Unavailable {
     /// disk space.
     #[error("{0}")]
     ReadOnly(String),
-    /// Nothing was done, because some nodes have versions that cannot read the command.
+    /// Nothing was done, because some nodes run a version of Roster that cannot read the command.
     #[error("{0}")]
     NeedsUpgrade(String),
     /// The leader changed or the connection broke. The command may still take effect, but at most

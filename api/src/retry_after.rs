@@ -11,12 +11,12 @@ use std::time::Instant;
 
 use roster_registry::limits::TTL_MS_DEFAULT;
 
-/// Target rate of retries: the spread of the delays grows by one second for this many refused
-/// clients.
+/// Target number of retries per second. The range from which `Retry-After` is chosen grows by one
+/// second for every this many refused clients.
 const PER_SECOND: u64 = 5_000;
 
-/// The delays are spread over at least this many seconds. Most temporary conditions are over by
-/// then.
+/// Minimum number of seconds over which the `Retry-After` delays are spread. Most causes of a
+/// refusal are gone within this time.
 const SPAN_MIN: u64 = 2;
 
 /// Maximum delay in seconds. Any refused request may be a heartbeat. After an outage, the new
@@ -31,7 +31,7 @@ const _: () = assert!(SPAN_MAX * 1_000 < TTL_MS_DEFAULT, "waiting this long woul
 /// without a random number generator.
 const GOLDEN_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Chooses the delays for the clients that a node refuses. Each node has one.
+/// Chooses the `Retry-After` delays for the clients that this node refuses.
 #[derive(Debug)]
 pub(crate) struct RetryAfter {
     since: Instant,

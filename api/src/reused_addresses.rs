@@ -1,6 +1,6 @@
-//! Finds addresses that instances of several apps have in common. A client that reaches such an
-//! address cannot tell which of the instances answered, so heartbeats with `observed=true` are
-//! refused for all of them.
+//! Finds addresses that instances of several apps have in common. A client may send heartbeats on
+//! behalf of an instance whose address it can reach (`observed=true`). At a shared address it
+//! cannot tell which instance answered, so such heartbeats are refused for all instances there.
 //!
 //! The search scans all instances in the background, and only runs when heartbeats with
 //! `observed=true` arrive. An index by address would instead cost memory and time on every
@@ -20,11 +20,11 @@ use crate::background::{TimeLimitExceeded, YieldTimer};
 use crate::error::ApiError;
 use crate::state::Api;
 
-/// Minimum pause between two searches, as a multiple of the last search's duration. This limits the
-/// searches to about 5 % of one thread.
+/// Minimum pause between two searches for shared addresses, as a multiple of the last search's
+/// duration. This limits the searches to about 5 % of one thread.
 const PAUSE_FACTOR: u32 = 20;
 
-/// The result of the last search.
+/// The cached result of the last search for addresses that several apps share.
 #[derive(Default)]
 struct ReusedAddresses(Mutex<Option<Search>>);
 
@@ -32,8 +32,8 @@ struct Search {
     revision: Revision,
     ended: Instant,
     took: Duration,
-    /// Each address that several apps share, with two instances from different apps. Two are enough
-    /// to name an instance of another app, whichever app asks.
+    /// Each address that several apps share, with two of its instances from different apps. For any
+    /// given app, at least one of the two belongs to another app and can be named in the error.
     found: HashMap<Address, [InstanceKey; 2]>,
 }
 

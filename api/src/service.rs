@@ -1,5 +1,5 @@
-//! The entry point for requests: plain heartbeats take a fast path, all others go through the
-//! router.
+//! The entry point for requests. Simple heartbeats take a fast path; all other requests go through
+//! the router.
 //!
 //! Most requests are heartbeats, for which generic routing and parsing would cost more than
 //! everything else. So heartbeats in their simplest form, without parameters and body, bypass the
@@ -38,7 +38,8 @@ pub struct ApiService {
     state: Arc<ApiState>,
     of_instances: Arc<RouteContext>,
     of_sessions: Arc<RouteContext>,
-    /// Holds the [`ClientConnection`], if there is one, and its [`InUse`] flag until that is set.
+    /// Per-connection data from [`Self::for_connection`]: the [`ClientConnection`] and the
+    /// [`InUse`] flag. The flag is removed from here once it is set.
     extensions: Extensions,
 }
 
@@ -58,8 +59,9 @@ impl ApiService {
         }
     }
 
-    /// Returns the service for the requests of one connection. Without this call, the history shows
-    /// `unknown` as the author of changes that have neither a token nor `?by=`.
+    /// Returns a clone of the service that knows the client's connection. Without the client's
+    /// address, the history shows `unknown` as the author of changes that have neither a token nor
+    /// `?by=`.
     #[must_use]
     pub fn for_connection(&self, connection: ClientConnection, in_use: InUse) -> Self {
         let mut service = self.clone();
@@ -188,14 +190,15 @@ fn without_context_path(uri: &Uri) -> Option<Uri> {
     with_path(uri, MACHINE)
 }
 
-/// The target of a heartbeat without parameters. The caller's right to use the session is not
-/// checked yet.
+/// The instance or session that a fast-path heartbeat renews, before the check that the caller may
+/// use the session.
 enum PlainTarget {
     Instance(InstanceKey),
     Session(GivenSession),
 }
 
-/// Returns the target of a heartbeat without parameters, body or percent-encoding; else `None`.
+/// Returns the instance or session to renew if the request is a heartbeat that can bypass the
+/// router: one without query, body or percent-encoding. Returns `None` for all other requests.
 fn plain_heartbeat<B: Body>(request: &Request<B>) -> Option<PlainTarget> {
     let path = request.uri().path().strip_prefix("/v1/")?.strip_suffix("/heartbeat")?;
     let is_plain = *request.method() == Method::PUT

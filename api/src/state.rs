@@ -33,10 +33,10 @@ pub(crate) struct ApiState {
     pub options: ApiOptions,
     pub lists: ListCache,
     pub pins: Arc<Pins>,
-    /// See [`Self::cache`].
+    /// The caches of other modules, one per type. See [`Self::cache`].
     caches: Mutex<Extensions>,
     pub rare_heartbeats: RareHeartbeats,
-    /// One permit, which is taken while a backup is being sent.
+    /// A semaphore with one permit, so that the node sends only one backup at a time.
     pub backup_slot: Arc<Semaphore>,
 }
 
@@ -71,7 +71,8 @@ impl ApiState {
         &*self.registry
     }
 
-    /// Returns the API for the sender of a request, or the error if its token is not valid.
+    /// Authenticates a request and returns an [`Api`] handle with the caller's grants. Fails if the
+    /// request's token is not valid.
     pub fn on_behalf_of(
         self: &Arc<Self>,
         headers: &HeaderMap,
@@ -98,8 +99,8 @@ impl ApiState {
     }
 }
 
-/// The API with the grants of the request's sender. Handlers extract it before all other parts of
-/// the request, so that a request with a wrong token gets only the error about the token.
+/// A handler's access to the node, limited to the caller's grants. Handlers list this extractor
+/// first, so that a request with a wrong token is refused before anything else in it is validated.
 #[derive(Clone)]
 pub(crate) struct Api {
     pub registry: GuardedRegistry,
@@ -126,8 +127,8 @@ impl FromRequestParts<Arc<ApiState>> for Api {
 }
 
 impl Api {
-    /// Returns a version of the state, after checking that the caller may read `subject`. The
-    /// answer or error of the request gets the version's revision.
+    /// Returns a version of the state, after checking that the caller may read `subject`. Also
+    /// records the version's revision for the response's `Roster-Revision` header.
     pub async fn read(
         &self,
         subject: impl Into<Subject<'_>>,
@@ -143,8 +144,8 @@ impl Api {
         decided(self.registry.propose(command).await?)
     }
 
-    /// Opens a page of a list. With a cursor, the page shows the version of the state that the
-    /// cursor has pinned, else a new version.
+    /// Opens a page of a list. A request with a cursor reads the version of the state that the
+    /// earlier pages came from; a request without one reads the current state.
     pub async fn page(
         &self,
         listed: ListId,

@@ -40,10 +40,10 @@ const BOUNDS: &[u64] = &[
     60_000 * MS,
 ];
 
-/// The label for requests that match no route.
+/// The route label in metrics for requests that match no route.
 const UNMATCHED: &str = "unmatched";
 
-/// Methods with their own label; all others share one.
+/// HTTP methods that have their own label in metrics. All other methods count as [`OTHER_METHOD`].
 const METHODS: [Method; 7] = [
     Method::GET,
     Method::PUT,
@@ -184,7 +184,7 @@ impl Traffic {
         self.0.machine_refusals.counts()
     }
 
-    /// Returns the number of requests with each issue.
+    /// Returns the number of requests with each [`AccessIssue`], such as a missing token.
     pub fn access_issues(&self) -> impl Iterator<Item = (AccessIssue, u64)> + '_ {
         AccessIssue::ALL.into_iter().zip(self.0.access.iter().map(|n| n.load(Ordering::Relaxed)))
     }
@@ -234,7 +234,7 @@ pub(crate) struct RouteCounter {
     route: OnceLock<Arc<Route>>,
 }
 
-/// A request being served. [`RouteCounter::end`] must be called once for each.
+/// The method and start time of a request in flight. Pass it to [`RouteCounter::end`] exactly once.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Begun {
     method: usize,
@@ -266,7 +266,8 @@ impl RouteCounter {
         took
     }
 
-    /// Returns the template of the route, known after the first request.
+    /// Returns the route's path template, such as `/v1/apps/{app}`, or `unmatched` before the
+    /// route's first request.
     pub fn route(&self) -> &str {
         self.route.get().map_or(UNMATCHED, |route| &route.template)
     }

@@ -41,14 +41,14 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 const BOOKMARK_STEP: Duration = Duration::from_millis(50);
 const BOOKMARK_STEPS: u32 = 32;
 
-/// Number of watches started so far, which selects the bookmark interval of the next one. May wrap
-/// around.
+/// Number of watches started so far, used to give consecutive watches different bookmark intervals.
+/// May wrap around.
 static WATCHES_BEGUN: AtomicU32 = AtomicU32::new(0);
 
-/// A chunk is sent once it has this size.
+/// Size in bytes at which buffered events are sent as one chunk of the response body.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Instances or events processed before yielding to other tasks.
+/// Number of instances or events that a watch processes before it yields to other tasks.
 const YIELD_EVERY: usize = 500;
 
 /// The parameters of a watch.
@@ -97,7 +97,7 @@ enum Phase {
 
 struct ChangeStream {
     feed: Box<dyn Feed>,
-    /// Changes to which the filter is not applied yet.
+    /// Changes received from the feed that have not been filtered and sent yet.
     changes: VecDeque<Arc<Change>>,
     /// The filtered change being sent, of which `sent` events are already written.
     current: Option<FilteredChange>,
@@ -116,8 +116,8 @@ struct FilteredChange {
     events: Vec<MatchedEvent>,
 }
 
-/// The position in the initial state: the app that is being sent, and its last instance and
-/// document that were sent.
+/// A watch's progress in sending the initial state: the current app, and the last instance and
+/// document of that app that were sent.
 #[derive(Default)]
 struct Position {
     app: Option<AppName>,
@@ -129,17 +129,18 @@ struct Position {
     /// and elections are sent after all apps.
     lock: Option<LockKey>,
     lock_requests: VecDeque<(LockKey, Arc<LockRequest>)>,
-    /// The scope of the last alarm that was sent. Alarms are sent after locks, and tokens last.
+    /// The key of the last self-preservation alarm that was sent: all instances, an app or a node.
+    /// Alarms are sent after locks, and tokens last.
     alarm: Option<Scope>,
     token: Option<TokenName>,
 }
 
-/// The position in the assignments of an app's workers: the shard set that is being sent, and its
-/// last worker that was sent.
+/// A watch's progress in sending the shard assignments of an app's workers, as part of the initial
+/// state: the current shard set and worker, and those still to be sent.
 #[derive(Default)]
 struct Work {
     set: Option<ShardSetName>,
-    /// Workers of the set after `worker`.
+    /// Workers of `set` whose assignments are still to be sent, excluding the current `worker`.
     workers: VecDeque<InstanceId>,
     worker: Option<InstanceId>,
     /// Shards assigned to `worker` and not sent yet.
@@ -239,8 +240,9 @@ impl WatchStream {
                 let last = changes.last().map(|change| change.at.revision);
                 following.changes.extend(changes);
                 following.send(&self.options, &mut self.frames).await;
-                // Under a steady flow of changes the feed never returns `UpTo`, so a due bookmark
-                // must also be sent here, even if no change matched the filter.
+                // Bookmarks, which tell the watcher its current revision, are normally sent when
+                // the feed is idle (`UpTo`). A busy feed never is, so send a due bookmark here too,
+                // even if no change matched the filter.
                 if let Some(last) = last.filter(|_| following.all_sent())
                     && self.bookmark_due <= Instant::now()
                 {
@@ -289,7 +291,7 @@ async fn begin_initial_state(
     Ok((Phase::Snapshot { version, position: Box::default(), feed }, revision))
 }
 
-/// The initial state of a watch, written up to a position.
+/// A writer for the initial state of a watch, which continues at `position`.
 struct InitialState<'a> {
     options: &'a WatchOptions,
     catalog: &'a Catalog,
@@ -298,7 +300,7 @@ struct InitialState<'a> {
 }
 
 impl<'a> InitialState<'a> {
-    /// Writes the next chunk; returns true at the end.
+    /// Writes about [`CHUNK_BYTES`] of the initial state; returns true if nothing is left to write.
     async fn write_chunk(&mut self) -> bool {
         let mut looked_at = 0;
         while self.frames.len() < CHUNK_BYTES {
@@ -565,7 +567,8 @@ impl ChangeStream {
         self.changes.is_empty() && self.current.is_none()
     }
 
-    /// Writes the changes already received, until the chunk is large enough.
+    /// Writes the changes already received to `frames`, until none is left or `frames` holds
+    /// [`CHUNK_BYTES`].
     async fn send(&mut self, options: &WatchOptions, frames: &mut Frames) {
         while frames.len() < CHUNK_BYTES {
             if self.current.is_none() {
@@ -579,7 +582,8 @@ impl ChangeStream {
         }
     }
 
-    /// Writes the current change; returns true when it is complete.
+    /// Writes events of the current change until `frames` holds [`CHUNK_BYTES`]; returns true if
+    /// all of its events are written.
     fn send_current(&mut self, frames: &mut Frames) -> bool {
         let Some(FilteredChange { change, events }) = &self.current else { return true };
         while let Some(matched) = events.get(self.sent) {

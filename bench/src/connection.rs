@@ -140,7 +140,8 @@ impl Connection {
         Ok(Answer { status, body: body.map_err(|e| self.error_text(request, &e))?.to_bytes() })
     }
 
-    /// Sends a request with a streaming response. The connection can have no further requests.
+    /// Sends a request with a streaming response. Consumes the connection, which the stream
+    /// occupies from then on.
     pub async fn follow(mut self, request: &Request) -> Result<Lines, String> {
         let response = self.begin(request, "application/x-ndjson").await?;
         match response.status() {

@@ -31,13 +31,13 @@ use tokio_util::sync::CancellationToken;
 use crate::connection::{Connection, Request, send};
 use crate::load::{Job, Load, Measured, connect, run_load};
 
-/// Connections used by loads with many clients.
+/// Number of concurrent connections in the benchmarks that simulate many clients.
 const MANY: usize = 64;
 
-/// Number of instances in the app that the list loads read.
+/// Number of instances in the app that the list benchmarks read.
 const LISTED: usize = 100;
 
-/// Heartbeats per batch.
+/// Number of heartbeats in one batched request.
 const BATCH: usize = 1_000;
 
 #[derive(Debug, clap::Args)]
@@ -105,7 +105,7 @@ pub async fn run(bench: Bench) -> Result<(), CommandError> {
 /// True if the compiler has optimized this program.
 const IS_OPTIMIZED: bool = !matches!(env!("ROSTER_OPT_LEVEL").as_bytes(), b"0");
 
-/// Error if a signal has stopped the benchmarks.
+/// The error message when a signal stops the benchmarks.
 const INTERRUPTED: &str = "interrupted";
 
 /// Runs loads one after the other.
@@ -127,8 +127,8 @@ impl Runner<'_> {
         if self.stop.is_cancelled() { Err(INTERRUPTED.into()) } else { Ok(()) }
     }
 
-    /// Runs the loads and prints a line for each, made from the load, its results and the CPU
-    /// seconds of all nodes.
+    /// Runs the loads and prints one line of results for each. `line` formats that line from the
+    /// load, its measurements and the CPU seconds that all nodes spent on it.
     async fn run(
         &self,
         loads: Vec<Load>,
@@ -159,7 +159,7 @@ impl Runner<'_> {
         ended
     }
 
-    /// Prints the header for the lines of [`line`].
+    /// Prints the header of the results table, whose rows [`line`] formats.
     fn print_header(&self) -> Result<(), CommandError> {
         let duration = humantime::format_duration(self.duration);
         print(&format!("nodes {}; {duration} per load", self.nodes.join(" ")))?;
@@ -236,7 +236,7 @@ fn loads(app: &str) -> Vec<Load> {
     ]
 }
 
-/// Registers a different instance with every call.
+/// Returns a job that registers a different instance with every request.
 fn register_job(app: String) -> Job {
     Arc::new(move |worker, call| registration(&app, worker, call))
 }
@@ -263,7 +263,7 @@ struct Target {
     id: String,
 }
 
-/// Returns a batch of heartbeats.
+/// Returns a request that sends one heartbeat for each of these instances.
 fn heartbeats(instances: Vec<Target>) -> Request {
     Request::new(Method::POST, "/v1/heartbeats")
         .msgpack(&BTreeMap::from([("instances", instances)]))

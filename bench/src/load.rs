@@ -8,13 +8,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Connection, Request};
 
-/// Creates a request from the connection's number and the call's number.
+/// A function that builds each request of a load. Its arguments are the index of the connection and
+/// the number of requests already sent on that connection.
 pub type Job = Arc<dyn Fn(usize, usize) -> Request + Send + Sync>;
 
 pub struct Load {
     pub name: String,
     pub connections: usize,
-    /// Operations per call.
+    /// Number of operations that one request counts for, such as the heartbeats in a batch.
     pub per_call: usize,
     /// Number of calls that belong together, such as acquiring and releasing a lock. A connection
     /// stops only after a complete round.
@@ -41,7 +42,7 @@ impl Measured {
         self.latencies.get(at).map_or(0.0, |latency| latency.as_secs_f64() * 1000.0)
     }
 
-    /// Describes the failures for the end of a line; empty if there were none.
+    /// Returns a note on the failed calls, to append to a line of results; empty if none failed.
     pub fn failures(&self) -> String {
         match &self.failure {
             Some(first) => format!("   {} failed, first error: {}", self.failed, escaped(first)),
@@ -66,8 +67,9 @@ pub async fn connect(nodes: &[String], load: &Load) -> Result<Vec<Connection>, S
     Ok(connections)
 }
 
-/// Runs a load. When `stop` is cancelled, each connection still completes its round, so that no
-/// request in flight can create anything after the caller has cleaned up.
+/// Runs a load. When `stop` is cancelled, each connection still completes its current group of
+/// `load.round` calls. So no request is left in flight that could create something after the caller
+/// has cleaned up.
 pub async fn run_load(
     connections: Vec<Connection>,
     load: &Load,

@@ -55,7 +55,8 @@ fn loads(session: &str) -> Vec<Load> {
     vec![of_its_own(1), of_its_own(MANY), of_all]
 }
 
-/// Alternately acquires and releases a lock; each connection is a separate owner.
+/// Returns a job that alternately acquires and releases a lock. Each connection is a separate
+/// owner, and `lock` maps the connection's index to the end of the lock's name.
 fn take_and_release(session: &str, lock: impl Fn(usize) -> String + Send + Sync + 'static) -> Job {
     let session = session.to_owned();
     Arc::new(move |worker, call| {

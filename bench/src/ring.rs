@@ -14,16 +14,16 @@ use crate::{MANY, Runner, delete_app};
 /// The maximum number of workers, which is the API's limit for one batch of registrations.
 pub const WORKERS_MAX: i64 = 5_000;
 
-/// Keys per call in loads with many keys.
+/// Number of keys in one batched lookup request.
 const KEYS: usize = 1_000;
 
-/// Number of connections in loads with many keys. Each keeps a core busy.
+/// Number of connections that send batched lookups. Each connection keeps a core busy.
 const CONNECTIONS: usize = 4;
 
 /// Number of different request bodies per load.
 const BODIES: usize = 16;
 
-/// Creates a ring, runs all loads, and deletes it.
+/// Creates a ring, runs all loads, and deletes the ring.
 pub async fn run(runner: &Runner<'_>, workers: u16) -> Result<(), CommandError> {
     let app = format!("bench-ring-{}", std::process::id());
     print(&format!(

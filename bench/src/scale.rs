@@ -37,22 +37,22 @@ use crate::scale::roster::{HEARTBEATS_AT_ONCE, REGISTERED_AT_ONCE, Roster};
 use crate::scale::servers::Servers;
 use crate::{MANY, delete_app, prepare, register_job};
 
-/// Number of instances at which memory and restart time are measured a first time, before the rest
-/// of the fleet is registered.
+/// Number of instances at which memory and restart time are measured a first time, before the
+/// remaining instances are registered.
 const SMALL: usize = 100_000;
 
 const FLEET_MIN: u64 = 1_000;
 const FLEET_MAX: u64 = 5_000_000;
 
-/// Connections for batched heartbeats.
+/// Number of connections that send batched heartbeats.
 const BATCHING: usize = 6;
 
-/// Connections for batched registrations, enough to keep the nodes busy. With six connections, two
-/// cores were idle for a seventh of the time.
+/// Number of connections that send batched registrations, enough to keep the nodes busy. With six
+/// connections, two cores were idle for a seventh of the time.
 const REGISTERING: usize = 16;
 
-/// Heartbeat interval of each instance when the whole fleet sends heartbeats, as with the default
-/// TTL.
+/// Heartbeat interval of each instance while evictions are measured under load. It equals the
+/// interval for the default TTL.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -203,7 +203,8 @@ impl Sink {
         self.0.lock().clone()
     }
 
-    /// Stores the result of a measurement. A failure affects only its own figures.
+    /// Stores the result of a measurement. If the measurement failed, only `figures` are marked as
+    /// failed, and the run continues.
     fn put<T>(
         &self,
         figures: &[Figure],
@@ -255,8 +256,8 @@ fn write_json(
     std::fs::write(file, text + "\n").map_err(|e| format!("--json {}: {e}", file.display()))
 }
 
-/// Measures Roster: first the figures that need few instances, then those that need more, and last
-/// those for which nodes are killed.
+/// Starts a cluster and runs all measurements: first those that need few instances, then those that
+/// need all of them, and last the failovers, the disk replacement and the backup.
 async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     use Figure::{Memory, MemorySmall, Restart, RestartSmall};
     let roster = Roster { program: plan.program.clone(), fleet: plan.fleet };
@@ -302,7 +303,7 @@ async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     Ok(())
 }
 
-/// The results of a load for the table.
+/// The throughput and CPU cost of one load, as the results table shows them.
 struct Loading {
     per_second: f64,
     /// CPU seconds of all servers per 1,000 operations.

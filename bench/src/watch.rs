@@ -139,7 +139,8 @@ impl Arrivals {
     }
 }
 
-/// Opens watchers, distributed over the nodes, which close when the set is dropped.
+/// Opens `count` watches, distributed over the nodes. They close when the returned `JoinSet` is
+/// dropped.
 async fn open_watchers(
     nodes: &[String],
     count: usize,

@@ -218,8 +218,8 @@ const COLUMNS: [&str; 13] = [
     "+>REVISION",
 ];
 
-/// Columns of `app list`. Policies are missing, because the API's list of apps does not include
-/// them.
+/// Columns of `app list`. Policy settings such as the TTL are omitted, because the API's list of
+/// apps does not include them.
 const LISTED: [&str; 8] =
     ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", "+>KIND", "+>REVISION"];
 
@@ -303,7 +303,8 @@ impl Show {
     }
 }
 
-/// Adds the preconditions of a write.
+/// Makes a write conditional: with `create_only` the object must not exist yet, and with
+/// `if_revision` it must not have changed since that revision.
 fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> Call {
     match (create_only, if_revision) {
         (true, _) => call.if_absent(),

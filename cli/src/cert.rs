@@ -28,7 +28,8 @@ use crate::output::{CommandError, print};
 /// The name that nodes expect in each other's certificates, whatever their addresses are.
 pub const NODE_NAME: &str = "node.roster";
 
-/// Hosts in every node's certificate, for programs on the node's own machine.
+/// Host names and addresses that every node's certificate includes, so that programs on the node's
+/// own machine can connect over the loopback interface.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Unix permissions of files that contain no secrets.
@@ -93,8 +94,8 @@ impl Cert {
     }
 }
 
-/// A node and the hosts in its certificate, `ID=HOST,…`. A host is a name, a name with a leading
-/// `*.` or an IP address.
+/// A node's id and the hosts to put in its certificate, parsed from `ID=HOST,…`. A host is a name,
+/// a name with a leading `*.` or an IP address.
 #[derive(Clone, Debug)]
 pub struct NodeHosts {
     id: NodeId,
@@ -265,7 +266,7 @@ fn new_key() -> Result<KeyPair, String> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| format!("cannot create a key: {e}"))
 }
 
-/// Returns parameters with this subject, valid from an hour ago.
+/// Returns the parameters for a certificate with the common name `name`, valid from an hour ago.
 fn named(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -87,8 +87,8 @@ pub struct GuardGroup {}
 
 impl GuardGroup {
     pub async fn run(self) -> Result<(), CommandError> {
-        // Signals meant for the command go to the whole group. Catch them, so that they do not end
-        // the guard.
+        // This guard process shares its process group with the user's command, and signals meant
+        // for the command go to the whole group. Catch them, so that they do not end the guard.
         let _caught = Signals::to_pass_on()?;
         let group = getpgrp();
         if group != getpid() {
@@ -134,7 +134,7 @@ impl Guard {
 
     /// Sends a signal to the whole group.
     pub fn signal(&self, signal: Signal) {
-        // Fails only if all processes have ended.
+        // Ignore the error: it means that all processes of the group have already exited.
         let _ = kill_process_group(self.group, signal);
     }
 
@@ -145,12 +145,12 @@ impl Guard {
     }
 }
 
-/// Kills processes and waits for their end, since they may still write into a directory that is
-/// about to be deleted.
+/// Kills processes and waits until they have exited, since they could otherwise still write into a
+/// directory that is about to be deleted.
 pub fn kill_and_wait<'a>(processes: impl Iterator<Item = &'a mut Child>) {
     let mut processes: Vec<_> = processes.collect();
     for process in &mut processes {
-        // Fails only if the process has ended.
+        // Ignore the error: it means that the process has already exited.
         drop(process.start_kill());
     }
     for _ in 0..KILL_POLLS_MAX {
@@ -185,7 +185,7 @@ pub(super) async fn kill_descendants() {
     }
 }
 
-/// Returns all living descendants of a process; none where there is no /proc.
+/// Returns all running descendants of a process, or an empty list on systems without /proc.
 pub(super) fn descendants(of: Pid) -> Vec<Pid> {
     let all = processes();
     let mut found = vec![of];
@@ -197,7 +197,7 @@ pub(super) fn descendants(of: Pid) -> Vec<Pid> {
     found.split_off(1)
 }
 
-/// Returns all living processes and their parents.
+/// Returns `(pid, parent pid)` for every running process.
 fn processes() -> Vec<(Pid, Pid)> {
     let Ok(folders) = fs::read_dir("/proc") else { return Vec::new() };
     let stat = |folder: fs::DirEntry| {

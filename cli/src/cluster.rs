@@ -66,7 +66,7 @@ async fn show(target: &Target) -> Result<(), CommandError> {
 }
 
 async fn upgrade(target: &Target) -> Result<(), CommandError> {
-    // The request may be sent again: a cluster that already has the new level keeps it.
+    // Retrying is safe: upgrading a cluster that is already at the new level changes nothing.
     let call = Call::post("/v1/cluster/upgrade".into()).idempotent();
     let text = |upgraded: Value| {
         let (level, revision) = (&upgraded["level"], &upgraded["revision"]);
@@ -96,7 +96,8 @@ fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle)
     }
     let writes = match writable {
         Ok(()) => "writes succeed".to_owned(),
-        // The table of alarms below shows the reason, so do not repeat it here.
+        // An alarm explains why writes fail, and the table of alarms is printed below, so do not
+        // repeat the reason here.
         Err(_) if status.outage().is_some() => "writes fail".to_owned(),
         Err(e) => format!("writes fail: {}", escaped(&reason(e))),
     };

@@ -1,4 +1,5 @@
-//! The connection of a command to its cluster: the addresses of the nodes, their CA and the token.
+//! The settings with which a command connects to its cluster: the addresses of the nodes, their CA
+//! and the token.
 
 use std::env;
 use std::path::PathBuf;
@@ -75,8 +76,8 @@ impl ConnectionOptions {
             return Ok(Connection::open(format!("unix://{}", socket.display())));
         }
         let given = self.endpoint.clone().or_else(|| variable("ROSTER_ENDPOINT"));
-        // Ignore the stored login if the user names other nodes, so that its token is never sent to
-        // another cluster.
+        // Ignore the login stored by `roster login` if the user gave addresses that are not in it,
+        // so that the stored token is never sent to another cluster.
         let login = Login::read()?.filter(|login| given.as_ref().is_none_or(|at| login.is_for(at)));
         let (known, login_ca, login_token) = match login {
             Some(Login { endpoint, ca_file, token }) => {
@@ -120,7 +121,7 @@ impl Connection {
         Self { endpoints, is_default: false, ca_file: None, token: None }
     }
 
-    /// Returns a connection to other nodes of the same cluster.
+    /// Returns a connection to `endpoints` with the same CA file and token as this one.
     #[must_use]
     pub fn at(&self, endpoints: String) -> Self {
         Self { endpoints, ..self.clone() }

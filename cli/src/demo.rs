@@ -104,7 +104,7 @@ async fn run_story(
         }),
     };
     match (result, cleared) {
-        // Report what could not be deleted, even if the output was closed.
+        // If the cleanup failed, report what it left behind, even if standard output was closed.
         (Ok(()) | Err(CommandError::OutputClosed), Err(left)) => Err(left.into()),
         (Err(CommandError::Failed(why)), Err(left)) => {
             Err(CommandError::Failed(format!("{why}; {left}")))
@@ -113,7 +113,7 @@ async fn run_story(
     }
 }
 
-/// Generates random changes until the time is over or Ctrl-C.
+/// Generates random changes until `--duration` has elapsed or the user presses Ctrl-C.
 async fn generate_changes(
     fleet: &mut Fleet,
     demo: &Demo,
@@ -141,7 +141,7 @@ async fn generate_changes(
     }
 }
 
-/// Error after a second signal during the cleanup.
+/// Error message for when a second stop signal (Ctrl-C) aborts the demo's cleanup.
 const CLEANUP_INTERRUPTED: &str = "stopped before the cleanup was complete";
 
 const INTERRUPTED: &str = "stopped before the end of the scripted part";

@@ -43,8 +43,8 @@ const NODES_MAX: u16 = 9;
 /// Prefix of the names of temporary data directories.
 const TEMPORARY: &str = "roster-dev-";
 
-/// Name of the file in a temporary data directory that is locked as long as the directory is in
-/// use.
+/// Name of the lock file in a temporary data directory. `roster dev` holds a lock on this file as
+/// long as it uses the directory.
 const LOCK: &str = "lock";
 
 /// Names of the certificate directory and the token file in the data directory of a `--secure`
@@ -59,7 +59,7 @@ pub(crate) const INTERRUPTED: u8 = 130;
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// ANSI colour codes by node.
+/// ANSI colour codes that tell the nodes' log lines apart, indexed by node.
 const COLOURS: [u8; 6] = [36, 33, 35, 32, 34, 31];
 
 #[derive(Debug, clap::Args)]
@@ -166,8 +166,8 @@ impl LocalCluster {
         let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             let is_ready = self.is_ready().await;
-            // Check that the processes still run only after asking for readiness. If a node has
-            // exited, the answer may have come from another process on its port.
+            // Look for exited nodes after the readiness check, not before. If a node has exited,
+            // the "ready" answer may have come from another process on its port.
             for node in &mut self.nodes {
                 if let Ok(Some(status)) = node.process.try_wait() {
                     let why = format!("node {} exited ({status}); see its log above", node.id);
@@ -188,8 +188,8 @@ impl LocalCluster {
     async fn is_ready(&self) -> bool {
         for (index, node) in self.nodes.iter().enumerate() {
             let folder = node_folder(self.folder.path(), node.id);
-            // The readiness check needs the node's id. A secured node reveals it only to callers
-            // with a token, which may not exist yet, or over its admin socket.
+            // The readiness check asks the node for its id. With `--secure`, that request needs a
+            // token, which may not exist yet, so use the admin socket, which needs none.
             let connection = match self.dev.secure {
                 true => admin_socket(&folder),
                 false => Connection::open(address(&self.dev, index)),
@@ -314,15 +314,15 @@ fn delete_abandoned(temporary: &Path) {
     let entries = std::fs::read_dir(temporary).into_iter().flatten().flatten();
     let is_own = |entry: &DirEntry| {
         let name = entry.file_name();
-        // In the system's temporary directory, other users can create directories with this name,
-        // and links that point to this user's files. Skip both.
+        // Other users can write to the system's temporary directory too. Skip their directories,
+        // and skip symlinks, which could point to this user's files.
         name.to_string_lossy().starts_with(TEMPORARY)
             && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw())
     };
     for entry in entries.filter(is_own) {
         let lock = File::open(entry.path().join(LOCK));
         if lock.is_ok_and(|lock| lock.try_lock().is_ok()) {
-            // Ignore errors. A killed node that has not quite ended may still write a file.
+            // Ignore errors: deleting can fail if a killed node is still exiting and writes a file.
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
@@ -461,8 +461,9 @@ fn print_welcome(LocalCluster { dev, nodes, folder }: &LocalCluster) {
     let (first, last) = (url(&addresses[0]), url(&addresses[nodes.len() - 1]));
     let endpoints = addresses.join(",");
     let program = invocation(std::env::var_os("CARGO").is_some());
-    // The suggested commands get `--endpoint`, since a stored login or ROSTER_ENDPOINT could point
-    // to another cluster. With `--secure`, the `export` line below sets the addresses.
+    // Add `--endpoint` to the example commands printed below, since a stored login or
+    // ROSTER_ENDPOINT could point to another cluster. With `--secure`, the printed `export` line
+    // sets the addresses instead.
     let at = if dev.secure { "".into() } else { format!(" --endpoint {endpoints}") };
     let mut text = "\nRoster is ready.\n\n".to_owned();
     let mut curl = "curl";

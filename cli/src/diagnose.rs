@@ -30,11 +30,10 @@ const DIAGNOSTICS: &str = "/v1/node/diagnostics";
 /// Number of recent changes that are collected.
 const EVENTS: usize = 1_000;
 
-/// Number of causes that are printed. The file has all of them.
+/// Number of likely causes that are printed. The diagnosis file lists all of them.
 const CAUSES_SHOWN: usize = 3;
 
-/// An instance is reported as unstable if it was evicted at least this often among the recent
-/// changes.
+/// Number of evictions among the recent events from which an instance is reported as unstable.
 const EVICTIONS_MIN: usize = 3;
 
 /// Largest difference between the clocks of two nodes that is not reported as a problem.
@@ -82,7 +81,7 @@ impl Diagnose {
         files::write(&path, PRIVATE, &format!("{file:#}\n"), false)?;
         let path = escaped(&path.display().to_string());
         print(&format!("\nAll answers, for a maintainer: {path}"))?;
-        // If no node has answered, the file is useless, so the command fails.
+        // Fail if no node has answered, since the diagnosis file is then useless.
         survey.cluster().map(drop).map_err(CommandError::AlreadyPrinted)
     }
 }
@@ -185,7 +184,8 @@ async fn recent_events(survey: &Survey) -> Result<Vec<Event>, Error> {
     result
 }
 
-/// Returns an event without the object itself, which may have secrets in its metadata or its text.
+/// Returns an event as JSON without its `value` field. That field holds the changed object, such as
+/// an instance or a document, which may contain secrets.
 fn without_value(event: &Event) -> Value {
     let mut line: Value = serde_json::from_str(&event.line).unwrap_or_default();
     if let Some(fields) = line.as_object_mut() {
@@ -194,7 +194,8 @@ fn without_value(event: &Event) -> Value {
     line
 }
 
-/// Returns the possible causes of a problem, the most likely one first, each with the next step.
+/// Returns the possible causes of a problem, the most likely one first, each with advice on what to
+/// do.
 fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String> {
     let (cluster, _) = match survey.cluster() {
         Ok(cluster) => cluster,

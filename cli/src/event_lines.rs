@@ -11,7 +11,8 @@ use crate::table::address;
 /// The header for the lines of [`row`].
 pub(super) const HEADER: &str = "TIME                              REVISION  CHANGE    KIND      NAME                            DETAILS";
 
-/// Returns a change as a row. `is_listed` is true for the initial state of a watch.
+/// Formats an event as a table row. `is_listed` is true if the event is part of a watch's initial
+/// state rather than a change.
 pub(super) fn row(event: &Event, is_listed: bool, coloured: bool) -> String {
     // The numbers are ANSI colour codes: 32 is green, 31 is red.
     let (word, colour) = match event.action {
@@ -48,7 +49,7 @@ pub(super) fn name(event: &Event) -> Cow<'_, str> {
 }
 
 fn details(event: &Event) -> String {
-    // Events about the end of a lock or candidacy carry its last value.
+    // Delete events of locks and elections carry the object's last value, so show that too.
     let value = match (event.action, event.kind.as_str()) {
         (Action::Put, _) | (Action::Delete, "lock" | "election") => event.value_as::<Value>(),
         (Action::Delete, _) => None,

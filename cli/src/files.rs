@@ -42,8 +42,9 @@ impl<'a> StagedFile<'a> {
     }
 
     /// Copies the owner, group and mode from the file that will be replaced, if there is one, so
-    /// that everyone who could read the old file can read the new one. In a folder that others can
-    /// write to, refuses a link or a file of another user, since either may have been planted.
+    /// that everyone who could read the old file can read the new one. If other users can write to
+    /// the folder, fails if the old file is a link or belongs to another user, since an attacker
+    /// may have planted it to get access to the new contents.
     pub fn with_access_of_replaced(self) -> Result<Self, String> {
         let folder = fs::metadata(folder_of(self.path)).map_err(|e| problem(self.path, &e))?;
         let is_shared = folder.mode() & WRITABLE_BY_OTHERS != 0;
@@ -144,7 +145,7 @@ mod tests {
         std::os::unix::fs::symlink(&path, &link).expect("a link");
         set_mode(0o1777).expect("a mode");
         assert!(is_taken(&path) && !is_taken(&link));
-        // Only root can give a file away.
+        // Only root can change the owner of a file.
         if geteuid().is_root() {
             std::os::unix::fs::chown(&path, Some(1), None).expect("another owner");
             assert!(!is_taken(&path));

@@ -220,7 +220,8 @@ impl Instance {
     }
 }
 
-/// Maximum number of rows of the initial state that are printed together.
+/// Number of table rows that `instance list --watch` buffers before printing them, while it
+/// receives the initial state.
 const ROWS_MAX: usize = 1_000;
 
 const COLUMNS: [&str; 14] = [
@@ -312,8 +313,9 @@ impl List {
             restart: true,
             ..WatchRequest::default()
         };
-        // Printing the events of a watch is cheapest, but the API cannot filter a watch by text or
-        // state. With those filters, read the whole list again after each change.
+        // For `--watch`, it is cheapest to print the watch's events directly. But the API cannot
+        // filter a watch by `-q` or `--state`, so with these, read the whole list again after each
+        // change.
         match self.paging.follow.watch && self.q.is_none() && self.state.is_none() {
             true => self.follow(request).await,
             false => {
@@ -383,7 +385,7 @@ impl List {
 }
 
 /// Returns a placeholder for an instance that was deleted or no longer matches the filter. Its
-/// state contains the reason.
+/// `state` field says why the instance is gone.
 fn gone(event: &Event) -> Value {
     let reason = event.reason.as_deref().unwrap_or("deleted");
     let state = format!("deleted, {reason}");
@@ -415,7 +417,7 @@ impl Show {
             ..EventsRequest::default()
         };
         let mut pages = self.target.client()?.events(request);
-        // A page may be empty without being the last.
+        // Skip empty pages: later pages may still have events.
         while let Ok(Some(page)) = pages.next_page().await {
             let Some(event) = page.events.first() else { continue };
             if event.action == Action::Delete {

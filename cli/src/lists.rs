@@ -1,5 +1,5 @@
-//! Lists and single objects, printed page by page as a table, names or JSON, optionally with
-//! changes.
+//! Prints lists and single objects, page by page, as a table, names or JSON. With `--watch`, also
+//! prints their changes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::output::{
 use crate::shutdown;
 use crate::table::Table;
 
-/// The page size of lists. At most one page and the names of all objects are held in memory, unless
-/// the list is watched.
+/// Number of objects requested per page of a list. At most one page and the names of all objects
+/// are held in memory, unless the list is watched.
 const PAGE: usize = 10_000;
 
 /// Maximum number of times that a list restarts from its first page because a node rejected the
@@ -96,7 +96,8 @@ impl Source<'_> {
                 each_page(&client, &self.call, self.items, self.name, None, each).await?;
             Ok((all, revision))
         };
-        // If the object was deleted, the answer is an error and its row is shown as deleted.
+        // Reading a single object fails once it is deleted. Treat that error as an empty list, so
+        // that the object's row is shown as deleted.
         let show =
             |now: Result<_, _>| self.show_changes(&mut grid, &mut known, now.unwrap_or_default());
         show_each(&client, request, read, show).await
@@ -207,8 +208,9 @@ pub(super) async fn each_page(
     loop {
         let mut call = call.clone();
         if items.is_some() {
-            // After a restart, request full pages, since objects that were already seen are dropped
-            // and do not count towards the limit.
+            // Request only as many objects as `limit` still allows. But if the list has restarted
+            // from its first page, request full pages: objects that were already seen are dropped
+            // below and do not count towards `limit`.
             let size = left.filter(|_| restarts == 0).unwrap_or(PAGE);
             call = call.query("limit", size.min(PAGE));
         }
@@ -281,8 +283,9 @@ pub(super) async fn show_and_watch(
     .await
 }
 
-/// Reads objects and passes them to `show`, and does so again every few seconds and after each
-/// change that `request` reports, until Ctrl-C. `show` gets an error if the object was deleted.
+/// Calls `read` and passes the result to `show`. Repeats this every few seconds and after each
+/// change that matches the watch `request`, until Ctrl-C. `show` gets an error if the object was
+/// deleted.
 async fn show_each<T>(
     client: &Client,
     request: WatchRequest,
@@ -327,8 +330,8 @@ fn is_gone(error: &Error) -> bool {
 /// lock with several holders.
 type Rows = Vec<Vec<String>>;
 
-/// Returns the last row of a deleted object, with "deleted" in its STATE column. In a table without
-/// this column, "deleted" is in the second column, and the columns after it have dashes.
+/// Marks a table row as that of a deleted object by writing "deleted" in its STATE column. If the
+/// table has no such column, writes "deleted" in the second column and dashes in all later ones.
 fn gone(columns: &[&str], mut row: Vec<String>) -> Vec<String> {
     let state = columns.iter().position(|name| name.trim_start_matches(['+', '>']) == "STATE");
     if state.is_none() {
@@ -345,8 +348,9 @@ pub(super) fn print_next(grid: &mut Table) -> Result<(), CommandError> {
     grid.next_text().map_or(Ok(()), |text| print(&text))
 }
 
-/// Waits for the next change or bookmark. Some changes have no event, such as a new session or the
-/// end of a cool-down. They are found by reading again at each bookmark, at least every 10 s.
+/// Waits for the watch's next change or bookmark (a progress message, sent at least every 10 s).
+/// Returning at bookmarks makes the caller read again, and so notice changes that have no event,
+/// such as a new session or the end of a cool-down.
 async fn change(watch: &mut Watch) -> Result<(), CommandError> {
     loop {
         match watch.next().await? {
@@ -362,7 +366,8 @@ async fn change(watch: &mut Watch) -> Result<(), CommandError> {
     }
 }
 
-/// Skips the changes within [`CHANGES_DELAY`], since the next read includes them all.
+/// Discards the watch's events for [`CHANGES_DELAY`]. The caller then reads the current state,
+/// which includes all of these changes.
 async fn skip_changes(watch: &mut Watch) -> Result<(), CommandError> {
     let until = Instant::now() + CHANGES_DELAY;
     loop {

@@ -24,7 +24,7 @@ pub struct LoginCommand {
     ca: CaOptions,
 }
 
-/// The file `login.toml`.
+/// The contents of `login.toml`: the cluster and token that `roster login` stored.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Login {
     pub endpoint: String,
@@ -58,7 +58,7 @@ impl Login {
         if let Some(folder) = path.parent() {
             files::create_folder(folder)?;
         }
-        // JSON strings are valid in TOML.
+        // Quote each value as a JSON string, which is also a valid TOML string.
         let line = |key: &str, value: &str| format!("{key} = {}\n", Value::from(value));
         let mut text = line("endpoint", &self.endpoint);
         if let Some(file) = &self.ca_file {

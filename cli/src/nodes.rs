@@ -49,7 +49,8 @@ fn expensive_work_order(node: &Member) -> u8 {
     }
 }
 
-/// Returns a connection to the members that may be asked, or to the given nodes if there are none.
+/// Returns a connection to the addresses that `cluster` reports for its members. If
+/// [`member_endpoints`] accepts none of them, returns `connection` unchanged.
 fn to_members(connection: &Connection, cluster: Cluster) -> Result<Connection, Error> {
     if cluster.nodes.is_empty() && !connection.is_admin_socket() {
         return Err(Error::NoAnswer {

@@ -106,7 +106,7 @@ pub enum CommandError {
     /// The reader of the output closed it, as in `| head`. Not a failure.
     OutputClosed,
     Client(Error),
-    /// An error that was already printed.
+    /// A client error that was already printed, and now only determines the exit code.
     AlreadyPrinted(Error),
     /// A failure that ends with the general exit code 1, after the text is printed.
     Failed(String),
@@ -239,7 +239,8 @@ fn code_of(error: &Error) -> u8 {
 }
 
 /// Prints a line to standard output and flushes it. On a terminal, the control characters U+0080 to
-/// U+009F are escaped: a JSON value that is formatted as text, such as a revision, may hold them.
+/// U+009F are escaped: callers print JSON values from the server as they are, and JSON does not
+/// escape these characters.
 pub fn print(line: &str) -> Result<(), CommandError> {
     let is_c1 = |c: char| c.is_control() && !c.is_ascii();
     if line.contains(is_c1) && io::stdout().is_terminal() {

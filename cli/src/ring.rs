@@ -153,7 +153,7 @@ fn ring_path(app: &str, more: &[&str]) -> Result<String, Error> {
     path(&[&["v1", "apps", app, "ring"], more].concat())
 }
 
-/// The answer to a write.
+/// The API's answer to creating, changing, compacting or deleting a ring.
 #[derive(Deserialize)]
 struct Changed {
     epoch: Option<u64>,
@@ -242,7 +242,7 @@ impl Lookup {
         self.target.send(call, &self.app, |found| self.text(found)).await
     }
 
-    /// Computes the same answer locally from the ring.
+    /// Fetches the ring and computes the keys' owners in this process, for `--local`.
     async fn compute(&self) -> Result<(), CommandError> {
         let named = self.replicas.map(replicas_within_limits).transpose()?;
         let view: RingView = self.target.client()?.ring(&self.app).await?;
@@ -348,7 +348,7 @@ fn simulated_text(target: &Target, simulated: &Simulated) -> String {
         }
         text += &format!("\n\n{}", grid.text());
     }
-    // The API lists moves only for keys that the user gave.
+    // Without `--key`, the API lists no individual moves, so do not mention omitted ones.
     if !moves.is_empty() && *moves_left_off > 0 {
         text += &format!("\n{moves_left_off} more moves are not listed");
     }
@@ -408,7 +408,8 @@ impl Create {
         })
     }
 
-    /// Reports that nothing had to be changed. The JSON has the form of a write's answer.
+    /// Reports that nothing had to be changed. With `-o json`, prints the same fields as after a
+    /// change, so that scripts can treat both cases alike.
     fn print_unchanged(&self, there: &Answer, ring: &RingDescription) -> Result<(), CommandError> {
         let Revision(epoch) = ring.epoch;
         match self.target.output {

@@ -22,11 +22,11 @@ use crate::shutdown::{SIGNAL_OFFSET, Signals};
 /// session can expire, so the command is dead before another process can get the lock.
 const TTL_FRACTION_TO_END: u32 = 10;
 
-/// The command, and the environment that describes the lock.
+/// A command to run under a lock or leadership, with the details of that lock or election.
 pub(super) struct LockedCommand<'a> {
     /// Description for messages, such as `lock "db"`.
     pub what: String,
-    /// The variable for the name of the lock or election, and its value.
+    /// An environment variable for the command, as `(variable, name of the lock or election)`.
     pub name: (&'a str, &'a str),
     pub command: &'a [OsString],
     /// The session's TTL.
@@ -126,7 +126,8 @@ fn code_of(status: ExitStatus) -> u8 {
 struct Process {
     child: Child,
     pid: Option<Pid>,
-    /// Leads the command's process group, which gets all signals. `None` at a terminal.
+    /// The helper process that leads the command's process group; signals go to that whole group.
+    /// `None` at a terminal, where the command has no group of its own.
     guard: Option<Guard>,
 }
 

@@ -91,7 +91,7 @@ fn fold<'a>(rows: &mut Rows, instances: impl Iterator<Item = &'a Value>) {
         let row = rows.entry((text("binary"), text("host"))).or_default();
         let last_heartbeat = instance["last_heartbeat"].as_str().map(str::to_owned);
         // If a service's processes report different zones, the one with the latest heartbeat
-        // counts. Times in this format can be compared as text.
+        // counts. The times are RFC 3339 strings in UTC, so they can be compared as text.
         if row.processes == 0 || last_heartbeat > row.updated_at {
             row.zone = instance["zone"].as_str().unwrap_or_default().to_owned();
             row.updated_at = last_heartbeat;

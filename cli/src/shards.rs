@@ -371,8 +371,7 @@ impl Shown {
     }
 }
 
-/// Describes the instances that are the shards of a set: their apps, and the metadata that they
-/// need, if any.
+/// Describes which instances a shard set covers: their apps, and the set's metadata filter, if any.
 fn covered_text(set: &Value) -> String {
     let apps = set["apps"].as_array().into_iter().flatten().map(str_or_dash).collect::<Vec<_>>();
     let metadata = set["metadata"].as_object().into_iter().flatten();

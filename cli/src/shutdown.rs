@@ -43,7 +43,7 @@ pub(crate) async fn until_signal(
     }
 }
 
-/// Stop requests for a process that has to clean up.
+/// Cancellation tokens that report stop signals to a process that must clean up before it exits.
 #[derive(Clone, Debug, Default)]
 pub struct StopSignals {
     /// Cancelled by the first signal.
@@ -53,7 +53,8 @@ pub struct StopSignals {
     pub force: CancellationToken,
 }
 
-/// Returns tokens for a process that must always clean up. No signal ends the process directly.
+/// Catches the stop signals and returns the cancellation tokens that report them. Unlike
+/// [`on_signal`], never exits the process, so that the caller can always clean up.
 ///
 /// # Errors
 /// If the signal handlers cannot be installed.
@@ -75,7 +76,7 @@ pub fn on_signals() -> io::Result<StopSignals> {
     Ok(asked)
 }
 
-/// Caught signals, which then no longer end this process.
+/// Streams of the signals that this process catches. A caught signal no longer ends the process.
 pub(crate) struct Signals(Vec<(Signal, Stream)>);
 
 impl Signals {

@@ -133,7 +133,8 @@ impl Survey {
         let members = reports.iter().flat_map(Report::members);
         let others = members.filter(|member| !answered.contains(member.id.as_str()));
         let others: BTreeSet<_> = others.map(|member| &member.api).collect();
-        // If the connection itself is not valid, only the given nodes are reported.
+        // `member_endpoints` fails if an address, the CA file or the token is invalid. In that
+        // case, ask no further nodes.
         let mut others = member_endpoints(connection, others).unwrap_or_default();
         others.retain(|node| !given.contains(node));
         reports.extend(join_all(others.iter().map(ask)).await);
@@ -164,9 +165,9 @@ impl Survey {
         for report in &self.0 {
             match &report.ready {
                 Ok(()) => return Ok(()),
-                // A drained node fails `/readyz` but still accepts writes. `in_service` is the last
-                // readiness check, so a reason that starts with it means that all other checks
-                // passed.
+                // A drained node fails `/readyz` but still accepts writes. It fails the check
+                // `in_service`, which comes last, so if the error starts with that name, all other
+                // checks passed.
                 Err(e) if reason(e).starts_with("in_service: ") => return Ok(()),
                 // Prefer a node's explicit refusal, which explains more than a connection error
                 // from another node.
@@ -228,7 +229,8 @@ impl Survey {
                  {api}, must be an address that clients reach",
                 reason(why)
             )),
-            // This node was not asked; see `member_endpoints`.
+            // The node answers its peers, and this command did not query it, so there is no fault
+            // to report. `member_endpoints` decides which nodes are queried.
             (Some(_), None) => None,
         }
     }

@@ -237,7 +237,8 @@ impl Rotate {
         let known = read(&client, name).await?;
         let expires = match known.secrets.last() {
             _ if expires.is_some() => expires.clone(),
-            // `anonymous` never has a secret; the cluster explains why it cannot get one.
+            // A token without secrets has expired. The exception is `anonymous`, which never has
+            // one: send its request anyway, so that the cluster explains the refusal.
             None if !name.is_anonymous() => {
                 let why = format!(
                     "the last secret of token {name} has expired; say with --expires how long the \

@@ -22,9 +22,9 @@ use crate::names::{AppName, Revision, SessionId, TokenName};
 pub enum Level {
     /// Read and watch.
     Read,
-    /// Take part: register, send heartbeats, hold shards and locks.
+    /// Register, send heartbeats, and hold shards and locks.
     Join,
-    /// Configure, and act on instances, shards and locks of others.
+    /// Change settings, and act on the instances, shards and locks of other clients.
     Operate,
     /// Manage tokens and nodes. Can only be granted for all names.
     Admin,
@@ -44,7 +44,7 @@ impl Level {
     }
 }
 
-/// A permission for some names, written as `join pay-*`.
+/// A level of access to one name or to all names with a prefix, written as `join pay-*`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr", into = "SmolStr")]
 pub struct Grant {
@@ -213,8 +213,8 @@ impl Command {
             Self::PutShardSet(c) => {
                 grants.require(Operate, c.set.as_str())?;
                 grants.require(Operate, c.config.workers.as_str())?;
-                // The workers of the set see the instances of these apps, so its author must be
-                // allowed to read them.
+                // The workers of the set see the instances of these apps, so the caller must be
+                // allowed to read those apps.
                 match &c.config.apps {
                     CoveredApps::All => grants.require_for_all(Read),
                     CoveredApps::Apps(apps) => {
@@ -279,7 +279,7 @@ pub struct Token {
     pub note: SmolStr,
     /// The secrets that are valid, oldest first: at most `TOKEN_SECRETS_MAX`.
     pub secrets: Vec<Secret>,
-    /// The token's last change, which is its `ETag`.
+    /// The revision of the token's last change, used as its `ETag`.
     pub revision: Revision,
     /// The revision of the last change that replaced the grants or immediately invalidated a
     /// secret. Commands that were authorized against an older version of the token are refused.
@@ -368,7 +368,7 @@ impl Access {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub tokens: BTreeMap<TokenName, Arc<Token>>,
-    /// `None` in a cluster whose level is 0.
+    /// The key that signs session ids. `None` in a cluster of level 0, which does not sign them.
     pub session_key: Option<SessionKey>,
 }
 

@@ -61,7 +61,8 @@ pub struct Catalog {
     eviction_overrides: OrdMap<Scope, Override<EvictionMode>>,
     /// Every change replaces the whole value, so readers notice a change by comparing pointers.
     access: Arc<Access>,
-    /// Hash of the records in the maps above. The clock is added when the hash is read.
+    /// Hash of the records in the maps above. `clock` changes with every command, so it is left out
+    /// here and added by [`Self::state_hash`].
     hash: StateHash,
     /// Recent state hashes as (log index, hash), oldest first. They are published so that nodes can
     /// be compared.
@@ -72,7 +73,8 @@ pub struct Catalog {
     held: CompactMap<(SessionId, InstanceKey), ()>,
     /// Sessions that are suspect.
     suspects: OrdSet<SessionId>,
-    /// Position of each owner's request in the queue of a lock or election.
+    /// Index of the lock queues: maps an owner and a lock or election to the revision at which the
+    /// owner joined that queue, which is the request's key in the queue.
     lock_requests: OrdMap<(LockOwner, LockKey), Revision>,
     /// Timers, sorted by the cluster time at which they fire.
     due: OrdSet<(u64, Timer)>,
@@ -80,7 +82,8 @@ pub struct Catalog {
     cached_response_bytes: u64,
     /// Number of live instances of all apps.
     instances: u64,
-    /// Changes of the current entry that have not emitted events yet. Empty between entries.
+    /// Changes of the log entry being applied whose events are still to be emitted. Empty between
+    /// entries.
     touched: PendingChanges,
 }
 
@@ -91,16 +94,20 @@ struct PendingChanges {
     /// Changed rings, each with its hash from before the entry. The state hash still contains that
     /// old hash, which is replaced at the end of the entry.
     rings: BTreeMap<AppName, store::RingHash>,
-    /// Apps whose rings were nearly full and have more room now.
+    /// Apps whose rings were nearly full and have more room now. Instances that did not fit before
+    /// are added at the end of the entry.
     rings_with_room: BTreeSet<AppName>,
     shard_sets: BTreeSet<ShardSetName>,
-    /// Workers that left a shard set, including those that registered again in the same entry.
+    /// Workers that left a shard set in this log entry, even if they then registered again. Their
+    /// assignments end with the reason `WorkerLeft`.
     ended: BTreeSet<(ShardSetName, InstanceId)>,
-    /// Instances that were removed or got another address, with the address before the entry.
+    /// The addresses that removed or changed instances had before this log entry, kept to find out
+    /// which shards have a new address.
     addresses: BTreeMap<InstanceKey, Address>,
     /// Locks and elections that lost a holder or a waiter, and may now be granted to the next one.
     locks: BTreeSet<LockKey>,
-    /// Shard sets that now take their workers from another app, with the previous app.
+    /// Shard sets that now take their workers from another app, each with the app that provided
+    /// them before this log entry.
     previous_workers: BTreeMap<ShardSetName, AppName>,
 }
 
@@ -226,9 +233,9 @@ impl Catalog {
         }
     }
 
-    /// Records that the log entry `index` was applied. Must be called after every entry, including
-    /// Raft's own. All nodes publish their state hash at the same indexes, so that their states can
-    /// be compared.
+    /// Records that the log entry `index` was applied, and publishes the state hash every
+    /// `STATE_HASH_EVERY` entries, so that the states of nodes can be compared. Must be called
+    /// after every entry, including those that Raft itself writes.
     pub fn mark_applied(&mut self, index: u64) {
         if index.is_multiple_of(STATE_HASH_EVERY) {
             self.hash_marks.push_back((index, self.state_hash()));
@@ -240,10 +247,10 @@ impl Catalog {
 
     /// Advances cluster time, which never goes back, and fires the timers that are due.
     ///
-    /// `with_events` is false if a client's token is the author of the entry. The history
-    /// attributes all events of an entry to its author, so a timer's events would seem to come from
-    /// that client. Firing then stops at the first timer that emits events, and the leader soon
-    /// proposes a [`Command::Tick`] for the rest.
+    /// `with_events` is false if the entry's command came from a client with a token. The history
+    /// attributes all events of an entry to that token, so a timer's events would seem to come from
+    /// the client. Firing then stops before the first timer that emits events, and the leader soon
+    /// proposes a [`Command::Tick`] to fire the remaining timers.
     fn advance(&mut self, at: At, with_events: bool, events: &mut Vec<Event>) {
         self.clock.cluster_ms = self.clock.cluster_ms.max(at.stamp.cluster_ms);
         self.clock.wall_ms = self.clock.wall_ms.max(at.stamp.wall_ms);
@@ -278,7 +285,8 @@ impl Catalog {
         self.hash.with_clock(&self.clock)
     }
 
-    /// Returns the hashes at the last indexes divisible by `STATE_HASH_EVERY`, oldest first.
+    /// Returns the recently published state hashes as (log index, hash), oldest first. One is
+    /// published every `STATE_HASH_EVERY` entries.
     pub fn hash_marks(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.hash_marks.iter().copied()
     }
@@ -395,7 +403,8 @@ impl Catalog {
         self.suspects.len()
     }
 
-    /// Returns the scopes in which self-preservation is active.
+    /// Returns the scopes (all instances, one app or one node) in which self-preservation is
+    /// active.
     pub fn preserved_scopes(&self) -> impl Iterator<Item = (&Scope, &SelfPreservation)> {
         self.preserved_scopes.iter()
     }
@@ -478,8 +487,9 @@ impl Catalog {
         self.counted(self.instances, suspects, self.overrides.iter())
     }
 
-    /// Counts all live instances as up or suspect first, then corrects the counts for those with an
-    /// override.
+    /// Returns the numbers of instances by state. Starts from `live` instances, of which `suspect`
+    /// are suspect and the rest up, then moves each instance with an override to the state that the
+    /// override sets.
     fn counted<'a>(
         &self,
         live: u64,

@@ -53,8 +53,8 @@ pub enum Command {
     /// Enables the ring of an app, or changes it.
     PutRing(PutRing),
     DeleteRing(DeleteRing),
-    /// Drops the vacant slots of a ring. This moves many keys to other owners, so it happens only
-    /// at an operator's request.
+    /// Removes the gaps (vacant slots) that departed instances left in a ring. This moves many keys
+    /// to other owners, so it happens only at an operator's request.
     CompactRing(CompactRing),
     /// Creates a shard set, or replaces the apps that it covers and its workers.
     PutShardSet(PutShardSet),
@@ -70,7 +70,7 @@ pub enum Command {
     CloseSession(CloseSession),
     /// Acquires a lock or wins an election, joins its queue, or changes a candidate's value.
     AcquireLock(AcquireLock),
-    /// Leaves the queue, as a waiter or as a holder.
+    /// Withdraws a request for a lock or an election, whether it is still waiting or was granted.
     LeaveQueue(LeaveQueue),
     /// The holder releases a lock, or the leader of an election steps down.
     ReleaseLock(ReleaseLock),
@@ -179,7 +179,7 @@ impl Condition {
 /// The settings of an app. `None` means the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppPolicy {
-    /// Sentinel's app type: 0 common; 1, 11 and 12 are gateways.
+    /// The app's type in Sentinel's dashboard: 0 for an ordinary app; 1, 11 or 12 for a gateway.
     pub kind: i32,
     /// Default TTL of the app's instances, in milliseconds.
     pub ttl_ms: Option<u64>,
@@ -262,7 +262,7 @@ pub struct Deregister {
     /// The incarnation to remove. If another one is live, the command is refused, so that a late
     /// retry cannot remove a newer registration of the same id.
     pub incarnation: Option<Incarnation>,
-    /// Distinguishes removal by an operator from the instance's own deregistration.
+    /// True if an operator removes the instance, false if the instance deregisters itself.
     pub by_operator: bool,
     /// The operator's reason, free text; may be empty. At most `REASON_BYTES_MAX` bytes, checked by
     /// the API.
@@ -467,8 +467,8 @@ pub struct LeaveQueue {
     /// The [`AcquireLock::request_id`] of the request to withdraw. If the owner has sent a newer
     /// request for the lock, the owner stays in the queue. `None`: the owner leaves regardless.
     pub last_request: Option<u64>,
-    /// Decides the case that the owner has acquired the lock in the meantime: true releases the
-    /// lock, false lets the owner keep it.
+    /// The action if the owner has acquired the lock in the meantime: true releases the lock, false
+    /// lets the owner keep it.
     pub if_acquired: bool,
     pub request: Option<Request>,
 }
@@ -519,7 +519,7 @@ impl BatchItem {
     /// An upper bound of the item's size in an encoded [`Batch`]. It is close enough to the actual
     /// size to split batches without encoding each item first.
     pub fn encoded_bytes_max(&self) -> usize {
-        /// Room for the names of all fields and for the longest numbers and lengths.
+        /// Upper bound of the bytes that field names, numbers and length prefixes take in an item.
         const NAMES_AND_NUMBERS: usize = 256;
         let (key, texts) = match self {
             Self::Register(c) => (&c.key, c.profile.memory_bytes()),
@@ -594,9 +594,9 @@ pub enum SelfPreservationChange {
 /// The reason why self-preservation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelfPreservationEnd {
-    /// The missing instances send heartbeats again.
+    /// The expired instances send heartbeats again.
     Recovered,
-    /// The missing instances were evicted.
+    /// The expired instances were evicted.
     Evicted,
     /// An operator ended it.
     Released,
@@ -630,7 +630,7 @@ pub struct PutToken {
     pub grants: Grants,
     /// A note for people; may be empty.
     pub note: SmolStr,
-    /// The new secret; `None` keeps the present ones.
+    /// The SHA-256 of the new secret; `None` keeps the current secrets.
     pub secret: Option<Digest>,
     /// Time until the new secret expires, in milliseconds of cluster time; `None`: never.
     pub expires_in_ms: Option<u64>,
@@ -678,7 +678,8 @@ impl Outcome {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// No result: the entry was a tick or one of Raft's own, or the command had no effect.
+    /// No result: the log entry was a [`Command::Tick`] or was written by Raft itself, or the
+    /// command had no effect.
     Done,
     AppPut {
         created: bool,
@@ -714,7 +715,7 @@ pub enum Reply {
     ShardSetDeleted,
     /// One result for each shard, in the order of the command.
     Released(Vec<Result<(), Refusal>>),
-    /// Number of sets whose plan changed.
+    /// `changed` is the number of shard sets in which an assignment or a pending handover changed.
     Rebalanced {
         changed: u64,
     },
@@ -747,7 +748,7 @@ pub enum Reply {
         changed: u64,
         dropped: u64,
     },
-    /// Self-preservation began or ended, or has new numbers.
+    /// Self-preservation began or ended, or its counts of instances were updated.
     SelfPreservationSet,
     EvictionOverridePut,
     EvictionOverrideCleared,
@@ -777,7 +778,7 @@ impl Reply {
     }
 }
 
-/// The result of leaving the queue.
+/// The result of withdrawing a request for a lock or an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueExit {
     /// The waiter or holder was removed.
@@ -950,12 +951,14 @@ pub struct TooLarge(pub usize);
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncodedCommand(Bytes);
 
-/// First byte of an encoded command without an author. A new number is needed when older binaries
-/// cannot read the new encoding or would misread it.
+/// Format number in the first byte of a command that is encoded without an [`Author`] (the client's
+/// token). A new number is needed when older binaries cannot read the new encoding or would misread
+/// it.
 const FORMAT: u8 = 1;
 
-/// First byte of an encoded command with an author. It is followed by the length of the author's
-/// name, the name, and [`Author::known_at`]. Only used in clusters of level 1 or higher.
+/// Format number in the first byte of a command that is encoded with an [`Author`] (the client's
+/// token). The byte is followed by the length of the token's name, the name, and
+/// [`Author::known_at`]. Only used in clusters of level 1 or higher.
 const FORMAT_WITH_AUTHOR: u8 = 2;
 
 impl EncodedCommand {
@@ -975,7 +978,7 @@ impl EncodedCommand {
     fn with_head(command: &Command, head: &[u8]) -> Result<Self, TooLarge> {
         let mut bytes = Vec::new();
         if let Command::Batch(batch) = command {
-            // Reserve the whole size at once. The log keeps this buffer in memory, and a buffer
+            // Reserve the whole size up front. The log keeps this buffer in memory, and a buffer
             // that grows step by step can reach twice the size of its content.
             let most: usize = batch.items.iter().map(BatchItem::encoded_bytes_max).sum();
             bytes.reserve(most);
@@ -1095,7 +1098,8 @@ impl<'de> Deserialize<'de> for EncodedCommand {
 pub struct Stamp {
     /// Cluster time: milliseconds during which the cluster had a leader. All timeouts use this one.
     pub cluster_ms: u64,
-    /// The leader's wall clock, milliseconds since 1970, for display only. Never goes back.
+    /// The leader's wall clock, in milliseconds since 1970. Used for display, and as a second
+    /// expiry time of token secrets. Never goes back.
     pub wall_ms: u64,
 }
 

@@ -12,13 +12,14 @@ use std::ops::Bound;
 use std::slice;
 use std::sync::Arc;
 
-/// Entries per node. Larger nodes make a change slower if the node is shared, since it copies more
-/// entries and updates their reference counts. Smaller nodes need more memory. Measured with 32
-/// instead of 16, a single registration with concurrent readers takes 25 % longer, and a
-/// registration in a batch takes 10 % less time.
+/// Maximum number of entries in a B-tree node. Larger nodes make a change slower if a clone shares
+/// the node, since the change copies more entries and updates their reference counts. Smaller nodes
+/// need more memory. Measured with 32 instead of 16, a single registration with concurrent readers
+/// takes 25 % longer, and a registration in a batch takes 10 % less time.
 const NODE_ENTRIES_MAX: usize = 16;
 
-/// A node with fewer entries is merged with a neighbour if the result is at most half full.
+/// Number of entries below which a node is merged with a neighbour, provided that the merged node
+/// is at most half full.
 const NODE_ENTRIES_MIN: usize = NODE_ENTRIES_MAX / 4;
 
 /// A sorted map with unique keys. See the module documentation.
@@ -40,7 +41,8 @@ enum Node<K, V> {
 enum Inserted<K, V> {
     Added,
     Replaced(V),
-    /// The node was full: its upper part is in this new node, to be inserted after it.
+    /// The node was full and was split. The fields are the lowest key of the new right sibling, and
+    /// that sibling, which the parent must insert.
     Split(K, Node<K, V>),
 }
 
@@ -279,7 +281,7 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
         }
     }
 
-    /// Moves the entries of the next node, of the same height, to the end of this one.
+    /// Appends copies of the entries of `behind`, this node's right sibling.
     fn append(&mut self, behind: &Self) {
         match (self, behind) {
             (Self::Leaf(entries), Self::Leaf(more)) => extend(entries, more),
@@ -336,7 +338,8 @@ fn insert_or_split<T: Clone>(items: &mut Arc<Vec<T>>, at: usize, item: T) -> Opt
     Some(Arc::unwrap_or_clone(right))
 }
 
-/// Inserts an item without spare capacity, and copies shared items at most once.
+/// Inserts an item without leaving spare capacity in the vector. If a clone shares the vector,
+/// builds the copy with the new item in a single allocation.
 fn insert_exactly<T: Clone>(items: &mut Arc<Vec<T>>, at: usize, item: T) {
     if let Some(own) = Arc::get_mut(items) {
         own.reserve_exact(1);
@@ -502,7 +505,7 @@ mod tests {
     enum Act {
         Insert(u16, u8),
         Change(u16, u8),
-        /// Inserts many keys in rising order, as session ids are.
+        /// Inserts many keys in ascending order, like new session ids.
         Append(u16),
         Remove(u16),
         /// Removes many consecutive keys, as the end of a session does.

@@ -40,7 +40,7 @@ pub enum Reason {
         by: Incarnation,
     },
     Operator,
-    /// The owner closed its session.
+    /// The client closed its session.
     SessionClosed,
     /// The app had no instances for its `remove_when_empty_after`.
     Empty,
@@ -50,11 +50,11 @@ pub enum Reason {
     WorkerLeft,
     /// The holder released the lock, or the leader stepped down.
     LockReleased,
-    /// The waiter left the queue.
+    /// The waiter left the queue of the lock or election.
     LeftQueue,
-    /// Self-preservation ended because the silent instances sent heartbeats again.
+    /// Self-preservation ended because the expired instances sent heartbeats again.
     Recovered,
-    /// Self-preservation ended because the silent instances were evicted.
+    /// Self-preservation ended because the expired instances were evicted.
     Evicted,
     /// Like [`Self::Operator`], with the reason that the operator gave.
     OperatorBecause {
@@ -85,7 +85,7 @@ impl Reason {
         if why.is_empty() { Self::Operator } else { Self::OperatorBecause { why: why.clone() } }
     }
 
-    /// The code in the API.
+    /// Returns the code that the API reports for this reason. Several reasons share a code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Deregistered | Self::SessionClosed => "deregistered",
@@ -155,8 +155,8 @@ pub enum Event {
         now: InstanceState,
         /// The TTL of the instance's session in milliseconds.
         ttl_ms: u64,
-        /// The same incarnation before the change. If it matched the filter of a watch and the
-        /// changed instance does not, the watch reports that the instance left.
+        /// The instance before the change; `None` for a new incarnation. If the old state matched a
+        /// watch's filter and the new one does not, the watch reports that the instance left.
         before: Option<InstanceState>,
         /// The operator's reason for the override that changed the state, or empty.
         override_reason: SmolStr,
@@ -248,14 +248,14 @@ pub enum Event {
         lock_request: Arc<LockRequest>,
         reason: Reason,
     },
-    /// Self-preservation is active for a scope, or its numbers changed.
+    /// Self-preservation began for a scope, or its counts of instances changed.
     AlarmPut {
         scope: Scope,
         self_preservation: SelfPreservation,
     },
     AlarmEnded {
         scope: Scope,
-        /// The last state.
+        /// The state of self-preservation just before it ended.
         self_preservation: SelfPreservation,
         reason: Reason,
     },
@@ -463,8 +463,8 @@ impl Event {
         })
     }
 
-    /// Returns the kinds of the event's notifications: its own kind, plus [`Kind::Shard`] if
-    /// [`Self::puts_shard`] is true.
+    /// Returns the kinds under which watchers receive the event: its own kind, plus [`Kind::Shard`]
+    /// if the event also creates a shard or changes its address.
     pub fn kinds(&self) -> Kinds {
         let mut kinds = Kinds::from(self.kind());
         if self.puts_shard() {
@@ -473,8 +473,8 @@ impl Event {
         kinds
     }
 
-    /// The notifications to clients for the event, in order. `place` is the index of the event in
-    /// its change.
+    /// Returns the messages that watchers get for the event, in order. `place` is the event's index
+    /// in [`Change::events`].
     fn notifications(&self, place: usize) -> impl Iterator<Item = Notification<'_>> {
         let notification = |shard| Notification {
             event: self,
@@ -560,12 +560,14 @@ impl Event {
 
     /// The approximate memory that the event uses, in bytes, including its serialized form.
     fn bytes(&self) -> u64 {
-        /// An event and its serialized form, without texts.
+        /// Estimated size in bytes of an event and its serialized form, without variable-length
+        /// data.
         const FIXED: usize = 512;
-        /// The serialized form of a shard.
+        /// Estimated size in bytes of the serialized notification about an instance's shard.
         const SHARD: usize = 256;
-        /// An event about an assignment. Estimated lower than other events, since one log entry may
-        /// have such an event for every shard, and few of them are serialized for clients.
+        /// Estimated size in bytes of an event about a shard assignment. Lower than for other
+        /// events, since one log entry may have such an event for every shard, and few of them are
+        /// serialized for clients.
         const WORK: u64 = 256;
         let seen = |seen: &InstanceState| seen.instance.profile.memory_bytes();
         let own = match self {
@@ -658,7 +660,7 @@ impl Notification<'_> {
     }
 }
 
-/// The position of a notification in its change.
+/// The position of a notification among those of one log entry ([`Change`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotificationPosition {
     event: usize,
@@ -666,12 +668,13 @@ pub struct NotificationPosition {
     shard: bool,
 }
 
-/// The serialized events of a change: created when the first client needs them, and shared with all
-/// others. The caller determines the format.
+/// A cache of the serialized events of one log entry. Each event is serialized when the first
+/// watcher needs it, and all other watchers reuse the bytes. The caller determines the format.
 #[derive(Default)]
 struct SerializedEvents(OnceLock<Box<[SerializedEvent]>>);
 
-/// The serialized notifications of one event: the event itself and the shard that it changes.
+/// The cached bytes of one event's notifications: `own` for the event itself, and `shard` for the
+/// additional one if the event creates a shard or changes its address.
 #[derive(Default)]
 struct SerializedEvent {
     own: OnceLock<Bytes>,
@@ -769,8 +772,9 @@ impl EventFilter {
             || self.locks.is_some()
     }
 
-    /// Returns whether the filter selects by [`Self::id`]. The dispatcher finds watchers by kind,
-    /// app, lock, session and lock request, but must check the id for each event.
+    /// Returns whether the filter selects by [`Self::id`]. The watch dispatcher indexes watchers by
+    /// kind, app, lock, session and lock request, but not by id, so it must check such a filter
+    /// against each event.
     pub fn filters_by_id(&self) -> bool {
         self.id.is_some()
     }

@@ -54,8 +54,9 @@ pub struct SelfPreservation {
     pub since: Revision,
     /// The leader's wall clock at that moment, milliseconds since 1970, for display.
     pub since_ms: u64,
-    /// The highest number of expired or already evicted instances, as of the last update. `of` is
-    /// the number of instances that the scope had before the loss.
+    /// The peak number of instances in the scope that had expired, including those already evicted,
+    /// as of the leader's last update. `of` is the number of instances that the scope had before
+    /// they began to expire.
     pub missing: u64,
     pub of: u64,
 }

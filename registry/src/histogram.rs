@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Counts of values by size.
+/// A histogram: counts the recorded values per bucket, and keeps their sum.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static [u64],

@@ -103,8 +103,8 @@ impl PackedProfile {
         self.payload.as_ref().map_or(&[], |payload| &payload.0)
     }
 
-    /// The shape and the instance's own fields. Together with the payload, they are the whole
-    /// profile.
+    /// Returns the two packed strings: the one that instances share (version, zone, metadata keys),
+    /// and the one with all other fields except the payload.
     pub(crate) fn texts(&self) -> [&str; 2] {
         [&self.shape.0, &self.own]
     }
@@ -123,7 +123,7 @@ impl PackedProfile {
         }
     }
 
-    /// Returns the approximate size in bytes, including the shared shape.
+    /// Returns the approximate size in bytes, including the texts shared with other profiles.
     pub fn memory_bytes(&self) -> usize {
         self.shape.0.len() + self.own.len() + self.payload().len()
     }
@@ -166,7 +166,8 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
         for (key, value) in metadata.clone() {
             (entries, keys, values) = (entries + 1, keys + key.len(), values + value.len());
         }
-        // Lengths and numbers below 64 take one byte, most others two.
+        // Reserve two bytes per length prefix or number: values below 64 take one byte, and most
+        // others take two.
         let mut shape =
             Writer::with_capacity(version.len() + zone.len() + keys + 2 * (2 + entries));
         shape.text(version);
@@ -251,16 +252,16 @@ impl Serialize for Metadata<'_> {
     }
 }
 
-/// The shapes that an app's instances introduced most recently, kept so that new instances can
-/// share them. The module documentation explains shapes.
+/// An app's cache of recent shapes. A shape is the part of a profile that many instances have in
+/// common (version, zone, metadata keys), and the cache lets them share one allocation for it.
 #[derive(Clone, Debug, Default)]
 pub struct Shapes(Arc<Vec<Arc<Shape>>>);
 
 impl Shapes {
-    /// Makes the profile share an equal shape if one is known. Otherwise remembers the profile's
-    /// shape for later profiles.
+    /// Replaces the profile's shape (version, zone, metadata keys) with a cached equal one, to save
+    /// memory. If there is none, caches the shape for later profiles.
     pub fn share(&mut self, profile: &mut PackedProfile) {
-        // Fast path: profiles decoded in a row have the same shape already.
+        // Fast path: consecutively decoded profiles often point to the cached shape already.
         if self.0.iter().any(|known| Arc::ptr_eq(known, &profile.shape)) {
             return;
         }
@@ -276,9 +277,8 @@ impl Shapes {
     }
 }
 
-/// Numbers are varints made of ASCII characters, so that the packed string stays valid UTF-8. Each
-/// character has this many bits of the number, and one more bit that tells whether another
-/// character follows.
+/// Number of value bits per character of a varint. Varints consist of ASCII characters, so that the
+/// packed string stays valid UTF-8. The seventh bit tells whether another character follows.
 const DIGIT_BITS: u32 = 6;
 const CONTINUATION_BIT: u8 = 1 << DIGIT_BITS;
 

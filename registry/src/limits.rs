@@ -14,7 +14,7 @@ pub const TEXT_BYTES_MAX: usize = 1024;
 /// stays readable.
 pub const METADATA_BYTES_MAX: usize = 16 * 1024;
 
-/// Payload of an instance, decoded.
+/// Size of an instance's payload after base64 decoding.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
 /// Size of a document as sent by its writer. It is below `COMMAND_BYTES_MAX`, so that a document
@@ -25,9 +25,9 @@ pub const DOCUMENT_BYTES_MAX: usize = 128 * 1024;
 /// exceeded: `too-large`.
 pub const DOCUMENTS_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Smaller documents count as this size against `DOCUMENTS_BYTES_MAX`, which limits an app to 8,192
-/// documents. Their number must be bounded, because deleting the app emits an event for each of
-/// them in a single log entry.
+/// The minimum size that each document counts against `DOCUMENTS_BYTES_MAX`, which limits an app to
+/// 8,192 documents. Their number must be bounded, because deleting the app emits an event for each
+/// of them in a single log entry.
 pub const DOCUMENT_BYTES_COUNTED_MIN: u64 = 128;
 
 /// Nesting depth of arrays and objects in a document: common JSON parsers stop at 128, and
@@ -53,7 +53,7 @@ pub const SCALED_TTL_MS_MAX: u64 = 120_000;
 /// The largest TTL scale, in percent.
 pub const SCALE_PERCENT_MAX: u32 = 800;
 
-/// Heartbeats that a client is asked to send within one TTL.
+/// Number of heartbeats that a client is asked to send within one TTL.
 pub const HEARTBEATS_PER_TTL: u64 = 3;
 
 /// TTL of instances registered by Sentinel's heartbeat, the same as `unhealthyMachineMillis` in
@@ -63,27 +63,28 @@ pub const SENTINEL_TTL_MS: u64 = 60_000;
 /// The largest weight of an instance; the smallest is 1.
 pub const WEIGHT_MAX: u16 = 1024;
 
-/// Instances and lock requests attached to one session, so that ending it stays one bounded log
-/// entry. Error if exceeded: 429 `rate-limited`.
+/// Number of instances and lock requests attached to one session. Ending the session removes all of
+/// them in one log entry, whose work must stay bounded. Error if exceeded: 429 `rate-limited`.
 pub const SESSION_ATTACHMENTS_MAX: usize = 10_000;
 
-/// Sessions ended by one eviction entry; the rest goes into the next one.
+/// Number of sessions that one `Evict` command ends; the rest go into the next command.
 pub const EVICTION_SESSIONS_MAX: usize = 1_000;
 
-/// Instances removed by one eviction entry; the rest goes into the next one.
+/// Number of instances that one `Evict` command removes; the rest go into the next command.
 pub const EVICTION_INSTANCES_MAX: usize = 10_000;
 
-/// Sessions that one entry marks as suspect or unmarks; the rest goes into the next one.
+/// Number of sessions that one `Suspect` command marks or unmarks; the rest go into the next
+/// command.
 pub const SUSPECT_CHANGES_MAX: usize = 1_000;
 
 /// Size of an encoded command. Larger batches are split; any other larger command is refused as
 /// `too-large`.
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
-/// Items of one `POST /v1/instances:batch`.
+/// Number of items in one `POST /v1/instances:batch`.
 pub const BATCH_ITEMS_MAX: usize = 5_000;
 
-/// Sessions and instances in one `POST /v1/heartbeats`.
+/// Number of sessions and instances in one `POST /v1/heartbeats`.
 pub const HEARTBEATS_MAX: usize = 10_000;
 
 /// Responses are kept this long for their idempotency key, in cluster time.
@@ -97,14 +98,14 @@ pub const IDEMPOTENCY_ENTRIES_MAX: usize = 262_144;
 /// their number, since responses to batches are large. Error if exceeded: 429 `rate-limited`.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Timers (cached responses, overrides, empty apps, cool-downs) that one entry handles; the rest
-/// waits for the next entry, so that no entry takes long.
+/// Number of timers that fire in one log entry, such as the expiry of a cached response or an
+/// override. The rest wait for the next entry, so that no entry takes long to apply.
 pub const TIMERS_PER_ENTRY_MAX: usize = 1_000;
 
 /// The state hash is published at log indexes divisible by this, so that nodes can be compared.
 pub const STATE_HASH_EVERY: u64 = 1_024;
 
-/// Published state hashes that are kept.
+/// Number of recent state hashes that a node keeps for comparison with other nodes.
 pub const STATE_HASHES_KEPT: usize = 64;
 
 // Limits of rings.
@@ -113,26 +114,28 @@ pub const STATE_HASHES_KEPT: usize = 64;
 /// this limit only bounds the request. Error if exceeded: `invalid-key`.
 pub const RING_KEY_BYTES_MAX: usize = 64 * 1024;
 
-/// Keys in one owner look-up, so that the response stays bounded. Error if exceeded: `too-large`.
+/// Number of keys whose owners one request may look up on a ring, so that the response stays
+/// bounded. Error if exceeded: `too-large`.
 pub const RING_KEYS_MAX: usize = 10_000;
 
 /// The largest number of owners of a key; the smallest is 1. Error if exceeded: `invalid-replicas`.
 pub const RING_REPLICAS_MAX: u8 = 16;
 
-/// Slots of a ring: the total weight of its workers. This many slots take 4 MiB on every node and
-/// in every client. A worker that would exceed the limit does not join.
+/// Total weight of the instances on a ring. Each unit of weight takes one slot in the ring's table,
+/// and this many slots take 4 MiB on every node and in every client. An instance that would exceed
+/// the limit does not join the ring.
 pub const RING_SLOTS_MAX: usize = 1 << 20;
 
 /// The largest seed of a ring: the largest integer that all JSON parsers read exactly. Error if
 /// exceeded: `invalid-seed`.
 pub const RING_SEED_MAX: u64 = (1 << 53) - 1;
 
-/// Rings for which one heartbeat can acknowledge an epoch. Error if exceeded:
+/// Number of rings for which one heartbeat can acknowledge an epoch. Error if exceeded:
 /// `invalid-acked_epochs`.
 pub const ACKED_EPOCHS_MAX: usize = 100;
 
-/// Apps with per-app metrics enabled, each of which adds time series to `/metrics`. Error if
-/// exceeded: 429 `rate-limited`.
+/// Number of apps with per-app metrics enabled, each of which adds time series to `/metrics`. Error
+/// if exceeded: 429 `rate-limited`.
 pub const APPS_WITH_METRICS_MAX: usize = 200;
 
 // Limits of shard sets.
@@ -140,22 +143,24 @@ pub const APPS_WITH_METRICS_MAX: usize = 200;
 /// Length of a shard id: an app name with every byte escaped to three, a `/`, and an instance id.
 pub const SHARD_ID_BYTES_MAX: usize = 3 * ID_BYTES_MAX + 1 + ID_BYTES_MAX;
 
-/// Workers assigned to a shard, the holder included. Error if exceeded: `invalid-value`.
+/// Number of workers per shard: its holder, plus those that stand by to take it over. Error if
+/// exceeded: `invalid-value`.
 pub const SHARD_COPIES_MAX: u8 = 16;
 
-/// Shard sets per cluster. The limit is low because every change of an instance checks all sets.
-/// Error if exceeded: 429 `rate-limited`.
+/// Number of shard sets per cluster. The limit is low because every change of an instance checks
+/// all sets. Error if exceeded: 429 `rate-limited`.
 pub const SHARD_SETS_MAX: usize = 64;
 
-/// Apps named by a shard set. Error if exceeded: `invalid-apps`.
+/// Number of apps that a shard set may list. Error if exceeded: `invalid-apps`.
 pub const SHARD_SET_APPS_MAX: usize = 1_000;
 
-/// Shards in one release. Error if exceeded: `too-large`.
+/// Number of shards that one request may release. Error if exceeded: `too-large`.
 pub const RELEASES_MAX: usize = 10_000;
 
-/// The work that one rebalance may spend on finding the standby workers of the shards that it
-/// moves, in order to prefer them as new holders. A rebalance runs inside `Catalog::apply` and must
-/// not take long, so beyond this limit shards go to any worker with room.
+/// Number of steps that one rebalance may spend on finding the standby workers of the shards that
+/// it moves. Standbys have prepared to take a shard over, so they are preferred as new holders. A
+/// rebalance runs inside `Catalog::apply` and must not take long, so beyond this limit shards go to
+/// any worker that has less than its share.
 ///
 /// Each shard costs `sum of weights + workers * standbys^2` steps, so the limit is enough to move
 /// 500 shards among 10,000 workers. All nodes must use the same value, or their states diverge.
@@ -171,17 +176,17 @@ pub const OWNER_BYTES_MAX: usize = 1024;
 /// `invalid-value`.
 pub const CAMPAIGN_VALUE_BYTES_MAX: usize = 4 * 1024;
 
-/// Holders and waiters of one lock or election. Error if exceeded: 429 `rate-limited`.
+/// Number of holders and waiters of one lock or election. Error if exceeded: 429 `rate-limited`.
 pub const LOCK_REQUESTS_MAX: usize = 10_000;
 
 /// Length of a token's name.
 pub const TOKEN_NAME_BYTES_MAX: usize = 40;
 
-/// Tokens of a cluster. Error if exceeded: 429 `rate-limited`.
+/// Number of tokens in a cluster. Error if exceeded: 429 `rate-limited`.
 pub const TOKENS_MAX: usize = 1_000;
 
-/// Grants of a token. Error if exceeded: `invalid-grants`.
+/// Number of grants of one token. Error if exceeded: `invalid-grants`.
 pub const GRANTS_MAX: usize = 64;
 
-/// Secrets of a token that are valid at the same time.
+/// Number of secrets of one token that are valid at the same time, as during a rotation.
 pub const TOKEN_SECRETS_MAX: usize = 2;

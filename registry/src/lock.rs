@@ -57,8 +57,9 @@ pub struct LockRequest {
     /// The `request_id` of the owner's latest request for the lock. A request that times out
     /// removes the owner from the queue only if its id matches, so a retry keeps the owner's place.
     ///
-    /// 0, which matches no request, once the owner has repeated its request while holding the lock.
-    /// The response told the owner that it holds the lock, so no timeout may release it.
+    /// The id is set to 0, which matches no request, when the owner repeats its request while
+    /// holding the lock. The response tells the owner that it holds the lock, so no timeout may
+    /// release the lock afterwards.
     pub last_request: u64,
 }
 
@@ -66,11 +67,12 @@ pub struct LockRequest {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LockQueue {
     lock_requests: OrdMap<Revision, Arc<LockRequest>>,
-    /// Position of the last holder.
+    /// The key of the last holder in `lock_requests`. The waiters follow it.
     last_holder: Option<Revision>,
     /// Number of holders.
     holding: usize,
-    /// The last change: a request that joined, acquired the lock, changed its value or left.
+    /// The revision of the last change: a request joined, acquired the lock, changed its value or
+    /// left.
     pub revision: Revision,
 }
 
@@ -116,7 +118,7 @@ impl LockQueue {
             .map(|(_, lock_request)| lock_request)
     }
 
-    /// Returns the request with this position.
+    /// Returns the request that joined the queue at the revision `since`.
     pub fn lock_request(&self, since: Revision) -> Option<&Arc<LockRequest>> {
         self.lock_requests.get(&since)
     }
@@ -139,8 +141,8 @@ impl LockQueue {
         }
     }
 
-    /// Inserts a request, or replaces the one with its position. Holders must stay in front of all
-    /// waiters.
+    /// Inserts a request, or replaces the one with the same `since`. Holders must stay in front of
+    /// all waiters.
     pub(crate) fn insert(&mut self, lock_request: Arc<LockRequest>) {
         let (since, holds) = (lock_request.since, lock_request.fencing_token.is_some());
         let old = self.lock_requests.insert(since, lock_request);
@@ -184,7 +186,8 @@ impl LockQueue {
         }
     }
 
-    /// Checks the counts, the order, and that no waiter could hold the lock.
+    /// Checks that the holders are counted correctly and come before all waiters, and that the
+    /// first waiter could not be granted the lock.
     pub(crate) fn verify(&self) -> Result<(), String> {
         let holders =
             self.lock_requests.values().filter(|lock_request| lock_request.fencing_token.is_some());

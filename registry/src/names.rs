@@ -44,7 +44,8 @@ fn check_shard_id(text: &str) -> Result<(), InvalidName> {
     check_text(text)
 }
 
-/// Checks a token's name, which is a part of the token's text.
+/// Checks a token's name. The name is embedded in the token text that clients send, so only a few
+/// characters are allowed.
 fn check_token_name(text: &str) -> Result<(), InvalidName> {
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     match (1..=TOKEN_NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed) {
@@ -404,7 +405,7 @@ mod tests {
         }
     }
 
-    /// Covers the lengths around the blocks of eight bytes.
+    /// `order` compares eight bytes at a time, so test the lengths around multiples of eight.
     #[test]
     fn names_sort_as_their_texts_do_at_every_length() {
         let texts: Vec<String> = (0..=17)

@@ -40,7 +40,8 @@ pub struct At {
 /// the records of the state, and are not part of snapshots.
 #[derive(Clone, Debug)]
 pub struct App {
-    /// Derived: the name of the app, shared with the private sessions of its instances.
+    /// Derived: the name of the app. The private sessions of its instances share this `Arc` instead
+    /// of copying the name.
     pub(crate) name: Arc<AppName>,
     pub record: AppRecord,
     pub instances: CompactMap<InstanceId, Arc<Instance>>,
@@ -63,15 +64,15 @@ pub struct App {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AppRecord {
     pub policy: AppPolicy,
-    /// The last change of the app itself, which is its `ETag`.
+    /// The revision at which the app was created or its policy last set, used as its `ETag`.
     pub revision: Revision,
-    /// The last change of the app's instances or their overrides: the `ETag` of the list of
-    /// instances.
+    /// The revision of the last change to the app's instances or their overrides, used as the
+    /// `ETag` of the list of instances.
     pub members_changed: Revision,
     /// Cluster time since which the app has no instances, in milliseconds; `None` while it has any.
     pub empty_since_ms: Option<u64>,
-    /// The last change of the app's documents, including deletions; 0 if the app never had any.
-    /// Long polls use [`App::documents_changed`] instead, which is never 0.
+    /// The revision of the last change to the app's documents, including deletions; 0 if the app
+    /// never had any. Long polls use [`App::documents_changed`] instead, which is never 0.
     pub documents_changed: Revision,
 }
 
@@ -91,7 +92,7 @@ pub struct Instance {
     pub profile: PackedProfile,
     pub session: SessionId,
     pub incarnation: Incarnation,
-    /// The last change of the instance, which is its `ETag`.
+    /// The revision of the instance's last change, used as its `ETag`.
     pub revision: Revision,
     /// The leader's wall clock at registration, milliseconds since 1970, for display.
     pub registered_at_ms: u64,
@@ -183,8 +184,8 @@ impl Session {
         }
     }
 
-    /// Clears a private session's reference to its instance. The reference is derived data, which
-    /// [`Self::set_instance`] restores.
+    /// Clears a private session's reference to its instance. Snapshots do not store the reference,
+    /// so the loader sets it again with [`Self::set_instance`].
     pub(crate) fn without_derived(mut self) -> Self {
         if let Owner::Instance(instance) = &mut self.owner {
             *instance = None;
@@ -203,7 +204,8 @@ impl Session {
     }
 }
 
-/// Compares all fields except the instance of a private session, which is derived.
+/// Compares all fields except a private session's reference to its instance, which snapshots do not
+/// store.
 impl PartialEq for Session {
     fn eq(&self, other: &Self) -> bool {
         let Self { ttl_ms, attachments, suspect, touched, owner: _ } = other;
@@ -289,7 +291,7 @@ pub struct Document {
     pub value: Arc<str>,
     /// Author of the last change, free text.
     pub by: SmolStr,
-    /// The last change of the document, which is its `ETag`.
+    /// The revision of the document's last change, used as its `ETag`.
     pub revision: Revision,
     /// The leader's wall clock at that change, milliseconds since 1970, for display.
     pub changed_at_ms: u64,
@@ -307,10 +309,10 @@ pub struct ShardSet {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ShardSetRecord {
     pub config: Arc<ShardSetConfig>,
-    /// The last change of the configuration, which is the set's `ETag`. Changes of shards do not
-    /// count.
+    /// The revision of the last change to the configuration, used as the set's `ETag`. Changes of
+    /// shards do not count.
     pub revision: Revision,
-    /// The last change of any shard.
+    /// The revision of the last change to any shard of the set.
     pub epoch: Revision,
     /// The recommended number of workers, if the configuration asks for one.
     pub scaling: Option<ScalingState>,
@@ -456,7 +458,7 @@ pub enum Record {
 pub struct Clock {
     /// Cluster time: milliseconds during which the cluster had a leader.
     pub cluster_ms: u64,
-    /// The highest wall clock seen in a command, milliseconds since 1970.
+    /// The highest wall-clock time of any applied command, in milliseconds since 1970.
     pub wall_ms: u64,
     /// The last session id assigned.
     pub last_session: u64,
@@ -526,8 +528,8 @@ impl StateHash {
         self.change(kind::MEMBERS, app, before.map(members), now.map(members));
     }
 
-    /// Hashes the configuration of a shard set separately, as it may name a thousand apps and
-    /// rarely changes.
+    /// Updates the hash after a change of a shard set's record. The configuration is hashed
+    /// separately from the rest, as it may name a thousand apps and rarely changes.
     pub(crate) fn change_shard_set(
         &mut self,
         set: &ShardSetName,
@@ -564,8 +566,9 @@ impl StateHash {
     }
 }
 
-/// Record kinds in the state hash. Their numbers must not change. Published hashes
-/// (`Record::HashMark`) are not part of the state hash.
+/// Tags that are hashed with each record to tell the kinds of record apart. The numbers must not
+/// change, or nodes of different versions would compute different state hashes. `Record::HashMark`
+/// has no tag, since earlier hashes are not part of the state hash.
 pub(crate) mod kind {
     pub const CLOCK: u8 = 0;
     pub const SESSION: u8 = 1;
@@ -610,7 +613,8 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
     })
 }
 
-/// Hashes all fields except the instance of a private session, which is derived.
+/// Hashes all fields except a private session's reference to its instance, which snapshots do not
+/// store.
 fn hash_of_session(id: SessionId, value: &Session) -> u64 {
     let Session { ttl_ms, attachments, suspect, touched, owner: _ } = value;
     hash_of_bytes(kind::SESSION, |bytes| {

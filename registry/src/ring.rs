@@ -47,10 +47,11 @@ pub struct Ring {
     /// A linked list of slots per worker, in no particular order: `chain[slot]` is the next slot of
     /// the same worker, or [`END`].
     chain: Vec<u32>,
-    /// The handles of all workers, by ascending id of the worker.
+    /// The workers' handles (indexes into `table.workers`), sorted by worker id.
     by_id: Vec<Handle>,
     holes: VacantSlots,
-    /// The wrapping sum of the fingerprints of the held slots.
+    /// The wrapping sum of the hashes of all slots that a worker holds; a part of
+    /// [`Self::fingerprint`].
     held_fingerprint: u64,
 }
 
@@ -321,7 +322,7 @@ impl Ring {
             self.held_fingerprint.wrapping_add(fingerprint::held(slot, worker.id_hash));
     }
 
-    /// Keeps the `keep` lowest slots of a worker. The others become vacant in ascending order.
+    /// Vacates all slots of a worker except its `keep` lowest ones, in ascending order.
     fn vacate(&mut self, handle: Handle, keep: usize) {
         let mut slots = self.slots_of(handle);
         slots.sort_unstable();
@@ -371,7 +372,8 @@ impl Ring {
         self.table.remove_worker(gone);
     }
 
-    /// Recomputes the data derived from the slots: chains, weights, the fingerprint.
+    /// Recomputes the data derived from the slots: each worker's weight and linked list of slots,
+    /// and `held_fingerprint`.
     fn rebuild_chains(&mut self) {
         for worker in &mut self.table.workers {
             worker.weight = 0;

@@ -37,7 +37,8 @@ pub struct Worker {
     /// string counts as a zone, too.
     pub zone: SmolStr,
     /// False while the worker is draining or in maintenance. Such a worker gets no new shards. A
-    /// rebalance plans its shards on other workers, but it holds each one until it releases it.
+    /// rebalance starts handing its shards over to other workers, but the worker remains the holder
+    /// of each shard until it releases that shard.
     pub available: bool,
 }
 
@@ -86,7 +87,7 @@ pub struct Counts {
     /// Deleted shards that are still held. They are not part of the numbers above.
     pub deleted: usize,
     pub workers: usize,
-    /// Workers that are part of the plan: neither draining nor in maintenance.
+    /// Workers that may get shards: neither draining nor in maintenance.
     pub available_workers: usize,
 }
 
@@ -119,15 +120,15 @@ pub struct ShardTable {
     copies: u8,
     epoch: Revision,
     workers: OrdMap<InstanceId, Worker>,
-    /// The records of the shards, sorted in the order in which a plan assigns them, so that
-    /// planning does not have to sort.
+    /// The records of the shards, sorted by the hash of the shard id. A rebalance assigns shards in
+    /// this order.
     shards: OrdMap<PlanKey, Shard>,
     // Indexes that are derived from the maps above.
     index: Index,
-    /// The number of workers that are part of the plan.
+    /// The number of workers that may get shards: neither draining nor in maintenance.
     available: usize,
-    /// The records that the current log entry changed, as they were before each change. Empty
-    /// between entries.
+    /// The shard records that the current log entry changed, as they were before each change.
+    /// [`Self::finish`] computes the entry's net changes from them. Empty between entries.
     journal: Vec<(PlanKey, Option<Shard>)>,
     /// The reason to propose a rebalance, if there is one. Only known to this node, not replicated.
     rebalance_due: Option<RebalanceReason>,
@@ -144,7 +145,7 @@ impl PartialEq for ShardTable {
     }
 }
 
-/// An empty table with seed 0 and without standbys.
+/// An empty table with seed 0 and one worker per shard.
 impl Default for ShardTable {
     fn default() -> Self {
         Self::new(0, 1)
@@ -259,10 +260,10 @@ impl ShardTable {
         Ok(())
     }
 
-    /// Brings the records in line with the plan: assigns unassigned shards, starts handovers of
-    /// shards that another worker should hold, and cancels handovers that are no longer planned.
-    /// Returns whether a record changed. The cost grows with the moves and the workers, not the
-    /// shards.
+    /// Computes a balanced assignment (the plan) and applies it: assigns unassigned shards, starts
+    /// handovers of shards that another worker should hold, and cancels handovers that are no
+    /// longer planned. Returns whether a record changed. The cost grows with the number of moved
+    /// shards and of workers, not with the total number of shards.
     pub fn rebalance(&mut self, at: Revision) -> bool {
         let touched = self.journal.len();
         if self.available == 0 {
@@ -297,7 +298,7 @@ impl ShardTable {
         self.take_changes()
     }
 
-    /// The net changes since the last call, by id.
+    /// Returns the net changes of shard records since the last call, sorted by shard id.
     fn take_changes(&mut self) -> Vec<Changed> {
         let mut journal = std::mem::take(&mut self.journal);
         // The sort is stable, so `dedup_by` keeps the first journal entry of each shard, which has
@@ -356,8 +357,8 @@ impl ShardTable {
         self.shards.get(&self.place(id))
     }
 
-    /// All records, including deleted shards that are still held, in the order of the plan (by
-    /// hash).
+    /// Returns all shard records, including deleted shards that are still held, sorted by the hash
+    /// of the shard id.
     pub fn shards(&self) -> impl Iterator<Item = (&ShardId, &Shard)> {
         self.shards.iter().map(|(place, shard)| (&place.id, shard))
     }
@@ -505,7 +506,8 @@ impl ShardTable {
         self.workers.iter().filter(|(_, worker)| worker.available)
     }
 
-    /// Computes a new plan and how it differs from the present one.
+    /// Computes a balanced assignment without applying it, and returns the shards that get a new
+    /// worker.
     fn replanned(&self) -> Replanned {
         let seats: Vec<Seat<'_>> = self
             .available_workers()
@@ -521,7 +523,8 @@ impl ShardTable {
         replan(&seats, self.unplaced(), self.copies)
     }
 
-    /// The shards that are not planned on any available worker.
+    /// Returns the shards that need a new worker: unassigned ones, and those that would otherwise
+    /// stay with or go to a worker that is draining or in maintenance.
     fn unplaced(&self) -> Vec<PlanKey> {
         let unavailable = self.workers.iter().filter(|(_, worker)| !worker.available);
         self.index

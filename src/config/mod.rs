@@ -83,7 +83,8 @@ pub struct Config {
     pub settings: Map<String, Value>,
 }
 
-/// Protection of a node's ports. It is a setting of the node, not of the cluster.
+/// TLS and token requirements of a node's ports. Each node has its own setting, so a cluster can be
+/// secured one node at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Security {
     /// No TLS, and every call is allowed.
@@ -167,7 +168,7 @@ fn host_and_port(text: &str) -> Result<String, String> {
 }
 
 impl Settings {
-    /// Starts logging as these settings say.
+    /// Starts logging with the configured filter and format.
     pub fn start_logging(&mut self) -> Result<(), ConfigError> {
         logging::start(&self.log()?, self.log_format()?)
     }
@@ -296,8 +297,8 @@ impl Settings {
             addresses.filter(|a| !a.is_empty()).map(host_and_port).collect();
         let join = join.map_err(|e| wrong("--join", e))?;
         match list {
-            // A node with a new disk also uses the addresses of --join: the nodes on the list may
-            // have been replaced by others.
+            // With --replace-disk, the node also contacts the addresses of --join, because the
+            // other nodes on the --cluster list may have left the cluster since it was created.
             Some(list) if list.0.contains_key(&node_id) => match self.replace_disk {
                 Some(true) => Ok((list, join)),
                 Some(false) | None => Ok((list, Vec::new())),

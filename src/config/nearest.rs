@@ -1,6 +1,7 @@
 //! Spelling suggestions for unknown settings ("did you mean …?").
 
-/// A name may have one typo per this number of characters.
+/// Number of characters per tolerated typo. For example, a given name of nine characters gets a
+/// suggestion that is at most three edits away.
 const CHARS_PER_TYPO: usize = 3;
 
 /// Returns the most similar name, or `None` if no name is similar enough.

@@ -18,7 +18,7 @@ const OTHER_VARIABLES: [&str; 9] = [
     "ROSTER_BINARY",
 ];
 
-/// Prefixes of the variables of tests.
+/// Prefixes of the environment variables that Roster's tests use.
 const TEST_PREFIXES: [&str; 2] = ["ROSTER_TEST_", "ROSTER_SOAK_"];
 
 /// Returns a warning for each `ROSTER_` variable in `names` that Roster does not know.

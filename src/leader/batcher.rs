@@ -14,14 +14,14 @@ use roster_api::registry::Unavailable;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-/// Maximum weight of all requests that wait or are being processed, in bytes; more are refused.
+/// Maximum total size of all requests that wait or are being processed, in bytes; more are refused.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Additional weight of each request for its overhead, in bytes.
+/// Number of bytes added to the size of each request to account for its overhead.
 const REQUEST_BYTES: usize = 256;
 
-/// Number of requests from which a batch counts as large. After a large batch, the next one waits
-/// for [`BatchLimits::pause`] to collect more requests.
+/// Minimum number of requests in a batch that counts as large. After a large batch, the next one
+/// waits for [`BatchLimits::pause`] to collect more requests.
 const LARGE_BATCH: usize = 4;
 
 /// Limits for batches.
@@ -29,7 +29,7 @@ const LARGE_BATCH: usize = 4;
 pub struct BatchLimits {
     /// Maximum number of batches processed at the same time.
     pub max_in_flight: usize,
-    /// Weight at which a batch is full, in bytes.
+    /// Total size of the requests at which a batch is full, in bytes.
     pub bytes: usize,
     /// Time for which the next batch waits for more requests after a large batch: the callers that
     /// just got their answers are about to send more. After a small batch, requests do not wait.
@@ -63,7 +63,7 @@ struct QueuedRequest<Q, A> {
 }
 
 /// Permits that a request holds until it is answered: one towards the limit on the number of
-/// requests, and one for its weight in bytes.
+/// requests, and one towards the limit on their total size.
 type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// Reason that a request got no answer.

@@ -32,13 +32,14 @@ use crate::leases::clock::Ticks;
 use crate::leases::eviction_policy::{EvictionPolicy, Loss, SelfPreservationSettings, Transition};
 use crate::leases::{LateCount, LeaseState, LeaseTable, Leases, MarkOutcome, MarkedSession};
 
-/// Number of expired sessions checked for renewal per turn of the leader's loop.
+/// Number of expired sessions checked for renewal per iteration of the leader's expiry loop.
 const RENEWAL_CHECKS_PER_TURN: usize = 4_096;
 
-/// Number of leases checked for missed heartbeats per turn of the leader's loop.
+/// Number of leases checked for missed heartbeats per iteration of the leader's expiry loop.
 const COUNTED_PER_TURN: usize = 100_000;
 
-/// Interval between counts of missed heartbeats while a member is unreachable.
+/// Interval between counts of the sessions that missed a heartbeat. They are counted only while a
+/// member is unreachable, to see how many sessions its outage affects.
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 
 /// Number of sessions whose suspect marks one call of [`Evictor::reconcile_suspects`] rechecks. The
@@ -48,9 +49,9 @@ const COMPARED_PER_TURN: usize = 1_024;
 /// Interval between updates of the self-preservation status in the state.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// Growth of a loss at which the self-preservation status in the replicated state is rewritten: the
-/// peak number of lost instances must reach this percentage of the stored number. Smaller changes
-/// are not worth a log entry.
+/// Threshold for rewriting the self-preservation status in the replicated state: the peak number of
+/// lost instances must reach this percentage of the stored number. Smaller changes are not worth a
+/// log entry.
 const REPORT_GROWTH_PERCENT: u64 = 110;
 
 pub struct Evictor {
@@ -66,7 +67,7 @@ pub struct Evictor {
     /// Unfinished count of the sessions that missed a heartbeat.
     counting: LateCount,
     counted_at: Instant,
-    /// Members that were unreachable in the last turn.
+    /// Members that were unreachable in the last iteration of the expiry loop.
     down: BTreeSet<NodeId>,
     /// Cursor of `check_renewals`: the last expired session that it checked.
     renewals_checked_to: Option<SessionId>,
@@ -381,8 +382,8 @@ impl Evictor {
     async fn evict(&mut self, version: &Version, clock: &mut Ticks<'_>) {
         let now = clock.tick();
         // Choose no sessions while expired ones are still being collected, since a mass loss could
-        // look small. Choose none while full disks block writes either, since each choice would
-        // have to be undone.
+        // look too small to trigger self-preservation. Choose none while full disks block writes
+        // either, since each choice would have to be undone.
         if !self.intake.is_complete(now) || !self.leader.may_propose() {
             self.self_preservation.skip_refill(now);
             return;
@@ -396,7 +397,8 @@ impl Evictor {
         let mut not_proposed = Vec::new();
         while let Some(marked) = entries.next() {
             if let Some(marked) = self.propose(marked, version).await {
-                // The other entries would fail for the same reason; the next turn tries again.
+                // This log entry was not appended, and the remaining ones would fail for the same
+                // reason. Unmark all their sessions, so that a later iteration tries again.
                 for marked in std::iter::once(marked).chain(entries) {
                     not_proposed.extend(marked.iter().map(|marked| marked.session));
                     self.table.unmark(marked, clock.tick());
@@ -527,7 +529,7 @@ fn scope_exists(catalog: &Catalog, scope: &Scope) -> bool {
 /// Outcome of marking the chosen sessions for eviction.
 #[derive(Debug, Default)]
 struct MarkResults {
-    /// Marked sessions, in groups to propose together.
+    /// Sessions marked for eviction, in one group per log entry.
     entries: Vec<Vec<MarkedSession>>,
     /// Sessions that had ended already.
     gone: Vec<SessionId>,

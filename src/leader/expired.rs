@@ -10,8 +10,8 @@ use crate::leases::eviction_policy::{
 };
 use crate::leases::{ExpiredLease, LeaseTable};
 
-/// Number of leases in a batch: the amount of work that is done with one reading of the clock. The
-/// limit keeps that reading from going stale.
+/// Number of leases that are processed with one reading of the clock. The limit keeps that reading
+/// from going stale.
 pub const LEASES_PER_BATCH: usize = 1_024;
 
 /// Maximum number of batches of [`LEASES_PER_BATCH`] leases examined per turn of the leader's
@@ -34,10 +34,10 @@ pub struct ExpiryIntake {
 }
 
 impl ExpiryIntake {
-    /// Passes one turn's share of expired sessions to the eviction policy. `tick` returns the
-    /// current time, and is called before each batch. `describe` collects the details of a session,
-    /// or returns `None` if the session has ended in the published state and the table does not
-    /// know that yet.
+    /// Passes up to [`BATCHES_PER_TURN`] batches of expired sessions to the eviction policy. `tick`
+    /// returns the current time, and is called before each batch. `describe` collects the details
+    /// of a session, or returns `None` if the session has ended in the published state and the
+    /// table does not know that yet.
     pub fn take_expired(
         &mut self,
         table: &LeaseTable,
@@ -64,8 +64,8 @@ impl ExpiryIntake {
     }
 
     /// Returns whether evictions may begin. They wait until the policy knows all sessions that
-    /// expired together, because the first part of a mass loss looks like a small loss. They wait
-    /// for at most [`BEHIND_MS_MAX`].
+    /// expired together, because the first part of a mass loss would look too small to trigger
+    /// self-preservation. They wait for at most [`BEHIND_MS_MAX`].
     pub fn is_complete(&self, now: u64) -> bool {
         self.behind_since.is_none_or(|since| now >= since + BEHIND_MS_MAX)
     }

@@ -15,15 +15,15 @@ use crate::leases::{LeaseTable, SLOT_MS};
 /// Maximum number of milliseconds that the loop sleeps while nothing is due.
 const PAUSE_MAX_MS: u64 = 200;
 
-/// Number of milliseconds before a session's deadline at which the loop stops sleeping and ticks
-/// the lease clock in every slot again. A stall of this node during a long sleep can go undetected,
-/// and just before a deadline it could delay the heartbeat that saves the session.
+/// Number of milliseconds before a session's deadline at which the expiry loop stops taking long
+/// sleeps and runs every [`SLOT_MS`] again. The loop can miss a stall of this node during a long
+/// sleep. Just before a deadline, such a stall could delay a heartbeat and expire a live session.
 const AWAKE_BEFORE_MS: u64 = 100;
 
 /// Delay between attempts to confirm a new leadership.
 const OPENING_RETRY: Duration = Duration::from_millis(10);
 
-/// Runs until the node stops.
+/// Runs the expiry loop whenever this node leads, until the node stops.
 pub async fn run(leader: Arc<Leader>, settings: SelfPreservationSettings) {
     leader.in_each_term(|term| lead(&leader, term, settings)).await;
 }
@@ -35,7 +35,8 @@ async fn lead(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSetting
     }
 }
 
-/// Runs one leadership, from its first read index to its end.
+/// Opens the lease table, and evicts expired sessions until this leadership ends. The leadership's
+/// first read index must be applied already.
 async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSettings) {
     let leases = &leader.leases;
     let mut clock = leases.clock.ticks();
@@ -68,8 +69,9 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         }
         let confirmed_in = asked.elapsed();
         // Nodes without disk space report that they are not ready, so clients may find no node for
-        // their heartbeats. So the lease clock is not ticked either while full disks block writes:
-        // sessions get the rest of their TTL once the cluster accepts writes again.
+        // their heartbeats. While full disks block writes, the lease clock is therefore not ticked,
+        // which pauses it: sessions get the rest of their TTL once the cluster accepts writes
+        // again.
         if !leader.may_propose() {
             continue;
         }

@@ -65,18 +65,20 @@ const READS: BatchLimits = BatchLimits {
     waiting_max: usize::MAX,
 };
 
-/// Approximate size of an encoded heartbeat without the names in it, in bytes.
+/// Approximate size of an encoded heartbeat without its strings, such as app name and instance id,
+/// in bytes.
 const HEARTBEAT_BYTES: usize = 96;
 
-/// Additional size of an acknowledged epoch without the name of its app, in bytes.
+/// Size that each acknowledged ring epoch adds to an encoded heartbeat, without the name of its
+/// app, in bytes.
 const ACKED_EPOCHS_BYTES: usize = 16;
 
 /// Delay between attempts to find a leader that accepts a request.
 const RETRY: Duration = Duration::from_millis(10);
 
-/// A new attempt begins only if at least this much time is left, or a tenth of the request timeout
-/// if that is shorter. With less time, the answer would come too late, and the outcome of a write
-/// would be unknown.
+/// Minimum time that must remain before a request's deadline for another attempt to reach the
+/// leader. A tenth of the request timeout applies if that is shorter. With less time, the answer
+/// would come too late, and the outcome of a write would be unknown.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 
 /// Time for which a node still waits for a leader's answer to a write after another node became
@@ -100,7 +102,8 @@ pub fn into_result(
     }
 }
 
-/// Returns the answer to a batch that was forwarded without parsing.
+/// Returns the leader's answer to a client's heartbeat batch, which this node forwarded as raw
+/// bytes.
 pub fn into_batch_answer(
     (revision, results): (Revision, ForwardedResults),
 ) -> Result<(Revision, BodyAnswer), Unavailable> {
@@ -378,8 +381,8 @@ impl LeaderRouter {
             }
         };
         let no_longer_leads = async {
-            // An error means that Raft stopped. Keep waiting for the call, whose own result says
-            // more.
+            // An error means that Raft stopped. Keep waiting for the call then, because its result
+            // is more informative.
             if leader_becomes(&self.raft, |known| known != Some(leader)).await.is_err() {
                 std::future::pending::<()>().await;
             }

@@ -108,7 +108,7 @@ pub struct Leader {
     /// Raft's latest metrics of the log, and of the acknowledgements by other nodes.
     data: alias::WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>,
     reported_commit: ReportedCommit,
-    /// Proposals without an outcome yet.
+    /// Tracker of the proposals that have no outcome yet, so that shutdown can wait for them.
     proposing: TaskTracker,
     /// Number of leadership transfers that this node began.
     transfers: AtomicU64,
@@ -160,9 +160,9 @@ impl Leader {
     }
 
     /// Returns the current term if this node leads. The stored vote alone does not show that: after
-    /// a restart the vote may still name this node, although it starts as a follower. Of Raft's
-    /// metrics, this function reads the server metrics, because tasks wait on those for a change of
-    /// leadership, and the other metrics may still be outdated when such a task wakes up.
+    /// a restart the vote may still name this node, although it starts as a follower. Reads
+    /// openraft's server metrics, because tasks wait on that channel for a change of leadership,
+    /// and its other metrics channels may still be outdated when such a task wakes up.
     pub fn term(&self) -> Option<u64> {
         let metrics = self.server.borrow_watched();
         metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
@@ -425,9 +425,10 @@ impl Leader {
     /// already confirm the leadership.
     ///
     /// The returned revision is at least as high as that in any earlier answer of any node
-    /// (invariant S2). Other nodes only answer with revisions that this node reported to them as
-    /// committed, and this node with revisions that it has applied or has returned for other
-    /// heartbeats. `reported_commit` and the published version together cover all of these.
+    /// (invariant S2). Followers only answer with revisions that this node reported to them as
+    /// committed, and `reported_commit` has the highest of those. This node answers with revisions
+    /// that it has applied, or that it recorded in `reported_commit` for earlier heartbeats. So the
+    /// maximum of the two values covers every answer.
     fn try_renewer_now(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
         let term = self.lease_status().confirmed_within(self.confirm_within)?;
         let table = self.leases.table().filter(|table| table.term() == term)?;
@@ -847,7 +848,8 @@ mod tests {
     fn cluster_time_leaves_out_the_time_since_an_earlier_leadership() {
         let clock = ClusterClock::default();
         assert!(clock.now(2, 900_000) >= 900_000);
-        // Term 4 begins at the applied time, not at the later time that this clock had in term 2.
+        // In term 4 the clock starts from the time of the last applied entry (100), not from the
+        // later time that this clock had in term 2.
         assert!((100..900_000).contains(&clock.now(4, 100)));
     }
 }

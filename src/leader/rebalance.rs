@@ -17,16 +17,17 @@ use tokio::time::{Instant, sleep};
 use super::Leader;
 use crate::config::RebalanceDelays;
 
-/// Delay between a change of the state and the next check for shard sets that need a plan. While a
-/// set waits for its plan, this is also the interval between checks.
+/// Delay between a change of the state and the next check for shard sets that need a rebalance.
+/// While a set waits for its rebalance, this is also the interval between checks.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Runs until the node stops.
+/// Proposes rebalances of shard sets whenever this node leads, until the node stops.
 pub async fn run(leader: Arc<Leader>, delays: RebalanceDelays) {
     leader.in_each_term(|term| lead(&leader, term, delays)).await;
 }
 
-/// Runs one leadership. Waits for the outcome of each plan before it proposes another one.
+/// Proposes rebalances during one leadership. Waits for the outcome of each before it proposes the
+/// next.
 async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
     let mut waiting = Waiting::default();
     let mut changes = leader.changes();
@@ -51,7 +52,7 @@ async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
     }
 }
 
-/// Shard sets that wait for a plan, with the times of their first changes.
+/// Shard sets that wait for a rebalance, each with the time at which it began to need one.
 #[derive(Debug, Default)]
 struct Waiting(BTreeMap<ShardSetName, Since>);
 
@@ -63,7 +64,7 @@ struct Since {
 
 impl Waiting {
     /// Returns the shard sets whose delay has passed, and forgets them. If such a set still needs a
-    /// plan at the next check, its delay starts again.
+    /// rebalance at the next check, its delay starts again.
     fn due<'a>(
         &mut self,
         now: Instant,

@@ -84,8 +84,8 @@ impl Renewer<'_> {
         heartbeat_version: Option<i64>,
     ) -> Result<RenewedByName, HeartbeatError> {
         let Self { table, version, via, now, .. } = self;
-        // The lease table may be ahead of `version`. A session that `version` does not contain yet
-        // must not be reported, so such a heartbeat is decided by the catalogue below.
+        // The lease table may be ahead of `version`. The answer must not name a session that is
+        // newer than `version`, so in that case fall back to the catalogue lookup below.
         let is_there =
             |found: &RenewedByName| found.session.0 <= version.catalog.clock().last_session;
         if self.is_table_current()
@@ -207,7 +207,7 @@ impl Renewer<'_> {
     }
 
     /// Returns the position of a session's lease for the batch cache, but only if the session is
-    /// private. An instance can leave any other session without a trace in the lease, so a cached
+    /// private. An instance can leave a shared session without changing its lease, so a cached
     /// position could go stale unnoticed.
     fn private_position(&self, session: SessionId) -> Option<LeasePosition> {
         let known = self.version.catalog.session(session)?;
@@ -533,8 +533,8 @@ mod tests {
         (0..others).for_each(|number| assert!(leader.heard(&format!("other{number}")) < 400));
     }
 
-    /// While the table is being filled, a session that is added may take the position of one that
-    /// ended, so positions cannot be cached yet.
+    /// While a new leader fills its lease table, an added session may take the table position of
+    /// one that ended. A cached batch would then renew the wrong session.
     #[test]
     fn no_batch_is_cached_while_the_table_is_being_filled() {
         let mut leader = Leader::new();
@@ -651,7 +651,8 @@ mod tests {
         },
         /// Starts the next leadership, whose table has no sessions yet.
         Lead,
-        /// Adds this many sessions to the table, which opens once it has all of them.
+        /// Adds this many of the existing sessions to the new lease table, and marks the table as
+        /// complete once it has all of them.
         Fill(usize),
     }
 

@@ -34,7 +34,7 @@ use super::Leader;
 use super::heartbeat_calls::HeartbeatCalls;
 use crate::config::Config;
 
-/// Interval between two measurements.
+/// Interval between two measurements of the heartbeat load.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// Number of seconds until every client has learned of a new scale from the answer to a heartbeat:
@@ -47,7 +47,8 @@ const SCALES: [u32; 7] = [UNSCALED, 150, 200, 300, 400, 600, 800];
 /// Scale that leaves TTLs as they are.
 const UNSCALED: u32 = 100;
 
-/// Number of consecutive seconds with late heartbeats after which the scale may rise by a step.
+/// Number of consecutive seconds with late answers to heartbeats after which the TTL scale may rise
+/// to the next value in [`SCALES`].
 const LATE_SECONDS: u32 = 2;
 
 /// A second counts as having late heartbeats if more than `1 / LATE_PARTS` of its calls were late.
@@ -61,26 +62,28 @@ const IDLE_PARTS: u64 = 100;
 /// change needs this time to show its effect.
 const REACTION_SECONDS: u64 = 10;
 
-/// Number of seconds over which calls are averaged before the scale rises.
+/// Number of seconds over which heartbeat calls are averaged to decide on raising the TTL scale.
 const RISING_SECONDS: usize = 3;
 
-/// Number of seconds over which calls are averaged before the scale falls.
+/// Number of seconds over which heartbeat calls are averaged to decide on lowering the TTL scale.
 const FALLING_SECONDS: usize = 10;
 
-/// The scale falls only if calls would stay below this percentage of the configured rate.
+/// Percentage of the configured maximum rate that heartbeat calls must stay below at a lower TTL
+/// scale. Otherwise the scale is not lowered.
 const HEADROOM_PERCENT: u64 = 80;
 
-/// Percentage of the configured rate that calls must exceed to raise the scale while clients are
-/// still learning that it fell. During that time, the clients with the old interval and those with
-/// the new one may together exceed the rate temporarily.
+/// Percentage of the configured maximum rate that heartbeat calls must exceed to raise the TTL
+/// scale again just after it was lowered. The threshold is above 100 because the call rate may
+/// overshoot briefly while clients switch from the old interval to the new one.
 const OVERLAP_PERCENT: u64 = 150;
 
 /// An increase of the scale counts as having no effect if it saves less than `1 / NO_EFFECT_PARTS`
 /// of the calls that it would save if all clients followed it.
 const NO_EFFECT_PARTS: u64 = 4;
 
-/// Clients that follow the scale may always use `1 / ROOM_PARTS` of the configured rate, even if
-/// the clients that ignore the scale exceed the rate by themselves.
+/// Divisor for the share of the configured heartbeat rate that is reserved for clients that obey
+/// TTL scaling. They may always use `1 / ROOM_PARTS` of the rate, even if clients with a fixed
+/// interval exceed it by themselves.
 const ROOM_PARTS: u64 = 5;
 
 /// Limit of the exponential backoff for lowering the scale. Each time that heartbeats become late
@@ -165,8 +168,8 @@ async fn lead<C: Future<Output = CallsByNode>>(
     }
 }
 
-/// Returns the load per second between two measurements. Nodes that missed one of them, or
-/// restarted in between, are left out.
+/// Returns the heartbeat calls per second between two measurements. Nodes that missed one of them,
+/// or restarted in between, are left out.
 fn load(before: &CallsByNode, now: &CallsByNode, between: Duration) -> Load {
     let mut load = Load::default();
     for (node, now) in now {
@@ -182,7 +185,7 @@ fn load(before: &CallsByNode, now: &CallsByNode, between: Duration) -> Load {
 #[derive(Debug)]
 struct TtlScaling {
     limits: TtlScalingLimits,
-    /// Calls in each of the last seconds, newest last.
+    /// Number of heartbeat calls in each of the last seconds, newest last.
     calls: VecDeque<u64>,
     /// Advertised scale in each of the last seconds, newest last.
     advertised: VecDeque<u32>,
@@ -199,8 +202,8 @@ struct TtlScaling {
     fell: bool,
     /// Recent increases of the scale whose effect on the call rate has yet to be measured.
     trial: Option<Trial>,
-    /// Estimated calls per second from clients that ignore the scale. The estimate comes from the
-    /// last increase that had no effect.
+    /// Estimated heartbeat calls per second from clients that ignore the TTL scale. The estimate
+    /// comes from the last increase of the scale that failed to reduce the call rate.
     fixed_calls: u64,
 }
 
@@ -208,15 +211,17 @@ struct TtlScaling {
 /// rates before and after them shows whether the clients follow the scale.
 #[derive(Clone, Copy, Debug)]
 struct Trial {
-    /// Calls per second before the first step, when all clients knew the scale `before`.
+    /// Heartbeat calls per second before the first increase, when all clients used the scale
+    /// `before`.
     calls: u64,
     before: u32,
-    /// Scale after the last step.
+    /// TTL scale after the last increase, in percent.
     advertised: u32,
 }
 
 impl Trial {
-    /// Returns whether the increase is so large that its effect can be told from normal variation.
+    /// Returns whether the scale rose by at least half, enough to tell its effect on the call rate
+    /// from normal variation.
     fn is_large(&self) -> bool {
         self.advertised * 2 >= self.before * 3
     }
@@ -283,9 +288,9 @@ impl TtlScaling {
             if is_calm || advertised == UNSCALED && !is_late { self.calm_for + 1 } else { 0 };
     }
 
-    /// Checks the effect of the last increases, once all clients have learned of them and called
-    /// once more. Clients that learn of a new scale together keep calling in bursts, so the call
-    /// rate is averaged over a whole heartbeat interval.
+    /// Checks whether the last increases of the TTL scale reduced the call rate, once all clients
+    /// have learned of them and called once more. Clients that learn of a new scale together keep
+    /// calling in bursts, so the call rate is averaged over a whole heartbeat interval.
     fn evaluate_trial(&mut self, advertised: u32) {
         let round = self.limits.propagation_seconds;
         let calls = self.calls_of_a_round();
@@ -300,8 +305,8 @@ impl TtlScaling {
     }
 
     /// Records an increase of the scale because of too many calls, to check its effect later. No
-    /// new trial begins while clients are still learning of the last change: they use a mix of
-    /// intervals then, so the call rate is no baseline to compare with.
+    /// new measurement begins while clients are still learning of the last change: they use a mix
+    /// of intervals then, so the call rate is no baseline to compare with.
     fn begin_trial(&mut self, advertised: u32, needed: u32) {
         let round = self.limits.propagation_seconds;
         let all_heard = self.unchanged_for >= round as u64;
@@ -311,9 +316,9 @@ impl TtlScaling {
         self.trial = begun.map(|trial| Trial { advertised: needed, ..trial });
     }
 
-    /// Returns whether to postpone a further increase until the effect of the last ones is
-    /// measured. That is the case if all clients know of them, and the call rate is no higher than
-    /// before them.
+    /// Returns whether to postpone raising the TTL scale until the effect of the previous increases
+    /// is measured. The scale waits if all clients have learned of those increases, and the call
+    /// rate has not grown since before them.
     fn awaits_trial(&self) -> bool {
         let all_heard = self.unchanged_for + 1 >= self.limits.propagation_seconds as u64;
         let no_more_came = |trial: &Trial| self.mean_calls(RISING_SECONDS) <= trial.calls;
@@ -337,8 +342,8 @@ impl TtlScaling {
         advertised
     }
 
-    /// Returns the scale that the lowest estimate of the demand needs. This estimate assumes that
-    /// all clients follow the smallest recent scale.
+    /// Returns the TTL scale that the heartbeat load needs at least. Assumes that all clients still
+    /// use the smallest recent scale, which gives the lowest estimate of the unscaled call rate.
     fn needed_to_rise(&self) -> u32 {
         let advertised = self.advertised.iter().min().copied().unwrap_or(UNSCALED);
         let overlaps = self.fell && self.unchanged_for < self.limits.propagation_seconds as u64;
@@ -347,16 +352,17 @@ impl TtlScaling {
         self.needed(self.mean_calls(RISING_SECONDS), advertised, rate)
     }
 
-    /// Returns the scale that the highest estimate of the demand needs. This estimate assumes that
-    /// all clients follow the largest recent scale.
+    /// Returns the TTL scale that the heartbeat load needs at most. Assumes that all clients still
+    /// use the largest recent scale, which gives the highest estimate of the unscaled call rate.
     fn needed_to_fall(&self) -> u32 {
         let advertised = self.advertised.iter().max().copied().unwrap_or(UNSCALED);
         let rate = self.limits.calls_per_second * HEADROOM_PERCENT / 100;
         self.needed(self.mean_calls(FALLING_SECONDS), advertised, rate)
     }
 
-    /// Returns the smallest scale at which the clients that follow the scale fit into what remains
-    /// of `rate` after the calls of clients that ignore it.
+    /// Returns the smallest TTL scale that keeps heartbeat calls within `rate`. Calls from clients
+    /// that ignore the scale cannot be reduced, so they are first subtracted from `calls` and
+    /// `rate`.
     fn needed(&self, calls: u64, advertised: u32, rate: u64) -> u32 {
         let room = rate.saturating_sub(self.fixed_calls).max(rate / ROOM_PARTS);
         needed(calls.saturating_sub(self.fixed_calls), advertised, room)
@@ -416,7 +422,7 @@ mod tests {
     /// Model of a large number of clients with the same unscaled heartbeat interval. Each follows
     /// the scale in the last answer that it got. Times are in steps of `1 / PARTS` seconds.
     struct Fleet {
-        /// Interval that each client wants.
+        /// Unscaled heartbeat interval of each client, in time steps.
         every: u64,
         /// Numbers of pending heartbeats: `due[steps][scale]` heartbeats are due in `steps` time
         /// steps, from clients that know the scale `SCALES[scale]`. The numbers are fractional

@@ -30,7 +30,7 @@ const BYTES_MIN: usize = 512;
 /// Cache entry: the positions of the leases that a heartbeat batch renews.
 #[derive(Debug)]
 pub struct CachedBatch {
-    /// Revision of the catalogue that the targets were looked up in.
+    /// Revision of the catalogue in which the batch's sessions and instances were looked up.
     pub revision: Revision,
     pub positions: Box<[LeasePosition]>,
 }

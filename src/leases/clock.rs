@@ -27,7 +27,8 @@ use super::table::SLOT_MS;
 /// session TTLs.
 pub const LATE_MS: u64 = 50;
 
-/// Value of the ceiling while this node does not lead: the clock runs without an upper limit.
+/// Value of `LeaseClock::ceiling`, the time that the clock cannot pass before its next tick, while
+/// this node does not lead: the clock then runs without a limit.
 const NO_CEILING: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -38,7 +39,8 @@ pub struct LeaseClock {
 }
 
 /// Handle with which the leader's expiry loop ticks the clock during one leadership. If the loop
-/// stops ticking, the clock stops at its ceiling. Dropping the handle removes the ceiling.
+/// stops ticking, the clock stops shortly after the next tick was due. Dropping the handle lets the
+/// clock run freely again.
 #[derive(Debug)]
 pub struct Ticks<'a> {
     clock: &'a LeaseClock,

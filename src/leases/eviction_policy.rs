@@ -64,8 +64,8 @@ use rate_limit::Bucket;
 use unreachable_nodes::Fault;
 use window::Window;
 
-/// Maximum number of [`Group`]s of expired sessions that are examined per iteration of the leader's
-/// expiry loop. The other groups follow in later iterations.
+/// Maximum number of [`Group`]s (expired sessions with the same app and rate limits) examined per
+/// iteration of the leader's expiry loop. The other groups follow in later iterations.
 const GROUPS_PER_TURN: usize = 2_000;
 
 /// Maximum number of sessions evicted per iteration of the leader's expiry loop, so that no
@@ -80,8 +80,8 @@ const EXAMINED_PER_TURN: usize = 1_000;
 /// Interval in milliseconds between checks whether a scope may leave self-preservation.
 const EXIT_CHECK_EVERY_MS: u64 = 500;
 
-/// Burst size of the ordinary eviction rate limit: its token bucket holds the tokens for this many
-/// milliseconds.
+/// Burst size of the general limit on evictions per second, as the number of milliseconds that its
+/// token bucket takes to fill.
 const ORDINARY_BURST_MS: u64 = 100;
 
 /// Counts registered instances, including those whose eviction is not applied yet.
@@ -164,12 +164,13 @@ struct ScopeInSelfPreservation {
     total: u64,
     removed: u64,
     recovered: u64,
-    /// Time since which the scope's loss has been at most half of the threshold. The scope leaves
-    /// self-preservation one window later.
+    /// Time since which the scope's number of lost instances has been at most half of the threshold
+    /// for self-preservation. If that lasts for the configured time window, self-preservation ends.
     quiet_since: Option<u64>,
     bucket: Bucket,
-    /// True for an app that entered self-preservation while the whole registry is in it. Its rate
-    /// applies, but it is not reported, so that one outage raises one alarm.
+    /// True for an app that entered self-preservation while the whole registry is in it. The app's
+    /// own eviction rate limit applies, but the app is not reported separately, so that one outage
+    /// raises one alarm.
     is_hidden: bool,
 }
 
@@ -179,9 +180,9 @@ struct Losses {
     /// Number of instances of expired sessions, excluding sessions attributed to an unreachable
     /// node.
     overdue: u64,
-    /// Instances whose eviction is proposed and not applied yet.
+    /// Number of instances whose eviction is proposed and not applied yet.
     under_way: u64,
-    /// Instances evicted within the window.
+    /// Number of instances evicted within the sliding time window of self-preservation.
     removed: Window,
 }
 
@@ -221,12 +222,13 @@ pub struct EvictionPolicy {
     settings: SelfPreservationSettings,
     pending: BTreeMap<SessionId, PendingEviction>,
     waiting: EvictionQueue,
-    /// Sessions chosen for eviction that still exist as far as is known.
+    /// Sessions chosen for eviction whose outcome is not known yet.
     under_way: BTreeMap<SessionId, ProposedEviction>,
     of_all: Losses,
     /// Losses by app. Sessions without instances are under `None` and count as 1 each.
     of_apps: BTreeMap<Option<AppName>, Losses>,
-    /// Apps whose loss increased since the last check.
+    /// Apps that may have to enter self-preservation, usually because more of their instances
+    /// expired since the last check.
     apps_to_check: BTreeSet<AppName>,
     preserved_scopes: BTreeMap<Scope, ScopeInSelfPreservation>,
     /// Evictions that bypassed the self-preservation of the whole registry because their apps had
@@ -234,8 +236,9 @@ pub struct EvictionPolicy {
     small_losses: Window,
     overrides: BTreeMap<Scope, EvictionMode>,
     faults: BTreeMap<NodeId, Fault>,
-    /// Expired sessions attributed to a node that is reachable again, by the time at which their
-    /// grace period ends. From then on they are treated like any other expired session.
+    /// Expired sessions whose silence is blamed on the outage of a node that is now reachable
+    /// again, by the end of their grace period: one TTL after the node's return. From then on they
+    /// are treated like any other expired session.
     fault_ends: BTreeSet<(u64, SessionId)>,
     /// Nodes that are reachable again, and whose sessions are still being added to `fault_ends`,
     /// some in each iteration. The value is the last session examined.
@@ -276,7 +279,7 @@ impl EvictionPolicy {
         }
     }
 
-    /// Puts a scope back into the self-preservation that an earlier leader began, with the same
+    /// Resumes the self-preservation that an earlier leader began for `scope`, with the same
     /// eviction rate. Call before [`Self::add_inherited_suspect`].
     pub fn resume(&mut self, scope: Scope, loss: Loss, now: u64) {
         if let Scope::Node(node) = scope {
@@ -309,8 +312,8 @@ impl EvictionPolicy {
             self.suspects_to_check.push_back(expired.session);
         }
         let fault_of = match before {
-            // An earlier leader marked the session as suspect, so it expired before any node that
-            // became unreachable since then could be the cause. Keep its attribution.
+            // An earlier leader already marked the session as suspect, so a node that became
+            // unreachable later cannot have caused its expiry. Keep `fault_of` as it is.
             Some(before) if before.inherited => before.fault_of,
             Some(_) | None => self.fault_in(&expired, now),
         };
@@ -323,7 +326,7 @@ impl EvictionPolicy {
         true
     }
 
-    /// Removes a session that was renewed.
+    /// Removes a session that was renewed from those that wait for eviction.
     pub fn on_renewed(&mut self, session: SessionId) {
         let Some(pending) = self.remove_pending(session) else { return };
         for scope in scopes_of(&pending) {
@@ -389,7 +392,8 @@ impl EvictionPolicy {
         self.pending.range((from, Unbounded)).map(|(session, _)| *session)
     }
 
-    /// Returns whether this leader itself found the session expired.
+    /// Returns whether this leader itself found the session expired, as opposed to inheriting it as
+    /// a suspect from an earlier leader.
     pub fn is_overdue(&self, session: SessionId) -> bool {
         self.pending.get(&session).is_some_and(|pending| !pending.inherited)
     }
@@ -454,7 +458,8 @@ impl EvictionPolicy {
         transitions
     }
 
-    /// Drops losses that are older than the window.
+    /// Forgets the evictions that have left the sliding time window, so that they no longer count
+    /// towards self-preservation.
     fn pass(&mut self, now: u64) {
         self.small_losses.pass(now);
         self.of_apps.retain(|_, losses| {
@@ -512,7 +517,8 @@ impl EvictionPolicy {
         if !self.preserved_scopes.contains_key(&Scope::All) {
             let mut revealed = Vec::new();
             for (scope, preserved) in &mut self.preserved_scopes {
-                // An app that has recovered stays hidden until it leaves.
+                // Report the apps that the registry-wide alarm has covered so far, except those
+                // that have recovered and are about to leave self-preservation.
                 if preserved.quiet_since.is_none() && std::mem::take(&mut preserved.is_hidden) {
                     revealed.push(scope.clone());
                 }
@@ -569,8 +575,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the loss that is compared with the threshold: a number of instances, or for a node a
-    /// number of sessions.
+    /// Returns the loss that is compared with the threshold for self-preservation: a number of
+    /// instances, or for a node a number of sessions.
     fn lost(&self, scope: &Scope) -> u64 {
         match scope {
             Scope::All => self.of_all.lost().saturating_sub(self.expired_and_allowed()),
@@ -622,7 +628,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Iterates over the scopes in self-preservation that are reported.
+    /// Iterates over the scopes in self-preservation, except for apps that are not reported
+    /// separately because they entered it during a registry-wide outage.
     pub fn scopes(&self) -> impl Iterator<Item = &Scope> {
         let reported = self.preserved_scopes.iter().filter(|(_, preserved)| !preserved.is_hidden);
         reported.map(|(scope, _)| scope)
@@ -654,7 +661,7 @@ impl EvictionPolicy {
         chosen
     }
 
-    /// Returns false if the rates certainly allow no eviction from this group now. This saves
+    /// Returns false if the rate limits certainly allow no eviction from this group now. This saves
     /// examining its sessions, which may be many.
     fn may_evict(&self, group: &Group) -> bool {
         let holds_one = |scope: &Scope| {
@@ -693,7 +700,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Chooses a session for eviction if the rates of all its scopes allow that.
+    /// Chooses a session for eviction if the rate limits of self-preservation allow that: those of
+    /// its apps, and of its unreachable node or the whole registry.
     fn try_evict(&mut self, session: SessionId, now: u64) -> bool {
         let Some(pending) = self.pending.get(&session) else { return false };
         let Some(gate) = self.gate(pending) else { return false };
@@ -836,7 +844,8 @@ struct Gate {
     /// True if the session bypasses the self-preservation of the whole registry because its apps
     /// have lost only a few instances.
     single: bool,
-    /// True if the eviction counts as a loss. False if an operator allowed it.
+    /// True if the eviction counts towards the thresholds for self-preservation. False if an
+    /// operator allowed it.
     counted: bool,
 }
 
@@ -844,7 +853,8 @@ fn group_of(pending: &PendingEviction) -> Group {
     Group { app: pending.expired.first_app(), fault_of: pending.fault_of }
 }
 
-/// Iterates over all scopes that a session belongs to.
+/// Iterates over the self-preservation scopes of a session: its apps, and either the unreachable
+/// node blamed for its expiry or the whole registry.
 fn scopes_of(pending: &PendingEviction) -> impl Iterator<Item = Scope> {
     let apps = pending.expired.instances_by_app.iter().map(|(app, _)| Scope::App(app.clone()));
     let node = pending.fault_of.map(Scope::Node);

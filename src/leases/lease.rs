@@ -133,7 +133,8 @@ pub struct Lease {
 /// Last registration or update of a session.
 #[derive(Clone, Copy, Debug)]
 struct Touched {
-    /// Revision, stored as bytes. The alignment of a `u64` would add padding next to the mutex.
+    /// Revision, stored as bytes to keep leases small: the alignment of a `u64` would add padding
+    /// to the mutex that holds this struct.
     revision: [u8; 8],
     /// True if the session's only instance is known to have registered at this revision, rather
     /// than been updated. The revision is then the instance's incarnation, so a heartbeat's
@@ -188,8 +189,8 @@ pub struct MarkedSession {
     pub session: SessionId,
     pub touched: Revision,
     pub silent_ms: u64,
-    /// Value of the lease's word before it was marked. [`Lease::unmark`] restores this value if the
-    /// eviction was certainly not appended to the log.
+    /// Value of the lease's atomic word (its last heartbeat) before the eviction mark was set.
+    /// [`Lease::unmark`] restores this value if the eviction was certainly not appended to the log.
     unmarked: Word,
 }
 
@@ -343,7 +344,7 @@ impl Lease {
                     unmarked,
                 })
             }
-            // Only a heartbeat can have changed the word, because all other changes wait for the
+            // Only a heartbeat can have changed `self.word`, because all other changes wait for the
             // lock that this function holds.
             Err(renewed) => {
                 LeaseMarkOutcome::Alive { deadline: self.deadline_of(Word(renewed), scale) }
@@ -395,7 +396,8 @@ impl Lease {
         slot < self.scheduled.fetch_min(slot, Ordering::AcqRel)
     }
 
-    /// Takes the lease out of `slot`. Returns false if it is scheduled for another one.
+    /// Takes the lease out of this slot of the timer wheel. Returns false if the lease is not
+    /// scheduled for `slot`, which means that the wheel's entry is outdated.
     pub fn take_out(&self, slot: u64) -> bool {
         self.scheduled
             .compare_exchange(slot, UNSCHEDULED, Ordering::AcqRel, Ordering::Acquire)
@@ -407,8 +409,8 @@ impl Lease {
         self.scheduled.load(Ordering::Acquire)
     }
 
-    /// Retires the lease of a session that ended: its entry in the wheel no longer counts, and no
-    /// heartbeat can renew it by its cached position.
+    /// Retires the lease of a session that ended: its entry in the timer wheel is ignored from now
+    /// on, and a cached heartbeat batch that still points to the lease cannot renew it.
     pub fn withdraw(&self) {
         self.scheduled.store(UNSCHEDULED, Ordering::Release);
         self.word.fetch_or(ENDING, Ordering::AcqRel);

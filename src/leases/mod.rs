@@ -79,7 +79,8 @@ pub struct Leases {
     advertised_percent: AtomicU32,
     /// Time from a session's deadline to its eviction by this node, in milliseconds.
     pub eviction_delays: Histogram,
-    /// Expired sessions that are not evicted yet, as of the last iteration of the leader's loop.
+    /// Number of expired sessions that are not evicted yet, as of the last iteration of the
+    /// leader's loop.
     suspended_evictions: AtomicU64,
 }
 
@@ -141,8 +142,8 @@ impl Leases {
         None
     }
 
-    /// Installs a new lease table, and returns it with the present state. Apply updates the table
-    /// from then on.
+    /// Installs an empty lease table. Returns it together with the current state, whose sessions
+    /// the caller must add. Apply reports all later changes to the table.
     pub(crate) fn begin_table(
         &self,
         term: u64,
@@ -181,7 +182,7 @@ impl Leases {
 
     /// Records the ring epochs that a heartbeat acknowledges. The heartbeat of an instance counts
     /// for that instance, the heartbeat of a session for all instances on it. Returns the stable
-    /// epochs of these rings.
+    /// epoch of each of these rings: the newest epoch that all its workers have acknowledged.
     pub fn ack_epoch(
         &self,
         catalog: &Catalog,
@@ -243,7 +244,8 @@ pub(crate) fn fill<'a>(
 }
 
 impl Observer for Leases {
-    /// Runs before clients get their answers, so that a registered session has its lease by then.
+    /// Updates the leases with applied changes. Runs before clients get their answers, so that a
+    /// registered session has its lease by then.
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]) {
         {
             let _no_opening_meanwhile = self.opening.lock();
@@ -287,7 +289,8 @@ impl Observer for Leases {
         self.applied.send_replace(version.revision().0);
     }
 
-    /// Called on followers only: a leader's state is never replaced.
+    /// Announces the revision of an installed snapshot. There are no leases to update, because only
+    /// followers install snapshots.
     fn replaced(&self, version: &Arc<Version>) {
         self.applied.send_replace(version.revision().0);
     }

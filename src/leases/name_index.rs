@@ -24,8 +24,8 @@ use super::table::LeasePosition;
 /// growing never blocks lookups for long.
 const PARTS: u64 = 256;
 
-/// Number of slots per chunk, which makes a chunk 4 KiB. Smaller chunks would need more chunk
-/// pointers, and fewer of the pointers would stay in the CPU caches.
+/// Number of hash table slots per allocation, which then takes 4 KiB. Smaller allocations would
+/// need more pointers, and fewer of the pointers would stay in the CPU caches.
 const SLOTS_PER_CHUNK: usize = 256;
 
 /// Index of the instance names of one leadership.
@@ -36,9 +36,9 @@ pub struct NameIndex {
     parts: Vec<RwLock<Part>>,
 }
 
-/// Hash of an instance's name, 72 bits in total: 8 select the part of the index, and 64 are the tag
-/// that is the key within that part. With a million names, a collision is expected once in 10
-/// billion leaderships. Heartbeats for one of the two instances would then renew the other.
+/// Hash of an instance's app and id, 72 bits in total: 8 select the partition of the index, and 64
+/// (`tag`) are the key within that partition. With a million names, a collision is expected once in
+/// 10 billion leaderships. Heartbeats for one of the two instances would then renew the other.
 #[derive(Clone, Copy, Debug)]
 pub struct NameHash {
     part: usize,
@@ -131,7 +131,8 @@ impl NameIndex {
     }
 }
 
-/// Returns the preferred slot of a tag in a table that is not empty.
+/// Returns the slot at which linear probing starts for the hash `tag`. The number of `slots` must
+/// not be zero.
 fn preferred_slot(tag: NonZeroU64, slots: usize) -> usize {
     ((u128::from(tag.get()) * slots as u128) >> 64) as usize
 }
@@ -191,8 +192,8 @@ impl Part {
         }
     }
 
-    /// Removes a tag. A lookup stops at the first empty slot, so later entries that the hole would
-    /// hide are shifted back into it.
+    /// Removes the entry with the hash `tag`. A lookup stops at the first empty slot, so later
+    /// entries that the new hole would hide are shifted back into it.
     fn remove(&mut self, tag: NonZeroU64) {
         if self.taken == 0 {
             return;
@@ -203,8 +204,8 @@ impl Part {
             at = self.after(at);
             let Some(slot) = self.slots[at] else { break };
             let preferred_slot = preferred_slot(slot.tag, self.slots.len());
-            // The entry is still found if its preferred slot lies between the hole and its own
-            // slot.
+            // The entry may stay if lookups for it start after the hole, and so reach it without
+            // crossing the hole.
             let stays = if hole <= at {
                 hole < preferred_slot && preferred_slot <= at
             } else {
@@ -276,8 +277,8 @@ mod tests {
     }
 
     proptest! {
-        /// Uses tags at both ends of the table, so that probing wraps around, and many with the
-        /// same preferred slot.
+        /// Uses hashes that map to both ends of the table, so that probing wraps around, and many
+        /// that map to the same slot.
         #[test]
         fn a_part_behaves_like_a_map(
             acts in prop::collection::vec(

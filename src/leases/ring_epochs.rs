@@ -91,8 +91,9 @@ impl RingEpochs {
     }
 
     /// Records that a live instance stopped work on all keys that it lost up to `epoch`. Ignores
-    /// all epochs except the newest. Older ones prove nothing. Newer ones, which this node has not
-    /// applied yet, are acknowledged again with the next heartbeat.
+    /// all epochs except the newest. An older epoch does not show that the instance has given up
+    /// the keys it lost since. A newer epoch, which this node has not applied yet, is acknowledged
+    /// again with the next heartbeat.
     pub fn ack_epoch(&mut self, app: &AppName, id: &InstanceId, epoch: Revision) {
         if let Some(epoch_ack) = self.rings.get_mut(app)
             && epoch_ack.epoch == epoch
@@ -101,7 +102,8 @@ impl RingEpochs {
         }
     }
 
-    /// Returns the stable epoch, or `None` if the app has no ring.
+    /// Returns the newest epoch that all members of the app's ring have acknowledged, or `None` if
+    /// the app has no ring.
     pub fn stable_epoch(&self, app: &AppName) -> Option<Revision> {
         self.rings.get(app).map(|epoch_ack| epoch_ack.stable_epoch)
     }

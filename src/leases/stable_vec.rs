@@ -7,7 +7,7 @@
 
 use std::ops::{Index, IndexMut};
 
-/// Vector in chunks of `CHUNK` items.
+/// Vector that stores its items in separately allocated chunks of `CHUNK` items.
 #[derive(Debug)]
 pub struct StableVec<T, const CHUNK: usize> {
     /// All chunks but the last are full.

@@ -36,8 +36,9 @@ use super::stable_vec::StableVec;
 /// Width of a timer wheel slot in milliseconds. A deadline is noticed at most this much late.
 pub const SLOT_MS: u64 = 20;
 
-/// Number of parts. Each has its own lock, so that registrations and heartbeats of different
-/// sessions do not wait for each other, and a part that grows does not block others for long.
+/// Number of partitions of the lease table. Each has its own lock, so that registrations and
+/// heartbeats of different sessions do not wait for each other, and a growing partition blocks only
+/// its own sessions.
 pub const PARTS: u64 = 256;
 
 /// Maximum number of milliseconds that a lease is scheduled ahead in the timer wheel. A lease with
@@ -46,11 +47,11 @@ pub const PARTS: u64 = 256;
 const SCHEDULED_AHEAD_MS: u64 = 60_000;
 
 /// Number of leases that one call of [`LeaseTable::take_due`] reschedules after TTLs became
-/// shorter: a million leases take 2.5 s, with one call per slot.
+/// shorter: a million leases take 2.5 s, with one call every [`SLOT_MS`].
 const RESCHEDULED_PER_CALL: usize = 8_192;
 
-/// Number of leases per chunk. A chunk takes 3 KiB, so a part with few leases wastes at most that
-/// much memory.
+/// Number of leases per allocation in a partition of the lease table. An allocation takes 3 KiB, so
+/// a partition with few leases wastes at most that much memory.
 const LEASES_PER_CHUNK: usize = 64;
 
 /// Session whose deadline has passed, but which can still be renewed. The table has taken its lease
@@ -99,11 +100,12 @@ pub enum NotRenewed {
     Ending,
 }
 
-/// Last heartbeat that a session sent itself.
+/// Last heartbeat from a session's own client, as opposed to those that other processes send on its
+/// behalf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastHeard {
-    /// Time since that heartbeat, in milliseconds; since the table was opened if this leader has
-    /// received none.
+    /// Milliseconds since the session's own last heartbeat, or since this leader opened its lease
+    /// table if it has received none.
     pub ago_ms: u64,
     pub heartbeat_version: Option<i64>,
     /// True if the session is alive only because other processes send heartbeats on its behalf: its
@@ -122,10 +124,11 @@ struct ObservedHeartbeat {
 }
 
 impl ObservedHeartbeat {
-    /// Returns whether the session itself has sent no heartbeat since this observed one. `heard` is
-    /// the time of the last heartbeat of either kind, and `via` the node that received the
-    /// session's own last one. Comparing times is not enough: for one leader lease after its
-    /// election, a leader records all heartbeats with the same time, the end of that leader lease.
+    /// Returns whether this heartbeat, which another process sent on the session's behalf, is still
+    /// the session's latest. `heard` is the time of the last heartbeat of either kind, and `via`
+    /// the node that received the session's own last one. Comparing times is not enough: for one
+    /// leader lease after its election, a leader records all heartbeats with the same time, the end
+    /// of that leader lease.
     fn is_last(&self, heard: u64, via: Via) -> bool {
         self.at == heard && (self.own.is_some() || via == Via::NONE)
     }
@@ -144,11 +147,11 @@ pub struct RenewedByName {
 /// Numbers of sessions that missed a heartbeat, by the node that received their last one.
 #[derive(Debug, Default)]
 pub struct LateCount {
-    /// Number of parts of the lease table that have been counted so far.
+    /// Number of partitions of the lease table that have been counted so far.
     parts: usize,
     by_node: BTreeMap<NodeId, u64>,
-    /// Number of sessions without any heartbeat since the table was opened. They may use any node,
-    /// so they count for every node.
+    /// Number of late sessions from which this leader has received no heartbeat at all. They may be
+    /// sending to any node, so they count for every node.
     by_nobody: u64,
 }
 
@@ -174,11 +177,11 @@ impl LateCount {
 #[derive(Debug)]
 pub struct LeaseTable {
     term: u64,
-    /// Sessions that existed when the table was opened get this time as their last heartbeat; see
-    /// [`LeaseTable::start_filling`]. No session gets an earlier one.
+    /// Time that counts as the last heartbeat of the sessions inherited from earlier leaders; see
+    /// [`LeaseTable::start_filling`]. No session gets an earlier time.
     heard_at_least: u64,
-    /// Revision of the state that the table reflects: at first the one that it is filled from, then
-    /// the last one that apply reported.
+    /// Revision up to which the table reflects the replicated state. It starts at the revision when
+    /// the table was opened, and advances as entries are applied.
     revision: AtomicU64,
     parts: Vec<RwLock<Part>>,
     receiving_nodes: ReceivingNodes,
@@ -190,12 +193,13 @@ pub struct LeaseTable {
     to_reschedule: Mutex<Option<LeasePosition>>,
     /// Cache of heartbeat batches.
     pub batch_cache: BatchCache,
-    /// Index of the instances on private sessions.
+    /// Index that finds the lease of an instance by its app and id. Covers only instances on
+    /// private sessions.
     name_index: NameIndex,
 }
 
-/// Position of a lease in the table: the number of its part in the low bits, and its index in that
-/// part in the high bits. Once a session has ended, another one may get its position.
+/// Position of a lease in the table: the number of its partition in the low bits, and its index in
+/// that partition in the high bits. Once a session has ended, another one may get its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePosition(u32);
 
@@ -224,19 +228,21 @@ struct Part {
     free: Vec<u32>,
     /// Sessions on whose behalf other processes sent heartbeats. Usually there are few or none.
     observed: Mutex<HashMap<SessionId, ObservedHeartbeat>>,
-    /// Sessions that ended while the table is being filled; `None` once it is complete.
+    /// Sessions that ended while a new leader is still adding the existing sessions to the table,
+    /// kept so that they are not added again. `None` once the table is complete.
     ended: Option<HashSet<SessionId>>,
 }
 
-/// Hashes a session id for the index of its partition. A partition has the ids with the same
-/// `id % PARTS`, so `id / PARTS` counts up, and a single multiplication spreads it well.
+/// Hashes a session id for the hash index of one partition of the lease table. All ids in a
+/// partition have the same `id % PARTS`, so only `id / PARTS` is hashed. These quotients are
+/// consecutive numbers, which a single multiplication spreads well.
 fn hash(session: SessionId) -> u64 {
     (session.0 / PARTS).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Returns the number of sessions at which the index of a part doubles. The number differs between
-/// the parts: sessions are spread evenly, so otherwise all parts would double at the same time (see
-/// [`super::stable_vec`]).
+/// Returns the number of sessions at which a partition of the lease table doubles its hash index,
+/// whose capacity is `room`. Each partition gets a different threshold. They fill evenly, so they
+/// would otherwise all double at the same time and stall the node (see [`super::stable_vec`]).
 fn sessions_before_growth(part: u64, room: usize) -> usize {
     room / 2 + room / 2 * (part as usize + 1) / PARTS as usize
 }
@@ -327,8 +333,8 @@ struct Wheel {
     slots: BTreeMap<u64, Vec<LeasePosition>>,
 }
 
-/// Returns the slot in which to examine a lease with this deadline. The slot is always later than
-/// the current one.
+/// Returns the timer wheel slot in which to examine a lease with this deadline. The slot is always
+/// later than the current one.
 fn slot_of(deadline: u64, now: u64) -> u64 {
     deadline.clamp(now, now + SCHEDULED_AHEAD_MS) / SLOT_MS + 1
 }
@@ -338,7 +344,8 @@ impl Wheel {
         self.slots.entry(slot).or_default().push(position);
     }
 
-    /// Takes up to `limit` positions out of the earliest slot. Returns `None` if no slot is due.
+    /// Takes up to `limit` lease positions out of the wheel's earliest slot. Returns `None` if no
+    /// slot is due.
     fn take(&mut self, now: u64, limit: usize) -> Option<(u64, Vec<LeasePosition>)> {
         let mut first = self.slots.first_entry().filter(|first| *first.key() <= now / SLOT_MS)?;
         let slot = *first.key();
@@ -356,7 +363,8 @@ impl Wheel {
 }
 
 impl LeaseTable {
-    /// Returns an empty table for the leadership of `term` that needs no filling.
+    /// Returns an empty table for the leadership of `term`, with no sessions to inherit from
+    /// earlier leaders.
     pub fn new(term: u64) -> Self {
         Self {
             term,
@@ -394,7 +402,7 @@ impl LeaseTable {
     }
 
     /// Sets the enforced TTL scale, in percent. If that makes deadlines earlier,
-    /// [`LeaseTable::take_due`] reschedules all leases, some with each call.
+    /// [`LeaseTable::take_due`] reschedules all leases, a limited number per call.
     pub fn set_scale(&self, percent: u32) {
         if percent < self.scale.swap(percent, Ordering::AcqRel) {
             *self.to_reschedule.lock() = Some(LeasePosition(0));
@@ -422,7 +430,8 @@ impl LeaseTable {
         true
     }
 
-    /// Completes the filling: every session that existed was added or has ended since.
+    /// Marks the table as complete: every session inherited from earlier leaders has been added
+    /// with [`LeaseTable::fill`], or has ended.
     pub fn finish_filling(&self) {
         self.parts.iter().for_each(|part| part.write().ended = None);
     }
@@ -573,9 +582,10 @@ impl LeaseTable {
         Some(RenewedByName { session: lease.session, ttl_ms, position })
     }
 
-    /// Returns the position of a session's lease for the batch cache, or `None` while the table is
-    /// being filled. Filling may give the position of an ended session to an older one, and
-    /// [`LeaseTable::renew_at`] detects a reused position only if the new session is newer.
+    /// Returns the position of a session's lease, for the cache of heartbeat batches. Returns
+    /// `None` while a new leader is still adding the existing sessions to the table: an old session
+    /// may then take over the position of one that ended, and [`LeaseTable::renew_at`] only detects
+    /// reuse by a newly opened session.
     pub fn position(&self, session: SessionId) -> Option<LeasePosition> {
         let part = self.part(session).read();
         let number = part.number(session).filter(|_| part.ended.is_none())?;
@@ -678,7 +688,8 @@ impl LeaseTable {
         *to_reschedule = (end > begin).then_some(LeasePosition(end));
     }
 
-    /// Examines a session that was returned as expired, and reschedules it if it was renewed.
+    /// Checks again the deadline of a session that [`LeaseTable::take_due`] reported as expired,
+    /// and puts it back into the timer wheel if it was renewed.
     pub fn recheck(&self, session: SessionId, now: u64) -> LeaseState {
         let part = self.part(session).read();
         let Some((number, lease)) = part.find(session) else { return LeaseState::Gone };
@@ -694,7 +705,8 @@ impl LeaseTable {
         }
     }
 
-    /// Marks a session that was returned as expired for eviction, unless it was renewed.
+    /// Marks an expired session for eviction, unless it was renewed after [`LeaseTable::take_due`]
+    /// reported it.
     pub fn mark_for_eviction(&self, session: SessionId, now: u64) -> MarkOutcome {
         let part = self.part(session).read();
         let Some((number, lease)) = part.find(session) else { return MarkOutcome::Gone };
@@ -717,8 +729,8 @@ impl LeaseTable {
         Some(lease.via() != Via::NONE || !self.is_initial_time(heard))
     }
 
-    /// Returns whether `heard` is the time given to sessions that existed when the table was
-    /// opened.
+    /// Returns whether `heard` is the placeholder that a new leader records as the last heartbeat
+    /// of each session that it inherits.
     pub fn is_initial_time(&self, heard: u64) -> bool {
         heard == self.heard_at_least && heard > 0
     }
@@ -732,8 +744,8 @@ impl LeaseTable {
         observed.get(&session).is_some_and(|last| last.at == heard && last.own.is_none())
     }
 
-    /// Continues counting the sessions that missed a heartbeat. Stops after the part of the table
-    /// in which the number of examined sessions reaches `limit`. Returns whether the count is
+    /// Continues counting the sessions that missed a heartbeat, one partition of the table at a
+    /// time, until at least `limit` sessions have been examined. Returns whether the count is
     /// complete.
     pub fn count_late(&self, count: &mut LateCount, now: u64, limit: usize) -> bool {
         let mut looked_at = 0;
@@ -985,7 +997,8 @@ mod tests {
                 table.touch(SessionId(session), 1_000, Revision(1), 0);
             }
             let at_once = before.iter().zip(rooms()).filter(|(before, now)| *before != now).count();
-            // Early blocks are not checked, since small parts grow more often.
+            // The first blocks of sessions are not checked: the table's partitions are still small
+            // then, and double more often.
             if block >= 50 {
                 assert!(at_once <= PARTS as usize / 16, "{at_once} parts grew at once");
                 grown += at_once;
@@ -1217,8 +1230,8 @@ mod tests {
             true
         }
 
-        /// Runs apply for some rounds: each one applies the proposed evictions and touches the
-        /// session. Returns the revision and the time of the last touch.
+        /// Simulates applying log entries. Each round applies the proposed evictions and touches
+        /// the session. Returns the revision and the time of the last touch.
         fn apply(&self, rounds: u64, proposals: &mpsc::Receiver<MarkedSession>) -> (Revision, u64) {
             let (mut touched, mut registered) = (Revision(0), 0);
             for round in 1..=rounds {
@@ -1287,7 +1300,8 @@ mod tests {
     }
 
     fn act() -> impl Strategy<Value = Act> {
-        // Several sessions per part, so that one takes the position of another that ended.
+        // Several sessions per table partition, so that one takes the position of another that
+        // ended.
         let session = || (0..3u64, 0..2u64).prop_map(|(part, round)| part + round * PARTS);
         // Some TTLs exceed `SCHEDULED_AHEAD_MS`, so their leases are scheduled more than once.
         let ttl = || prop_oneof![9 => 20..400u64, 1 => SCHEDULED_AHEAD_MS..SCHEDULED_AHEAD_MS * 3];

@@ -11,9 +11,9 @@ use tracing::Level;
 /// removals gets one summary line, because logging blocks the applying of entries.
 const LINES_PER_ENTRY_MAX: usize = 8;
 
-/// Logger of removed instances. Removals are logged at `info`. Two kinds are logged at `debug`
-/// instead: each single removal of an entry that removes many instances, and removals that are
-/// replayed at startup.
+/// Logs removed instances at `info`, one line each. If a Raft entry removes many instances, only a
+/// summary is logged at `info`, and the individual lines at `debug`. Removals that are replayed at
+/// startup are logged only at `debug`.
 #[derive(Debug, Default)]
 pub struct EvictionLog {
     /// Last index of the Raft log at the start of the process. Entries up to it are replayed.

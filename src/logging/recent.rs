@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 const LINES_MAX: usize = 500;
 
-/// Longer lines are cut.
+/// Maximum length in bytes of a log line kept in memory. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 2_000;
 
 static LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());

@@ -1,17 +1,17 @@
-//! Logs a problem only once, although the failing operation is repeated until it succeeds.
+//! Suppresses duplicate warnings from an operation that is retried until it succeeds.
 
 use std::time::{Duration, Instant};
 
-/// A problem that has not come back for this time counts as solved. If it comes back later, it is
-/// logged again.
+/// Time without a recurrence after which a problem counts as solved. If the problem recurs later,
+/// it is logged again.
 const SOLVED_AFTER: Duration = Duration::from_secs(60);
 
-/// Logs a problem only once if it comes back at each attempt.
+/// Logs a warning once, even if every retry of an operation reports the same problem.
 #[derive(Debug, Default)]
 pub struct RepeatedProblem(Option<(String, Instant)>);
 
 impl RepeatedProblem {
-    /// Logs the problem of an attempt, unless the same one was reported lately.
+    /// Logs `problem` as a warning, unless it repeats the previous report within [`SOLVED_AFTER`].
     pub fn report(&mut self, problem: String) {
         if self.is_new(&problem) {
             tracing::warn!("{problem}");
@@ -23,7 +23,7 @@ impl RepeatedProblem {
         self.recent().is_none_or(|known| known != problem)
     }
 
-    /// Returns the last problem if it was reported lately.
+    /// Returns the last problem if it was reported within the last [`SOLVED_AFTER`].
     pub fn recent(&self) -> Option<&str> {
         let recent = self.0.as_ref().filter(|(_, at)| at.elapsed() < SOLVED_AFTER);
         recent.map(|(problem, _)| problem.as_str())

@@ -17,7 +17,7 @@ use crate::raft::peers::Purpose;
 /// Milliseconds per second.
 const MILLISECONDS: f64 = 1e3;
 
-/// Factor for values that already have the family's unit.
+/// Conversion factor for a histogram whose recorded values are already in the metric's unit.
 const NO_CONVERSION: f64 = 1.0;
 
 /// Mask for the lowest 52 bits of a state hash. A metric is a floating-point number, which cannot

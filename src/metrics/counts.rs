@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use roster_api::registry::Unavailable;
 use roster_registry::command::Outcome;
 
-/// Counters since the start.
+/// Numbers of client writes by result, and of heartbeat requests forwarded during startup. Both
+/// count from the start of the process.
 #[derive(Debug, Default)]
 pub struct Counts {
     proposals: [AtomicU64; PROPOSAL_RESULTS.len()],
@@ -47,7 +48,8 @@ impl Counts {
         self.proposals[result_index(answer)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns each result with its count.
+    /// Returns each value of the `result` label with the number of client writes that had this
+    /// result.
     pub fn proposals(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         let counts = self.proposals.iter().map(|count| count.load(Ordering::Relaxed));
         PROPOSAL_RESULTS.into_iter().zip(counts)

@@ -79,8 +79,8 @@ impl Families<'_> {
         self.histograms(family, per_unit, value.map(|value| (Labels::new(), value)))
     }
 
-    /// Writes histograms. `per_unit` is the number of recorded units in one unit of the family,
-    /// such as nanoseconds per second.
+    /// Writes histograms. Recorded values are divided by `per_unit` to convert them to the metric's
+    /// unit, for example by 1e9 from nanoseconds to seconds.
     pub fn histograms<'l>(
         &mut self,
         family: Family,

@@ -41,13 +41,13 @@ pub struct MetricsSource {
     pub connections: usize,
     /// Limit for `connections`.
     pub connections_max: usize,
-    /// Time at which the first certificate expires, in seconds since 1970; `None` without TLS.
+    /// Earliest expiry time of this node's certificates, in seconds since 1970; `None` without TLS.
     pub certificate_expires_at: Option<u64>,
     pub counts: Arc<counts::Counts>,
 }
 
 impl MetricsSource {
-    /// Writes all families as one text.
+    /// Renders all metrics as the body of a `/metrics` response, in the format `form`.
     pub fn write(self, form: Exposition) -> String {
         let mut ours = Registry::with_prefix("roster");
         ours.register_collector(Box::new(RosterCollector(self)));

@@ -16,13 +16,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Tasks per background thread that run at the same time: one may wait for the leader while another
-/// computes.
+/// Number of concurrent tasks per background thread. With two, one task can compute while the other
+/// waits for the leader.
 const TASKS_PER_THREAD: usize = 2;
 
-/// Parts of streaming responses that are produced concurrently per background thread. Each part is
-/// short, so this many fit between two steps of a search without delaying it much, even if
-/// thousands more are waiting.
+/// Number of slots per background thread for tasks that produce the next part of a streaming
+/// response. Such a task is short, so this many delay a search on the same thread only a little,
+/// even if thousands more are waiting for a slot.
 const RESPONSE_PARTS_PER_THREAD: usize = 8;
 
 /// Maximum number of waiting tasks. One page of a search over a million instances occupies a thread
@@ -30,7 +30,8 @@ const RESPONSE_PARTS_PER_THREAD: usize = 8;
 /// answer.
 const WAITING_MAX: usize = 64;
 
-/// Background threads with their slots.
+/// Runs slow work on the background threads. Each running task holds a slot (a semaphore permit),
+/// which limits how many run at the same time.
 #[derive(Debug)]
 pub struct BackgroundPool {
     runtime: Handle,
@@ -38,7 +39,7 @@ pub struct BackgroundPool {
     /// Slots for parts of streaming responses, which are never refused and wait as long as needed.
     response_slots: Semaphore,
     waiting: Semaphore,
-    /// Maximum time that refusable work waits for a slot.
+    /// Maximum time that a task with [`IfBusy::Refuse`] waits for a slot before it is refused.
     wait_max: Duration,
     refused: AtomicU64,
     /// Total of `slots` and `response_slots`.
@@ -48,7 +49,7 @@ pub struct BackgroundPool {
 /// Load of the background threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackgroundLoad {
-    /// Running tasks and parts of responses.
+    /// Number of running tasks, including those that produce a part of a streaming response.
     pub running: usize,
     /// Limit for `running`.
     pub running_max: usize,

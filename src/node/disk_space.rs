@@ -31,11 +31,12 @@ pub struct DiskGuard {
     full: watch::Sender<FullDisks>,
     /// Nodes whose last status answer reported a full disk. Updated only while this node leads.
     full_nodes: Mutex<BTreeSet<NodeId>>,
-    /// Reason why the free space could not be checked.
+    /// Logs failures to check the free space, without repeating the same message.
     problem: Mutex<RepeatedProblem>,
 }
 
-/// Disk shortages that keep this node from accepting writes.
+/// Lack of disk space, on this node or across the cluster, that keeps this node from accepting
+/// writes.
 #[derive(Clone, Debug, Default)]
 pub struct FullDisks {
     /// Set while the disk of this node is full.
@@ -47,7 +48,7 @@ pub struct FullDisks {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Full {
-    /// Start of the shortage, in milliseconds since 1970.
+    /// Time at which disk space ran low, in milliseconds since 1970.
     pub since_ms: u64,
     /// Message for users: which disks are full, and what to do.
     pub why: String,

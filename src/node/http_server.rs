@@ -58,35 +58,40 @@ const NEEDS_HTTPS: &str = concat!(
     "\n"
 );
 
-/// Time limit for unfinished requests when the node stops.
+/// Time that in-flight requests get to finish when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Milliseconds after which a client is disconnected if it has stopped reading its response or
 /// acknowledging TCP segments.
 const STALLED_MS: u32 = 60_000;
 
-/// Write buffer of one HTTP/1 connection, and the maximum length of a request head.
+/// Maximum size of an HTTP/1 connection's write buffer, which is also the maximum size of a request
+/// head.
 const CLIENT_BUFFER_BYTES: usize = 128 * 1024;
 
-/// Attempts to make room for a new connection at the connection limit, before it is refused. Each
-/// attempt closes unused connections and yields, so that their tasks can end.
+/// Number of attempts to make room for a new connection at the connection limit, before the
+/// connection is refused. Each attempt closes connections that have not sent an accepted request
+/// yet, then yields so that their tasks can end.
 const YIELDS_AT_LIMIT: usize = 64;
 
 /// Age at which a connection that is not [`InUse`] may be closed to make room for a new one. A
 /// client has this long to finish its TLS handshake and send the head of its first request.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
 
-/// Time limit for the last response on a connection that is not [`InUse`], such as a health check.
+/// Time that a connection gets to finish its current response when it is closed for never having
+/// become [`InUse`]. An example is a connection that carries only health checks.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of connections that one attempt to make room examines.
+/// Maximum number of connections that one call of [`Opening::close_oldest`] examines when it makes
+/// room at the connection limit.
 const CHECKED_AT_ONCE: usize = 64;
 
 /// Maximum number of over-limit connections that are being sent an error response at the same time.
 /// Further ones are closed without a response.
 const REFUSED_AT_ONCE: usize = 128;
 
-/// Limits for refusing one connection: duration, and bytes read of its request.
+/// Limits for refusing a connection: the time to send the error response, and the number of request
+/// bytes that are read and discarded before the socket is closed.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSED_BYTES_MAX: u64 = 64 * 1024;
 
@@ -123,14 +128,14 @@ pub fn bind(
     })
 }
 
-/// Maximum number of connections, and the response to further ones. Clones share the connections,
-/// so that one limit can apply to several ports.
+/// Limit on the number of open client connections, with the error response for connections beyond
+/// the limit. Clones share one count, so that a single limit can cover several ports.
 #[derive(Clone)]
 pub struct ConnectionLimit {
     connections: usize,
     /// Tracks the open connections.
     open: TaskTracker,
-    /// Builds a complete HTTP/1 response.
+    /// Builds the raw HTTP/1 error response for a connection beyond the limit.
     refusal: Arc<dyn Fn() -> Vec<u8> + Send + Sync>,
     opening: Arc<Opening>,
 }
@@ -249,12 +254,13 @@ struct Port<H> {
     stop: CancellationToken,
 }
 
-/// Tracks new connections, and closes unused ones when many more arrive, so that strangers cannot
-/// use up the connection limit. A client's connection is unused until it is [`InUse`]; a peer's
-/// connection is unused until its TLS handshake ends.
+/// Tracks new connections, and closes unused ones when many more arrive, so that unauthenticated
+/// callers cannot use up the connection limit. A client's connection is unused until the API
+/// accepts one of its requests (see [`InUse`]); a peer's connection is unused until its TLS
+/// handshake ends.
 struct Opening {
-    /// Cancellation tokens of the newest connections, with the times of their arrival. A token has no
-    /// effect on a connection in use.
+    /// Arrival times and cancellation tokens of the newest connections, oldest first. Cancelling a
+    /// token closes its connection, unless the connection is already [`InUse`].
     newest: Mutex<VecDeque<(Instant, CancellationToken)>>,
     connections_max: usize,
 }
@@ -480,7 +486,8 @@ enum Closing {
     AfterResponse,
 }
 
-/// Runs a connection until it ends or `unused` returns. After `stop`, it takes no further request.
+/// Drives a connection until it ends, or until `unused` resolves and says how to close it. Once
+/// `stop` is cancelled, the connection finishes its current requests and accepts no new ones.
 async fn run_connection(
     mut served: Pin<&mut impl GracefulConnection<Error = hyper::Error>>,
     unused: Pin<&mut impl Future<Output = Closing>>,

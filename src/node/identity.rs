@@ -24,7 +24,7 @@ pub struct Identity {
     /// Random id, created with the folder. Distinguishes this disk from others used under the same
     /// node id.
     pub disk_id: String,
-    /// `None` until the cluster is created.
+    /// The cluster that this disk belongs to; `None` until the node has created or joined one.
     pub cluster: Option<ClusterIdentity>,
     /// Set once the first file of the Raft log is durable, before it holds a vote or an entry. From
     /// then on, a folder without a log counts as damaged, not as new.

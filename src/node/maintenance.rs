@@ -24,16 +24,16 @@ const LEADER_CHECK_TIMEOUTS: u32 = 4;
 /// The Raft log counts as idle if it grows by fewer than this many bytes between two checks.
 const QUIET_BYTES: u64 = 64 << 10;
 
-/// Consecutive checks with an idle log after which its cached entries are dropped from memory. If
-/// another node needs them later, they are read from disk, which delays no writes while the log is
-/// idle.
+/// Number of consecutive maintenance checks that must find the Raft log idle before its cached
+/// entries are dropped from memory. If another node needs them later, they are read from disk,
+/// which delays no writes while the log is idle.
 const QUIET_CHECKS: u32 = 40;
 
 /// Disk space that a snapshot must leave free, so that the node can still store its Raft votes.
 pub const VOTES_BYTES: u64 = 16 << 20;
 
-/// Bytes by which the state is assumed to be able to grow between two snapshots, in addition to a
-/// quarter of its size. Used to estimate the disk space that the next snapshot needs.
+/// Allowance in bytes for estimating the size of the next snapshot. Between two snapshots, the
+/// state is assumed to grow by at most a quarter of its size plus this allowance.
 const USUAL_GROWTH_BYTES: u64 = 64 << 20;
 
 /// Runs the maintenance loop until the node stops.
@@ -56,9 +56,9 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
         let done = if writable {
             snapshot_if_due(&running, &mut growth, &mut problem).await
         } else {
-            // A leader with a full disk transfers its leadership, unless no majority has free disk
-            // space. A new leader could then not commit its first entry, which it must do before it
-            // serves reads and heartbeats.
+            // A leader with a full disk transfers its leadership, but only if a majority of the
+            // nodes has free disk space. Without such a majority, the new leader could not commit
+            // its first entry, and so could not even serve reads and heartbeats.
             if running.leader.term().is_some()
                 && running.find_full_majority().await.is_none()
                 && let Err(why) = running.hand_over(None).await
@@ -83,8 +83,7 @@ fn log_new_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
     let index = newest.index();
     if *last_logged != Some(index) {
         *last_logged = Some(index);
-        let (term, applied) = (running.term(), running.applied());
-        tracing::info!(index, bytes = newest.bytes, term, applied, "snapshot saved");
+        tracing::info!(index, bytes = newest.bytes, "snapshot saved");
     }
 }
 
@@ -94,7 +93,7 @@ fn log_new_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
 struct Growth {
     bytes: u64,
     seen: u64,
-    /// Consecutive checks with little growth.
+    /// Number of consecutive checks at which the log had grown by less than [`QUIET_BYTES`].
     quiet_checks: u32,
 }
 
@@ -197,8 +196,9 @@ async fn free_disk_space(
         growth.bytes = 0;
         running.raft.trigger().snapshot().await?;
     }
-    // The first check that finds the disk full triggers a last snapshot, which reuses the spare
-    // file. Later checks delete the spare file, because no further snapshot is due soon.
+    // The spare file holds disk space for the next snapshot. The first check that finds the disk
+    // full keeps the file for the snapshot above. Later checks delete it, because no further
+    // snapshot is due soon.
     if !was_writable && let Err(e) = running.snapshots.delete_spare() {
         problem.report(format!("cannot release the disk space reserved for snapshots: {e}"));
     }

@@ -23,7 +23,8 @@ use crate::raft::rpc::{AddMember, ChangeNode, NotLeader, Probe, ProbeAnswer, Sta
 use crate::raft::voters::{MemberStatus, Members, VoterLimits};
 use crate::raft::{known_leader, leader_becomes};
 
-/// Interval at which the leader checks whether it has the right voters.
+/// Interval at which the leader checks whether the set of voters must change, for example to
+/// replace a lost voter with a standby.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Time limit for a node that is joining to answer at its address.
@@ -46,7 +47,7 @@ const TAKES_OVER_WITHIN: Duration = Duration::from_millis(500);
 /// The smallest number of voters that tolerates the loss of one.
 const FAULT_TOLERANT: usize = 3;
 
-/// The members as the leader sees them, and the log entry with their last change.
+/// The members as the leader sees them, and the id of the newest membership entry in the Raft log.
 struct Seen {
     members: Members,
     entry: Option<LogId>,
@@ -332,9 +333,9 @@ impl RaftNode {
     }
 
     /// Returns the number of log entries that a member lacks. `known` is the lag according to Raft.
-    /// If that is unknown, the lag is estimated from the member's status `answer`. A new leader
-    /// does not learn the lag of a node that accepts no entries, for example because its disk is
-    /// full.
+    /// It is [`UNKNOWN_LAG`] until the member has acknowledged an entry to this leader, which a
+    /// member with a full disk never does. In that case, the lag is estimated from the applied
+    /// index in the member's status `answer`.
     fn lag(&self, known: u64, answer: &StatusAnswer) -> u64 {
         match known {
             UNKNOWN_LAG => {
@@ -379,7 +380,8 @@ impl RaftNode {
         Ok(ChangeMembers::ReplaceAllVoters(next))
     }
 
-    /// Drains this or another node, or ends its drain.
+    /// Drains node `id` for maintenance, or puts it back in service. A drained node neither leads
+    /// nor reports itself as ready; see [`Self::set_drained`].
     pub async fn drain(
         &self,
         id: NodeId,
@@ -419,8 +421,9 @@ impl RaftNode {
         })
     }
 
-    /// Transfers the leadership to the voter that lacks the fewest log entries, or to `only`.
-    /// Returns when another node leads, or the reason why none does.
+    /// Transfers the leadership to another voter, trying the most up-to-date one first. If `only`
+    /// is set, tries only that node. Returns `Ok` once another node leads, or the reason why the
+    /// transfer failed.
     pub async fn hand_over(&self, only: Option<NodeId>) -> Result<(), String> {
         let members = self.see_members(Duration::MAX).members;
         let own = self.config.node_id;

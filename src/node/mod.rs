@@ -50,7 +50,7 @@ use crate::raft::rpc::{FormCluster, Probe, ProbeAnswer};
 use crate::tls::Encryption;
 use crate::wall_ms;
 
-/// A node, from the start of its process on.
+/// A Roster node. Exists for the whole life of the process, even before Raft runs.
 pub struct Node {
     pub config: Config,
     pub data: Arc<DataDir>,
@@ -79,8 +79,8 @@ pub struct Node {
     /// Counters of client requests.
     pub traffic: Traffic,
     counts: Arc<Counts>,
-    /// The tokens that an earlier run of this node stored, used until the state is loaded; `None`
-    /// if there are none.
+    /// Access tokens that an earlier run of this node saved to disk; `None` if there are none. They
+    /// authenticate requests until the state is loaded.
     stored_access: Option<Arc<Access>>,
 }
 

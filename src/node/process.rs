@@ -22,7 +22,7 @@ fn resident_bytes() -> Option<u64> {
     bytes_in(&own_status()?, "VmRSS:")
 }
 
-/// Further values from `/proc/self/status`.
+/// Virtual memory size and thread count of this process, from `/proc/self/status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     pub virtual_bytes: u64,
@@ -46,7 +46,7 @@ fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
-/// Parses a size, which the file gives in kB.
+/// Returns the field `name` of `/proc/self/status` in bytes. The file gives sizes in kB.
 fn bytes_in(status: &str, name: &str) -> Option<u64> {
     let kib: u64 = field(status, name)?.strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
@@ -63,7 +63,8 @@ pub fn open_files() -> Option<u64> {
 /// report it.
 pub fn started_at_seconds() -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The program's name is in parentheses and may contain anything.
+    // The program's name is in parentheses and may itself contain spaces and parentheses, so fields
+    // are counted from the last `)`.
     let after_name = stat.rsplit_once(')')?.1;
     let ticks: f64 = after_name.split_whitespace().nth(STARTED_AFTER_NAME)?.parse().ok()?;
     let system = fs::read_to_string("/proc/stat").ok()?;

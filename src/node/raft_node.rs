@@ -1,4 +1,5 @@
-//! A node on which Raft runs: its parts, its members, and its status.
+//! A node whose Raft instance is running: its components, its view of the cluster's members, and
+//! the status that it reports to other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -167,7 +168,7 @@ impl RaftNode {
         join_all(asked).await
     }
 
-    /// Returns the heartbeat counters of all members that answer.
+    /// Returns, for each member that answers, its counts of heartbeat requests from clients.
     pub async fn heartbeat_calls(self: Arc<Self>) -> BTreeMap<NodeId, HeartbeatCalls> {
         let calls =
             |(id, _, answer): (_, _, Option<StatusAnswer>)| Some((id, answer?.heartbeat_calls));

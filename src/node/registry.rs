@@ -166,8 +166,8 @@ impl Registry for Node {
     ) -> Result<Arc<Version>, Unavailable> {
         let running = self.serving()?;
         let wanted = match consistency {
-            // `min_revision` can be ignored: the read index covers every revision that a client can
-            // have seen in this cluster.
+            // `min_revision` can be ignored: the read index is at least as high as any revision
+            // that a client can have seen in this cluster.
             Consistency::Linearizable => Revision(running.forward.read_index().await?),
             Consistency::Stale => min_revision.unwrap_or_default(),
         };
@@ -269,7 +269,7 @@ impl roster_api::registry::Node for Node {
     ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
         let running = self.serving()?;
         let mut heard = Vec::with_capacity(sessions.len());
-        // Split up, so that the leader can do other work in between.
+        // Asks in several calls, so that the leader can do other work between them.
         for some in sessions.chunks(LAST_HEARD_AT_ONCE) {
             heard.extend(running.forward.last_heard(some.to_vec()).await?);
         }

@@ -9,7 +9,7 @@ use roster_registry::names::NodeId;
 
 use crate::wall_ms;
 
-/// Code of the alarm.
+/// Code of the alarm for round trips that are too long for the election timeout.
 pub const SLOW_NETWORK: &str = "slow-network";
 
 /// Number of recent response times kept per node. The shortest counts as the round trip, because a
@@ -23,7 +23,8 @@ const RECENT: Duration = Duration::from_secs(60);
 /// Election timeout that the alarm recommends, as a multiple of the round trip.
 const ROUND_TRIPS_ADVISED: u64 = 4;
 
-/// Consecutive checks without an answer after which the leader logs that a node is unreachable.
+/// Number of consecutive unanswered status requests after which the leader logs that a node is
+/// unreachable.
 const LOST_AFTER: u32 = 5;
 
 /// Round trips from this node, measured by its status requests.
@@ -36,12 +37,13 @@ pub struct RoundTrips {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The latest answers of each node.
+    /// Recent response times of each node.
     answers: BTreeMap<NodeId, Answers>,
     /// Number of consecutive status requests that each node has failed to answer. Only the leader
     /// counts them.
     missed: BTreeMap<NodeId, u32>,
-    /// Start of the alarm, in milliseconds since 1970.
+    /// Time at which the `slow-network` alarm was raised, in milliseconds since 1970; `None` while
+    /// it is not raised.
     too_long_since_ms: Option<u64>,
 }
 

@@ -13,19 +13,20 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::sleep;
 
-/// Nice value of the background threads. When all groups want the same core, the background threads
-/// get about a tenth of its time.
+/// Nice value of the background threads. When they compete with the node's other threads for a CPU,
+/// they get about a tenth of its time.
 const BACKGROUND_NICE: i32 = 10;
 
-/// Time limit for blocking tasks that still run on the core after the node has ended. Without it, a
-/// lookup at an unresponsive DNS server could delay the exit until the service manager kills the
-/// process.
+/// Time limit for blocking tasks that are still running on the `core` runtime after the node has
+/// stopped. Without a limit, a lookup at an unresponsive DNS server could delay the exit until the
+/// service manager kills the process.
 const LAST_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval of [`keep_early_timer`].
+/// Duration of the timer that [`keep_early_timer`] always keeps pending to save system calls. Must
+/// be shorter than the HTTP header timeout.
 pub const EARLY_TIMER: Duration = Duration::from_secs(5);
 
-/// Number of threads in each group.
+/// Number of worker threads in each of the node's three tokio runtimes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThreadCounts {
     pub core: usize,
@@ -33,7 +34,7 @@ pub struct ThreadCounts {
     pub background: usize,
 }
 
-/// Threads of one node; dropping them ends them.
+/// The three tokio runtimes of a node. Dropping this value ends their threads.
 #[derive(Debug)]
 pub struct Threads {
     core: Runtime,
@@ -41,7 +42,7 @@ pub struct Threads {
     background: Runtime,
 }
 
-/// Handles to the thread groups other than the core.
+/// Handles to the tokio runtimes of the client threads and the background threads.
 #[derive(Clone, Debug)]
 pub struct RuntimeHandles {
     pub clients: Handle,

@@ -11,21 +11,22 @@ use roster_registry::names::ShardSetName;
 /// Maximum number of changes to a desired worker count that are kept, over all shard sets.
 const CHANGES_MAX: usize = 1_000;
 
-/// The samples of a node, at most 100 KiB.
+/// Time series for the dashboard's charts. They take at most 100 KiB of memory.
 #[derive(Debug)]
 pub struct Samples(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
-    /// The last 10 minutes.
+    /// Samples of the last 10 minutes, one every 5 seconds.
     recent: Series,
-    /// The last day.
+    /// Samples of the last day, one every 2 minutes.
     day: Series,
     /// Changes of the desired numbers of workers, oldest first.
     desired: VecDeque<(ShardSetName, DesiredWorkers)>,
 }
 
-/// Samples at a fixed interval. If there are too many, a new one replaces the oldest.
+/// Samples taken every `every_ms` milliseconds. Once there are `count_max` samples, each new one
+/// replaces the oldest.
 #[derive(Debug)]
 struct Series {
     every_ms: u64,
@@ -70,7 +71,8 @@ impl Samples {
         self.0.lock().recent.is_due(now_ms)
     }
 
-    /// Adds a sample of this state. `heartbeats_per_second` is `None` without a leader.
+    /// Records the instance counts of `catalog`, and any change in a shard set's desired number of
+    /// workers. `heartbeats_per_second` is `None` without a leader.
     pub fn add(&self, at_ms: u64, catalog: &Catalog, heartbeats_per_second: Option<u64>) {
         let (up, instances) = (catalog.total_counts().up, catalog.instance_count());
         let sample = Sample { at_ms, up, instances, heartbeats_per_second };

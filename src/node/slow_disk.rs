@@ -11,8 +11,9 @@ use tokio::time::sleep;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Minimum number of new writes over which the duration is averaged. Fewer writes are carried over
-/// to the next check, so that a single slow write causes no warning.
+/// Minimum number of Raft log writes over which the write duration is averaged, so that a single
+/// slow write causes no warning. If a check finds fewer new writes, they count towards the next
+/// check.
 const WRITES_MIN: u64 = 3;
 
 /// Checks the disk until the node stops. `election` is the shortest election timeout.
@@ -38,7 +39,8 @@ pub async fn report(log: LogStore, data_dir: PathBuf, election: Duration) {
     }
 }
 
-/// Change between slow and fast, with the average duration of the latest writes.
+/// Transition of the disk to too slow or back to fast enough, with the average duration of the
+/// latest Raft log writes.
 #[derive(Debug, PartialEq, Eq)]
 enum SpeedChange {
     Slow(Duration),
@@ -63,8 +65,8 @@ impl WriteSpeed {
         }
         let mean = Duration::from_nanos((all.sum - self.nanoseconds) / lately);
         (self.writes, self.nanoseconds) = (writes, all.sum);
-        // The threshold to recover is lower, so that the log does not alternate between both
-        // messages.
+        // The threshold for "fast again" is lower than the one for "too slow", so that a borderline
+        // disk does not flap between the two.
         let changed = if self.slow { mean * 4 < election } else { mean * 2 > election };
         if !changed {
             return None;

@@ -58,7 +58,8 @@ use crate::watch::{Watches, close_watchers, dispatch};
 /// History folder within the data folder.
 const HISTORY_DIR: &str = "history";
 
-/// Time to wait for Raft's own error after a task of the node has ended.
+/// Time to wait for Raft to report a fatal error after one of the node's long-running tasks has
+/// ended unexpectedly. Raft's error is then reported as the cause.
 const RAFT_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Total time limit for a stopping leader to transfer its leadership, wait until the other nodes
@@ -373,7 +374,8 @@ async fn wait_for_raft_error(running: &RaftNode) -> String {
     }
 }
 
-/// Passes applied entries to everything that depends on them, in a fixed order.
+/// Passes the changes of applied entries to the watchers, the leases and the eviction log, in that
+/// order.
 struct ApplyObservers {
     leases: Arc<Leases>,
     eviction_log: Arc<EvictionLog>,

@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use roster_registry::names::Revision;
 use roster_storage::version::LoadProgress;
 
-/// Current step of loading the state. Cheap to update: this happens for each block that is read.
+/// Progress of loading the state at startup: first the snapshot, then the Raft log. Updates must be
+/// cheap, because there is one for each block that is read from the snapshot.
 #[derive(Debug, Default)]
 pub struct StartupProgress(Mutex<Option<Stage>>);
 

@@ -49,9 +49,9 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(5);
 /// so each cluster has higher revisions than all earlier ones.
 const REVISIONS_PER_MS: u64 = 1_000;
 
-/// Number of revisions that a restored cluster skips after the backup's last revision, if the clock
-/// does not yield a higher one. The old cluster may have written more log entries after the backup,
-/// but not this many.
+/// Number of revisions that a restored cluster skips after the backup's last revision, if the
+/// starting revision derived from the clock is not higher than that revision. The old cluster may
+/// have written more log entries after the backup, but not this many.
 const REVISIONS_AFTER_BACKUP: u64 = 1 << 40;
 
 /// Upper limit for the starting revision that is derived from the clock. Keeps revisions below
@@ -138,7 +138,8 @@ fn is_restoring(node: &Node) -> bool {
 async fn learn_members(node: &Arc<Node>) {
     let question = &probe(node);
     let asked = node.config.join.iter().map(async |address| {
-        // The node's id is not known yet. The link uses it only in messages.
+        // The id of the node at this address is not known yet, so 0 stands in for it. The link uses
+        // the id only in messages.
         let link = link_to(node, 0, address);
         link.call::<_, ProbeAnswer>(path::PROBE, question, PROBE_TIMEOUT).await.ok()
     });
@@ -153,8 +154,9 @@ fn probe(node: &Node) -> Probe {
         node: node.config.node_id,
         disk_id: node.identity().disk_id,
         list: node.cluster_list(),
-        // A joining node presents itself as a member, so that other nodes do not compare its
-        // `--cluster` list with theirs. Like a member's list, it may be outdated.
+        // A node started with `--join` presents itself as a member, so that other nodes do not
+        // compare its `--cluster` list with theirs. The lists need not match in an existing
+        // cluster, whose members may have changed.
         member: is_joining(node),
     }
 }
@@ -220,8 +222,8 @@ fn check_answer(
             expected,
         });
     }
-    // Lists are only compared until the cluster exists. After that, its members are taken from the
-    // log.
+    // The nodes' `--cluster` lists must match only until the cluster exists. After that, the Raft
+    // log defines the members.
     if answer.cluster_id.is_none() && !question.member && answer.list != question.list {
         return Err(BootstrapError::ListsDiffer {
             other: expected,
@@ -277,7 +279,7 @@ pub struct NewCluster {
     pub members: BTreeMap<NodeId, PeerNode>,
     /// The revision after which the cluster's log begins.
     pub began_after: Revision,
-    /// The lowest level of the members' binaries. A level is a version of the commands and records.
+    /// The highest level (version of the commands and records) that all members' binaries can read.
     pub level: u32,
 }
 

@@ -27,7 +27,7 @@ const DOUBLINGS_MAX: u64 = 4;
 ///
 /// A node with a new disk may have the id of an earlier node. It first receives old log entries,
 /// and some of these may have memberships in which this id votes, perhaps alone. Without this
-/// check, the node could elect itself by such a membership (invariant S14).
+/// check, the node could elect itself on the basis of such an old membership (invariant S14).
 pub struct Candidacy {
     raft: Raft,
     disk_id: String,
@@ -110,7 +110,8 @@ impl Candidacy {
                 0 => 0,
                 failed => 1 << failed.min(DOUBLINGS_MAX),
             };
-            // Nodes that wait equally long would split the vote.
+            // The delay is staggered by node, since nodes that wait equally long would split the
+            // vote.
             let delay = election_timeout * timeouts + election_timeout * self.position() / 4;
             let remaining = since.and_then(|since| delay.checked_sub(since));
             let leads = known_leader(&self.raft).as_ref() == Some(self.raft.node_id());

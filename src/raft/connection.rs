@@ -24,12 +24,12 @@ pub type Body = BoxBody<Bytes, std::io::Error>;
 
 /// Interval of keep-alive probes. HTTP/2 has probes of its own; HTTP/1.1 uses those of TCP.
 pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
-/// A connection is closed if its keep-alive probes get no answer for this time. A machine that lost
-/// power or network does not close its connections.
+/// Time without an answer to keep-alive probes after which a connection is closed. This detects a
+/// peer that lost power or network, and so could not close the connection itself.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Enables TCP keep-alive on a connection between nodes. Idle connections stay open, so that a call
-/// need not wait for DNS.
+/// Enables TCP keep-alive on a connection between nodes. The probes detect dead peers on idle
+/// connections, which stay open so that the next call need not wait for DNS.
 pub fn keep_alive(stream: &TcpStream) -> std::io::Result<()> {
     set_tcp_keepidle(stream, KEEP_ALIVE_EVERY)?;
     set_tcp_keepintvl(stream, KEEP_ALIVE_EVERY)?;

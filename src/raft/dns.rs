@@ -12,8 +12,8 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time for which an answer is reused. Long enough for all waiting callers; short, because a
-/// restarted node may have another address.
+/// Time for which a DNS answer is cached. Long enough for all waiting callers to use it, but short
+/// because a restarted node may have another address.
 const ANSWER_KEPT: Duration = Duration::from_secs(2);
 
 type Found = Result<Vec<SocketAddr>, String>;

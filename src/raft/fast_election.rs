@@ -18,7 +18,7 @@ use super::peers::{Peers, Purpose};
 use super::rpc::{StatusAnswer, path};
 use super::{Raft, known_leader, leader_becomes};
 
-/// Interval between the pre-votes of the node with the lowest id. Each further node waits
+/// Interval between pre-votes on the node with the lowest id. In the order of ids, each node waits
 /// [`STAGGER`] and a round trip longer than the one before it, so that the nodes do not split the
 /// vote.
 const STEP: Duration = Duration::from_millis(10);

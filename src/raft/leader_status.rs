@@ -86,7 +86,7 @@ impl LeaderStatus {
     }
 
     /// Returns the leader that this node reports to clients. This node names itself only if a
-    /// majority acknowledged it within the lease. It names another node only if the last
+    /// majority acknowledged it within the leader lease. It names another node only if the last
     /// availability check succeeded, which shows that the leader has a majority.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = known_leader(&self.raft)?;
@@ -97,7 +97,8 @@ impl LeaderStatus {
         serves.then_some(leader)
     }
 
-    /// Returns whether this node is the leader and a majority acknowledged that within the lease.
+    /// Returns whether this node is the leader and a majority acknowledged it within the leader
+    /// lease.
     pub fn is_self(&self) -> bool {
         self.own.term().is_some() && self.own.has_quorum()
     }

@@ -28,8 +28,8 @@ use super::rpc::header;
 use crate::node::identity::Identity;
 use crate::tls::Encryption;
 
-/// Time limit for opening a connection to a peer. Some calls have a shorter limit; the attempt then
-/// continues without them, see [`KeptConnection::opening`].
+/// Time limit for opening a connection to a peer. If a call with a shorter time limit gives up, the
+/// attempt continues in the background, see [`KeptConnection::opening`].
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum size of a peer's response. A batch of results is far smaller.
@@ -306,12 +306,13 @@ impl Link {
     }
 }
 
-/// Returns whether the peer said that it did not process the call, either by GOAWAY with the last
-/// processed call or by refusing this call's stream.
+/// Returns whether the peer said that it did not process the call: it refused the call's HTTP/2
+/// stream, or sent a GOAWAY that names an earlier stream as the last one it processed.
 fn was_not_processed(e: &hyper::Error) -> bool {
     let said = e.source().and_then(|source| source.downcast_ref::<h2::Error>());
     said.filter(|said| said.is_remote()).is_some_and(|said| match said.reason() {
-        // After GOAWAY, only calls after the last processed one fail with this error.
+        // A GOAWAY names the last stream that the peer processed. Only calls on later streams fail
+        // with this error.
         Some(h2::Reason::NO_ERROR) => said.is_go_away(),
         reason => said.is_reset() && reason == Some(h2::Reason::REFUSED_STREAM),
     })

@@ -39,15 +39,15 @@ use crate::logging::repeated_problem::RepeatedProblem;
 /// disk. The long limit does not delay heartbeats, since they have a connection of their own.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval between attempts to send log entries to an unreachable peer. After the peer returns,
-/// its reads wait up to this long for the missing entries. openraft can purge these entries only
-/// between attempts, not while it is sending them.
+/// Interval between attempts to send log entries to an unreachable peer. Short, because reads on a
+/// peer that has come back wait up to this long for the missing entries. Not zero, because openraft
+/// can purge these entries from the log only between attempts.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 
 /// Size of the chunks in which a snapshot is sent.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
-/// Chunks of a snapshot that are read ahead of the network.
+/// Maximum number of snapshot chunks that have been read from disk and wait to be sent.
 const SNAPSHOT_CHUNKS_AHEAD: usize = 4;
 
 /// Maximum time without progress while a snapshot is sent.
@@ -110,8 +110,8 @@ enum Lane {
 }
 
 impl Lane {
-    /// Log entries and heartbeats are sent one after another, and are sent again if there is no
-    /// answer. HTTP/1.1 is enough for that.
+    /// Returns the HTTP version for this kind of traffic. HTTP/1.1 suffices for log entries and
+    /// heartbeats, since they are sent one call at a time and are safe to repeat.
     fn protocol(self) -> Protocol {
         match self {
             Self::Log | Self::Heartbeat => Protocol::Http1,
@@ -136,7 +136,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// Client for one peer and lane, with its own connection.
+/// Client for one peer and one kind of traffic (log entries, heartbeats or snapshots), with its own
+/// connection.
 #[derive(Debug)]
 pub struct Client {
     link: Link,
@@ -295,9 +296,9 @@ async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, turn: Semaphore
     }
 }
 
-/// Builds the request body: the length of the head, the head, and the snapshot's bytes, read on a
-/// blocking thread. `progress` changes with each chunk that is sent and is dropped after the last
-/// one.
+/// Builds the request body for sending a snapshot: the length of `head`, `head` itself, and the
+/// snapshot's bytes, read on a blocking thread. `progress` changes with each chunk that is sent and
+/// is dropped after the last one.
 fn snapshot_body(
     head: &SnapshotHead,
     snapshot: SnapshotFile,

@@ -27,8 +27,8 @@ pub enum Purpose {
 impl Purpose {
     pub const COUNT: usize = Self::Elections as usize + 1;
 
-    /// Batches of forwarded heartbeats are sent one after another and are safe to repeat, so
-    /// HTTP/1.1 suffices for them.
+    /// Returns the HTTP version for this purpose. Batches of forwarded heartbeats are sent one
+    /// after another and are safe to repeat, so HTTP/1.1 suffices for them.
     fn protocol(self) -> Protocol {
         match self {
             Self::Heartbeats => Protocol::Http1,

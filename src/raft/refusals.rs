@@ -8,15 +8,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time for which a refusal counts as current. Peers call each other more often than this, so a
-/// problem that persists is always current.
+/// Time for which a refused call counts as recent, so that the readiness check reports it. Peers
+/// call each other more often than this, so a lasting problem always has a recent refusal.
 const RECENT_WITHIN: Duration = Duration::from_secs(10);
 
 /// Maximum number of different reasons that are logged and remembered. A reason quotes headers from
 /// an untrusted caller, so the set must be bounded.
 const LOGGED_MAX: usize = 64;
 
-/// Time after which a reason is forgotten, so that it is logged again and makes room for others.
+/// Minimum interval between two log lines with the same reason for a refusal. After this time the
+/// reason is forgotten, which makes room for other reasons.
 const LOGGED_EVERY: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]

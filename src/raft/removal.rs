@@ -10,7 +10,7 @@ pub struct Removal {
 }
 
 impl Removal {
-    /// Stores that another node refused a call because of the removal.
+    /// Records that a peer refused a call because this node was removed from the cluster.
     pub fn report(&self, why: String) {
         self.why.send_replace(Some(why));
     }

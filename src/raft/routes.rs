@@ -31,13 +31,14 @@ use crate::node::Node;
 use crate::node::maintenance::VOTES_BYTES;
 use crate::node::raft_node::RaftNode;
 
-/// Maximum body of a peer's call. Snapshots are streamed and not limited by it.
+/// Maximum size of the body of a peer's call. Snapshots are streamed, and may be larger.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum time between two chunks of a received snapshot.
 const SNAPSHOT_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum size of a snapshot's head, which contains the membership.
+/// Maximum size of the [`SnapshotHead`] that precedes a snapshot's bytes. The head includes the
+/// membership, so it grows with the cluster.
 const SNAPSHOT_HEAD_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -104,8 +105,8 @@ impl Peer {
     }
 }
 
-/// Refuses requests that a web page made a browser send, which always have an `Origin`. Otherwise
-/// any page could reach the peer port of an open node on the user's machine.
+/// Refuses requests from web pages, to which browsers always add an `Origin` header. Otherwise any
+/// page could call the peer port of a node that runs without TLS on the user's machine.
 async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> Response {
     match request.headers().contains_key(ORIGIN) {
         true => not_the_api(&peer.node).into_response(),
@@ -352,8 +353,8 @@ async fn form(State(peer): State<Peer>, body: Bytes) -> Answer {
 }
 
 async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
-    // The reason why Raft does not run is left out. It may quote an error that this node got from
-    // the caller, so two waiting nodes would keep nesting each other's messages.
+    // The response omits the reason why Raft is not running. That reason may quote an error that
+    // this node got from the caller, so two waiting nodes would keep nesting each other's messages.
     let running = peer.running().map_err(|_| not_serving("it is not running Raft yet".into()))?;
     let added = running.add_member(parse(&body)?).await;
     render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why))?)

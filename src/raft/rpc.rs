@@ -79,7 +79,7 @@ pub struct ProbeAnswer {
     pub running: bool,
     /// Members known to the answering node; empty before Raft is initialized.
     pub members: BTreeMap<NodeId, PeerNode>,
-    /// Log index of the entry with these members.
+    /// Index of the log entry that contains the membership in `members`.
     #[serde(default)]
     pub members_at: u64,
     pub leader: Option<NodeId>,
@@ -151,7 +151,7 @@ pub enum ForwardedHeartbeats {
 /// results for each [`ForwardedHeartbeats`], which are valid as of that revision.
 pub type ForwardedAnswer = (Revision, Vec<ForwardedResults>);
 
-/// Results of one [`ForwardedHeartbeats`], of the same variant.
+/// The leader's results for one [`ForwardedHeartbeats`]. The variant matches that of the request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardedResults {
     One(Result<Renewed, HeartbeatError>),
@@ -182,7 +182,7 @@ pub struct StatusAnswer {
     pub majority_full: Option<Full>,
     /// Set only by the leader.
     pub heartbeats_per_second: Option<u64>,
-    /// Heartbeat requests received from clients.
+    /// Statistics of the heartbeat requests that this node received from clients.
     pub heartbeat_calls: HeartbeatCalls,
     /// Problems that only this node knows of.
     #[serde(default)]

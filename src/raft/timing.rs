@@ -14,7 +14,7 @@ use crate::leader::Leader;
 /// Time limit for sending a whole snapshot to a slow node.
 const SNAPSHOT_TRANSFER: Duration = Duration::from_secs(600);
 
-/// Number of heartbeats within one election timeout.
+/// Number of Raft heartbeats that the leader sends to each node per election timeout.
 const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// Returns openraft's settings for a cluster of `members` nodes. All timings follow the election
@@ -41,7 +41,8 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         // Snapshots are triggered by the maintenance loop, staggered by node.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.snapshot_catchup_entries,
-        // A purge waits for a full batch, so a log shorter than the batch would never be purged.
+        // openraft purges the log only once this many entries can be removed. The cap at
+        // `snapshot_every` lets it purge after each snapshot, even if snapshots are frequent.
         purge_batch_size: config.snapshot_every.min(1_024),
         enable_pre_vote: Some(true),
         // openraft's ticks drive its election timer. `Candidacy` enables them once this node may

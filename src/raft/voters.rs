@@ -20,12 +20,12 @@ pub struct MemberStatus {
     pub lag: u64,
 }
 
-/// The limits by which [`next_voters`] decides.
+/// The timeouts that [`Members::next_voters`] uses to choose the voters.
 #[derive(Clone, Copy, Debug)]
 pub struct VoterLimits {
     /// Time without an answer after which a member does not count as running.
     pub lease: Duration,
-    /// Time without an answer after which a standby takes a voter's place.
+    /// Time without an answer from a voter after which a standby replaces it.
     pub replace_after: Duration,
 }
 

@@ -22,10 +22,10 @@ use super::{HTTP1, HTTP2, NODE_NAME, node_name};
 /// Content of the files in the folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// One or several CAs.
+    /// Content of `ca.crt`: the certificates of one or more CAs, in PEM.
     ca: Vec<u8>,
     node: Identity,
-    /// Presented to clients instead of `node`.
+    /// Optional certificate for the API port, presented to clients instead of `node`.
     api: Option<Identity>,
 }
 
@@ -132,7 +132,7 @@ fn expiry(certificate: &CertificateDer<'_>) -> u64 {
     }
 }
 
-/// Certificates that were checked, ready for connections.
+/// Validated certificate files, and the TLS configurations built from them.
 #[derive(Debug)]
 pub struct CertificateSet {
     pub files: Files,

@@ -184,7 +184,7 @@ impl Certificates {
             false => (&set.api_server, &self.client_key_exchanges),
         };
         let accepting = {
-            // Never an error, since the semaphore is not closed.
+            // Acquiring cannot fail, since the semaphore is never closed.
             let _turn = turns.acquire().await;
             // Lets other work run between two key exchanges.
             yield_now().await;
@@ -207,7 +207,7 @@ impl Certificates {
         }
     }
 
-    /// Opens a connection to another node for this protocol.
+    /// Performs the TLS handshake with another node as the client. `protocol` is the ALPN id.
     pub async fn connect(
         &self,
         stream: TcpStream,

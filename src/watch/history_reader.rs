@@ -18,7 +18,8 @@ const STEP: usize = 1_024;
 
 /// Interval between checks whether the watch cache has caught up with the state.
 const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum number of these checks.
+/// Maximum number of times that a query checks whether the watch cache has caught up with the
+/// state.
 const CACHE_POLLS_MAX: u32 = 500;
 
 /// Delay before a reader checks again whether changes were written to the history.
@@ -51,7 +52,8 @@ impl Watches {
         }
     }
 
-    /// Reads forwards from the watch cache. The error is the revision after which the cache begins.
+    /// Reads a page from the watch cache, oldest change first. If the cache no longer has the first
+    /// requested changes, the error holds the revision after which the cache begins.
     fn forwards_in_memory(&self, query: &HistoryQuery) -> Result<HistoryPage, Revision> {
         let read = self.cache().lock().after(query.after, STEP);
         let (changes, upto) = read.map_err(|compacted| compacted.floor)?;

@@ -24,41 +24,44 @@ use crate::wall_ms;
 /// return to the history when the Raft log is replayed.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 
-/// Maximum size of one write, and thus of a batch in memory.
+/// Size in bytes of buffered changes at which the writer syncs them to disk without further delay.
+/// This bounds the buffer's memory.
 const SYNC_BYTES: usize = 1 << 20;
 
-/// Maximum changes taken from the watch cache at once; the cache is locked meanwhile.
+/// Maximum number of changes copied from the watch cache while holding its lock once.
 const TAKE_MAX: usize = 1_024;
 
-/// While the writer waits for its next write to become due, only one in this many calls of
-/// [`HistoryHandle::wake`] wakes it. It must still wake that often to copy new changes before the
-/// watch cache drops them.
+/// Number of [`HistoryHandle::wake`] calls per actual wake-up while the writer has buffered changes
+/// and sleeps until their sync is due. The writer cannot simply sleep through, because it must copy
+/// new changes before the watch cache drops them.
 const WAKES_MAX: u64 = 16;
 
 /// Interval at which the writer looks for changes that are too old to be kept.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
-/// Number of blocks whose checksums are verified in one step. After a start, all blocks are
-/// verified step by step.
+/// Number of history blocks (batches of changes on disk) whose checksums the writer verifies per
+/// iteration of its loop. After a start, it works through all blocks this way.
 const CHECK_BLOCKS: usize = 16;
 
-/// Pause between two steps of background work.
+/// Time that the writer sleeps when it has more to do soon, such as verifying further checksums or
+/// retrying to open the history.
 const SHORT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Maximum time that a snapshot waits for the history. After that, missing changes may become a
 /// gap.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum time that a stop waits for the last sync.
+/// Maximum time that a stopping node waits for the history's final sync to disk.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum time to wait until an earlier process has released the folder.
+/// Maximum time to wait for an earlier process to release its lock on the history folder.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The watch cache, shared with its readers.
 pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
-/// Opens the history in `folder` and follows the watch cache, both on a thread of its own.
+/// Spawns the writer thread, which opens the history in `folder` and keeps copying new changes into
+/// it from the watch cache.
 pub fn start(folder: PathBuf, cache: SharedWatchCache, limits: HistoryLimits) -> HistoryHandle {
     let shared = Arc::new(Shared::default());
     let handle = HistoryHandle { shared: shared.clone() };
@@ -163,12 +166,13 @@ struct Shared {
     /// Notified when the state changes.
     changed: Condvar,
     thread: OnceLock<Thread>,
-    /// True while everything is written and the writer sleeps until it is woken. Set before it
-    /// checks the watch cache, so that a change added later wakes it.
+    /// True while the writer has no unwritten changes, and so needs a wake-up for every new change.
+    /// The writer sets this flag before it checks the watch cache, so that it cannot miss a change
+    /// added after the check.
     idle: AtomicBool,
     /// Number of calls of [`HistoryHandle::wake`] since startup.
     wakes: AtomicU64,
-    /// Revision of the newest installed snapshot.
+    /// Revision of the newest snapshot from the leader that replaced this node's state.
     jumped: AtomicU64,
 }
 
@@ -221,10 +225,11 @@ impl Drop for WakeOnExit {
 struct Writer {
     shared: Arc<Shared>,
     cache: SharedWatchCache,
-    /// True once the writer has read the watch cache. A gap found by the first read dates from
-    /// before this start; a later gap means that the writer fell behind.
+    /// True once the writer has read the watch cache. If the first read finds a gap between the
+    /// history and the cache, the changes were lost before this process started. A gap found later
+    /// means that the writer fell behind.
     began: bool,
-    /// Time of the oldest unwritten change.
+    /// Time at which the writer buffered the oldest change that is not on disk yet.
     unwritten_since: Option<Instant>,
     clock: AgeClock,
 }
@@ -263,7 +268,8 @@ impl Writer {
         }
     }
 
-    /// Follows the watch cache until the node stops or the history fails.
+    /// Copies changes from the watch cache to the history until the node stops or the history
+    /// fails.
     fn follow(&mut self, history: &History) -> Result<(), HistoryError> {
         let mut unchecked = Some(Revision(0));
         loop {
@@ -280,7 +286,8 @@ impl Writer {
                 self.sync(history)?;
             }
             log_history_messages(history);
-            // A reader may have found an error.
+            // Ends the writer if a reader of the history has hit an error, which disables the
+            // history.
             history.check_enabled()?;
             if stopping {
                 return Ok(());
@@ -373,7 +380,8 @@ impl Writer {
 /// only an hour later, so that a wrong clock that is soon corrected deletes no history.
 #[derive(Debug)]
 struct AgeClock {
-    /// The last time, in milliseconds since 1970, and the moment when it was read.
+    /// The last accepted wall-clock time, in milliseconds since 1970, and the monotonic time at
+    /// which it was read.
     last: (u64, Instant),
     jumped: Option<Instant>,
 }

@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::watch::history_writer::HistoryHandle;
 
-/// Maximum changes read from the watch cache at once.
+/// Maximum number of changes that one read takes from the watch cache or the history.
 const STEP: usize = 256;
 
 /// Number of filter checks after which the dispatcher yields to other tasks.
@@ -62,14 +62,15 @@ const HISTORY_READERS_MAX: usize = 4;
 #[derive(Clone, Copy, Debug)]
 pub struct WatchLimits {
     pub watchers_max: usize,
-    /// Maximum changes in one watcher's queue, and their size in bytes; a single change may be
-    /// larger. Beyond that the queue is dropped and the watcher reads from the watch cache.
+    /// Maximum number of changes in one watcher's queue, and their maximum total size in bytes. A
+    /// single change may exceed the size limit. When the queue overflows, it is emptied and the
+    /// watcher catches up from the watch cache.
     pub queue_changes_max: usize,
     pub queue_bytes_max: u64,
     pub cache: WatchCacheLimits,
 }
 
-/// The changes of this node and their watchers.
+/// This node's watchers, with the watch cache and the history from which they get changes.
 pub struct Watches {
     cache: Arc<Mutex<WatchCache>>,
     /// Notified when the watch cache has grown.
@@ -91,7 +92,7 @@ pub struct Watches {
     history: OnceLock<HistoryHandle>,
 }
 
-/// Counters since the start.
+/// Watch counters since the node started; see the fields of the same names in [`WatchLoad`].
 #[derive(Debug, Default)]
 struct Counts {
     changes: AtomicU64,
@@ -120,8 +121,8 @@ pub struct WatchLoad {
     pub cache_bytes: u64,
 }
 
-/// Watchers by topic. Each watcher is listed under topics that cover every change that it is
-/// interested in.
+/// Index of the watchers by [`Topic`], such as an app or a lock. A watcher is listed under enough
+/// topics that every event matching its filter belongs to at least one of them.
 #[derive(Default)]
 struct Watchers {
     last: u64,
@@ -152,7 +153,8 @@ struct Watcher {
 struct Queue {
     changes: VecDeque<Arc<Change>>,
     bytes: u64,
-    /// Changes were dropped; the watcher must read them from the watch cache.
+    /// True if the queue overflowed and was emptied. The watcher must then read the dropped changes
+    /// from the watch cache.
     overflowed: bool,
     /// Revision before the first change in the queue. After an overflow, the watcher continues from
     /// there.
@@ -362,7 +364,7 @@ impl Watches {
         if narrow { change.events.len().max(1) } else { 1 }
     }
 
-    /// Reserves a slot for a watcher. Fails if the limit of this node is reached.
+    /// Reserves room for one more watcher. Fails if this node has reached `--max-watchers`.
     pub fn slot(self: &Arc<Self>) -> Result<WatcherSlot, Unavailable> {
         let max = self.limits.watchers_max;
         let slot = WatcherSlot(self.clone());
@@ -429,7 +431,8 @@ impl Observer for Watches {
     }
 }
 
-/// Returns the watched topics that a change touches, with the kinds of its events for each.
+/// Returns the topics that have watchers and that events of `change` belong to, each with the kinds
+/// of those events.
 fn touched(change: &Change, watchers: &Watchers) -> HashMap<Topic, Kinds> {
     let mut touched: HashMap<Topic, Kinds> = HashMap::new();
     for event in &change.events {
@@ -527,7 +530,7 @@ impl Queue {
     }
 }
 
-/// Slot for one watcher, released when dropped.
+/// Reservation that counts one watcher towards `--max-watchers` until it is dropped.
 pub struct WatcherSlot(Arc<Watches>);
 
 impl WatcherSlot {
@@ -570,7 +573,8 @@ struct Subscription {
     watcher: Arc<Watcher>,
     /// Revision up to which changes were sent.
     position: Revision,
-    /// The watcher reads from the watch cache instead of its queue.
+    /// True while the watcher is catching up, and so reads from the watch cache or the history
+    /// instead of its queue.
     behind: bool,
     /// Time of the last message, if there was one.
     sent_at: Option<Instant>,
@@ -580,8 +584,8 @@ struct Subscription {
     /// Time since which the next changes have been missing from both the watch cache and the
     /// history.
     missing_since: Option<Instant>,
-    /// Ends a wait at its deadline. The timer is reset only when necessary, since most waits end
-    /// earlier.
+    /// Timer for the deadline of a wait for new changes. It is reused across waits and reset only
+    /// when necessary, since most waits end before their deadline.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -638,8 +642,8 @@ impl Subscription {
 
     /// Reads the next changes from the watch cache.
     fn read_cache(&mut self) -> Step {
-        // Reopens the queue before reading the cache, so that a change that arrives after the read
-        // is queued instead of lost.
+        // Clears `overflowed` before reading the cache. An overflowed queue ignores new changes, so
+        // a change that arrives just after the read would otherwise be lost.
         self.watcher.queue.lock().overflowed = false;
         let (newest, read) = {
             let cache = self.watches().cache.lock();
@@ -688,7 +692,8 @@ impl Subscription {
 
     /// Reads the queued changes; `None` if none is new.
     fn read_queue(&mut self) -> Option<FeedItem> {
-        // `dispatched` is loaded first, so all changes up to this revision are in the queue by now.
+        // `dispatched` is loaded before the queue is taken, so the queue has received every
+        // matching change up to that revision.
         let dispatched = Revision(self.watches().dispatched.load(Ordering::Acquire));
         let taken = self.watcher.queue.lock().take();
         let changes = match taken {

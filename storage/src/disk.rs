@@ -135,7 +135,7 @@ pub struct Disk {
     pub repairs: Vec<Repair>,
 }
 
-/// The state with which a new cluster begins, and its snapshot on disk.
+/// The initial state of a new cluster, and its snapshot on disk.
 pub struct FirstState(SnapshotFile, Version);
 
 impl Disk {

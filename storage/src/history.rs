@@ -1,10 +1,10 @@
 //! The event history: the changes that clients can watch, kept on disk for longer than in memory.
 //!
 //! It is derived from this node's Raft log and stored in blocks of consecutive changes
-//! (`block.rs`): large ones in files (`files.rs`), small ones in sled, with an index row for each
-//! (`keys.rs`). The covered revisions are a list of ranges (`ranges.rs`). **Loss is never silent**:
-//! a reader gets every change of a range, or an error that names the missing revisions and the
-//! reason.
+//! (`block.rs`): large ones in files (`files.rs`), small ones in sled. Each block has a *row*, an
+//! index record in sled (`keys.rs`). The covered revisions are a list of ranges (`ranges.rs`).
+//! **Loss is never silent**: a reader gets every change of a range, or an error that names the
+//! missing revisions and the reason.
 //!
 //! # How this is ensured
 //!
@@ -63,12 +63,12 @@ pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
 ///
 /// Each change has the time of the leader that proposed it, and the clocks of two leaders may
 /// differ by minutes. So a change may have an earlier time than its predecessor. Since it really
-/// happened later, the search never skips such a change because of its own time.
+/// happened later, the search counts it as made after the given time whenever its predecessor was.
 #[derive(Clone, Copy, Debug)]
 pub struct Since {
     wall_ms: u64,
-    /// The highest wall time seen so far, up to `wall_ms`. `after` is the last change with this
-    /// time.
+    /// The highest wall time observed so far that does not exceed `wall_ms`. `after` is the
+    /// revision of the last change with this time.
     latest_ms: u64,
     after: Revision,
     found: bool,
@@ -103,9 +103,9 @@ impl Since {
 /// always stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// The maximum size of all blocks, compressed. The folder takes more disk space than this: sled
-    /// rewrites pages of small blocks and reuses its file in segments, and a file of large blocks
-    /// is deleted only when none of them is needed.
+    /// The maximum total size of the stored blocks of changes, after compression. The folder takes
+    /// more disk space than this: sled rewrites pages of small blocks and reuses its file in
+    /// segments, and a file of large blocks is deleted only when none of them is needed.
     pub bytes_max: u64,
     /// The maximum age of changes by their wall time, in milliseconds.
     pub age_max_ms: u64,
@@ -116,11 +116,11 @@ pub struct HistoryLimits {
 pub struct Sizes {
     /// The maximum size of a block, uncompressed.
     pub block_bytes: usize,
-    /// The uncompressed size below which a block stays open after a sync. The next sync writes it
-    /// again with further changes, so that a slow trickle of changes does not create one block per
-    /// change. Such small blocks are stored in sled; larger ones go to files.
+    /// The uncompressed size below which a block keeps accepting changes after it was synced. The
+    /// next sync rewrites it with the added changes, so that a slow trickle of changes does not
+    /// create one block per change. Such small blocks are stored in sled; larger ones go to files.
     pub growing_bytes: usize,
-    /// The maximum size of a value in sled.
+    /// The maximum size of a value in sled. A larger block is split into several values.
     pub value_bytes: usize,
     /// The segment size of sled. A sled page holds up to 17 values and must stay below a quarter of
     /// a segment, see `store.rs`.
@@ -147,8 +147,8 @@ impl Default for Sizes {
 /// matches few changes or none.
 const BLOCKS_PER_READ_MAX: usize = 32;
 
-/// The maximum number of blocks that one sync removes for retention. The next sync removes the
-/// rest.
+/// The maximum number of blocks that one sync removes to enforce the retention limits. The next
+/// sync removes the rest.
 const TRIM_BLOCKS_MAX: usize = 256;
 
 /// The maximum number of sled keys that one call of [`History::remove`] deletes.
@@ -158,7 +158,8 @@ const TRIM_KEYS_MAX: usize = 4_096;
 /// the last intact one ends.
 const CHECKED_AT_OPEN: usize = 16;
 
-/// The number of decoded blocks that are cached, for other readers of the same blocks.
+/// The number of recently read blocks that are cached in decoded form, so that several readers of
+/// the same revisions decode them only once.
 const DECODED_MAX: usize = 4;
 
 /// The maximum number of messages waiting to be logged. Further ones are dropped.
@@ -208,7 +209,8 @@ impl GapReason {
     }
 }
 
-/// A range of missing revisions: after `after` up to `upto`. Not all of its changes are available.
+/// A range of revisions, from `after` (exclusive) to `upto` (inclusive), in which some or all
+/// changes are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the changes after revision {after} up to {upto} are missing: {}", reason.description())]
 pub struct Gap {
@@ -239,9 +241,9 @@ pub struct History {
     folder: PathBuf,
     limits: HistoryLimits,
     sizes: Sizes,
-    /// `None` only while the history is dropped.
+    /// The sled database. `None` only while the history is being dropped.
     store: Option<Store>,
-    /// The files of large blocks. The writer locks them while it holds `pending`.
+    /// The files that store large blocks. Lock order: `pending`, then `files`.
     files: Mutex<Files>,
     /// The changes that the next sync writes. A sync holds this lock while it writes. Readers take
     /// it only after a failed read. Lock order: `pending`, then `state`.
@@ -264,7 +266,7 @@ struct Pending {
     closed: Vec<Block>,
     /// The block that takes the next change. `None` before the first change.
     filling: Option<Builder>,
-    /// True if `filling` grew since the last sync.
+    /// True if `filling` grew since the last sync, so that the next sync must write it.
     filling_grew: bool,
     /// New gaps with a known reason, by their first revision.
     gap_records: Vec<(Revision, GapRecord)>,
@@ -459,7 +461,8 @@ impl History {
         let written = self.write(&pending, &mut blocks, &removed);
         let expired_gaps = written.map_err(|e| self.fail(e))?;
         self.publish(&pending.gap_records, blocks, &removed, &expired_gaps);
-        // A crash or a lost row can leave files that no row refers to.
+        // A crash or an unreadable block can leave unused block files of any age. So all files are
+        // checked on the first sync and after a block was lost.
         let check_all = !pending.swept || !pending.lost.is_empty();
         self.trim_files(check_all).map_err(|e| self.fail(e))?;
         pending.swept = true;
@@ -479,8 +482,8 @@ impl History {
         !self.beyond_limits(&[], now_ms).is_empty()
     }
 
-    /// Returns the rows of the oldest blocks that exceed the retention limits once the `coming`
-    /// blocks are added.
+    /// Returns the index rows of the oldest blocks that exceed the retention limits once the
+    /// `coming` blocks are added.
     fn beyond_limits(&self, coming: &[Block], now_ms: u64) -> Vec<Arc<Row>> {
         let coverage = &self.state.read().coverage;
         let cutoff_ms = now_ms.saturating_sub(self.limits.age_max_ms);
@@ -498,9 +501,9 @@ impl History {
         goes.take(TRIM_BLOCKS_MAX).cloned().collect()
     }
 
-    /// Writes large blocks to files, then the rows and everything else in one sled batch; see
-    /// `store.rs`. Also deletes the gap records that are older than all remaining blocks, and
-    /// returns their first revisions.
+    /// Writes large blocks to files, then writes the small blocks, the index rows and all deletions
+    /// in a single sled batch (`store.rs` explains why). Also deletes the gap records that are
+    /// older than all remaining blocks, and returns their first revisions.
     fn write(
         &self,
         pending: &Pending,
@@ -515,7 +518,8 @@ impl History {
         }
         let mut expired_gaps = Vec::new();
         if let Some(last) = removed.last() {
-            // Also removes the parts of all older blocks, even if these have no row.
+            // Starts at revision 0, so that it also removes leftover data of older blocks that have
+            // lost their index row.
             self.remove(&mut batch, Revision(0)..=last.first())?;
             removed.iter().for_each(|row| batch.remove(row.key()));
             expired_gaps = self.state.read().coverage.gap_records_before(last.upto);
@@ -535,7 +539,7 @@ impl History {
         Ok(expired_gaps)
     }
 
-    /// Writes large blocks to files and stores their location in their rows.
+    /// Writes large blocks to files and stores each block's location in its index row.
     fn put_into_files(&self, blocks: &mut [Block]) -> Result<(), StoreError> {
         let mut files = self.files.lock();
         let failed = |e| StoreError::Io(format!("cannot write a block: {e}"));
@@ -545,8 +549,8 @@ impl History {
         files.sync().map_err(failed)
     }
 
-    /// Deletes the block files that no row refers to. Checks all files if `check_all` is true,
-    /// otherwise only the oldest ones.
+    /// Deletes the block files that no index row refers to. Checks all files if `check_all` is
+    /// true, otherwise only the oldest ones.
     fn trim_files(&self, check_all: bool) -> Result<(), StoreError> {
         let file = |row: &Arc<Row>| row.location.map(|location| location.file);
         let trimmed = if check_all {
@@ -571,7 +575,8 @@ impl History {
         batch.insert(row.key(), row.value());
     }
 
-    /// Removes the parts of all blocks that begin within the range.
+    /// Adds to `batch` the deletion of the sled values that hold the blocks beginning within the
+    /// range. The blocks' index rows stay.
     fn remove(
         &self,
         batch: &mut Batch,
@@ -608,13 +613,13 @@ impl History {
 
     // Methods that only read.
 
-    /// The newest covered revision.
+    /// Returns the newest revision that has been synced to disk.
     pub fn newest(&self) -> Option<Revision> {
         self.state.read().coverage.end()
     }
 
-    /// The covered ranges that are synced, oldest first: the first and last revision of each. Empty
-    /// if an error disabled the history, since nothing can be read then.
+    /// Returns the ranges of revisions that are stored on disk, oldest first, as pairs of first and
+    /// last revision. Empty if an error disabled the history, since nothing can be read then.
     pub fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
         let state = self.state.read();
         match state.failed {
@@ -630,7 +635,7 @@ impl History {
         let end = covered.last().map(|range| range.1);
         let Some(range) = covered.iter().find(|range| range.0.0 <= after.0 + 1 && after <= range.1)
         else {
-            // `after` is not synced yet, but appended.
+            // `after` is not on disk. It still counts if it was appended and only awaits a sync.
             return end.is_some_and(|end| after > end)
                 && self.appended() >= Some(after)
                 && self.may_continue(after);
@@ -644,7 +649,8 @@ impl History {
         matches!(self.following(revision), Lookup::End)
     }
 
-    /// The gaps between the covered ranges.
+    /// Returns the ranges of revisions that are missing between the oldest and the newest stored
+    /// one.
     pub fn gaps(&self) -> Vec<Gap> {
         self.state.read().coverage.gaps()
     }
@@ -741,8 +747,8 @@ impl History {
             let changes = self.changes(row);
             changes.iter().flat_map(|changes| &**changes).for_each(|change| since.observe(change));
         }
-        // The row shows that a change after `wall_ms` exists, so the search is over even if that
-        // block is unreadable.
+        // If a block's index row shows a change after `wall_ms`, the search is over, even if the
+        // block itself is unreadable.
         since.found |= later < rows.len();
         since
     }
@@ -876,7 +882,7 @@ impl History {
 
     fn bytes(&self, row: &Row) -> Result<Vec<u8>, StoreError> {
         if let Some(location) = row.location {
-            // A disabled history is not read any more.
+            // Fails if an error has disabled the history.
             self.store()?;
             return files::read(&self.folder, location, row.bytes);
         }
@@ -989,7 +995,8 @@ fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: 
     filling.start_after(next);
 }
 
-/// The [`Mark`]s of the apps and locks that a filter names. `None` if any block may match.
+/// Returns the [`Mark`]s (name hashes) of the apps and locks that a filter names. `None` if any
+/// block may match.
 fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
     let EventFilter { apps, kinds, locks, id: _, session: _, lock_request: _ } = interest;
     let of_apps = kinds.has_app_scoped();

@@ -11,7 +11,8 @@ use roster_registry::catalog::Catalog;
 use roster_registry::events::Change;
 use roster_registry::names::{NodeId, Revision};
 
-/// The state after one entry, together with the entry's position (invariant S8).
+/// An immutable version of the state, together with the id of the last log entry applied to it.
+/// Keeping both in one value ensures that they always match (invariant S8).
 #[derive(Clone, Debug, Default)]
 pub struct Version {
     pub catalog: Catalog,
@@ -22,7 +23,7 @@ pub struct Version {
 
 impl Version {
     /// Returns the first version of a new cluster, in which all `members` vote. Its applied index
-    /// is the catalogue's `began_after` revision, so the cluster's log begins after that index.
+    /// is the cluster's starting revision (`began_after`), so the Raft log begins after that index.
     pub fn of_new_cluster(mut catalog: Catalog, members: BTreeMap<NodeId, PeerNode>) -> Self {
         catalog.set_voters(members.len() as u32);
         let applied = Some(LogId::new_term_index(0, catalog.clock().began_after.0));
@@ -70,9 +71,9 @@ impl Published {
 /// The progress of loading a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoadProgress {
-    /// Records loaded so far.
+    /// The number of records loaded so far.
     pub records: u64,
-    /// Records in the snapshot.
+    /// The total number of records in the snapshot.
     pub of: u64,
 }
 

@@ -75,8 +75,9 @@ fn capital(word: &str) -> String {
     first.to_uppercase() + rest
 }
 
-/// Defines the error responses that operations refer to. The name in each reference lists the error
-/// codes, from which the definition is built.
+/// Adds a definition to `components.responses` for each error response that an operation refers to.
+/// The definition is built from the name in the `$ref`, which lists the error codes, as in
+/// `no-leader.not-ready`.
 fn refusals(document: &mut Value) {
     let mut named = BTreeMap::new();
     each_response(document, |_, response| {
@@ -108,8 +109,8 @@ fn refusal(name: &str) -> Value {
     })
 }
 
-/// Returns the schema of an error's `code`: an enumeration of words, and a pattern for
-/// `invalid-<field>`.
+/// Returns the schema of an error's `code` field: an enum of the fixed codes in `codes`, and a
+/// pattern if they include `invalid-<field>`.
 fn code_schema(codes: &[Code]) -> Value {
     let words: Vec<_> =
         codes.iter().filter(|code| **code != Code::Invalid).map(|code| code.as_str()).collect();
@@ -132,7 +133,7 @@ fn all_codes() -> Value {
     schema
 }
 
-/// Adds the headers of every answer, and those of reads.
+/// Documents the headers that every response has, and `Roster-Consistency` on successful reads.
 fn headers(document: &mut Value) {
     document["components"]["headers"] = json!({
         "Roster-Revision": header("The revision of this answer. It never decreases between consecutive requests of a client.", json!({"$ref": "#/components/schemas/Number"})),

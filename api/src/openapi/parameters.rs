@@ -135,7 +135,7 @@ parameters! {
     Acked [
         query("acked_epoch", reference::<Number>(), "The acked epoch of the app's ring: the instance no longer uses any key that it does not own at this epoch."),
     ]
-    /// A heartbeat that one process sends for another.
+    /// Marks a heartbeat that one process sends on behalf of another.
     ObservedBy [
         query("observed", flag(), "Set by a client that sends the heartbeat for another process, because it could reach that process. Keeps the instance registered, but does not count as its `last_heartbeat`."),
     ]
@@ -177,7 +177,7 @@ parameters! {
         query("session", reference::<SessionText>(), "Only if this session is the holder."),
         query("owner", text(), "Only if this owner within the session is the holder. Requires `session`."),
     ]
-    /// Protects a newer holder from requests meant for an older one.
+    /// Keeps a request meant for an earlier holder of a lock from affecting the current holder.
     UnderToken [
         query("fencing_token", reference::<Number>(), "Only if held under this fencing token (else 409 `stale-fencing-token`)."),
         query("reason", reference::<super::schemas::ReasonText>(), "The operator's reason, for the history."),
@@ -218,7 +218,7 @@ parameters! {
         query("scope", words(&["all", "app"]), "`all` apps, or one `app`."),
         query("app", reference::<Name>(), "The app, with scope `app`."),
     ]
-    /// The fields that Sentinel's transports send.
+    /// The fields of a heartbeat from a transport, which is Sentinel's term for its client library.
     MachineFields [
         query("app", text(), "The app, at most 256 UTF-16 units."),
         query("ip", text(), "The transport's address, at most 128 UTF-16 units."),
@@ -230,7 +230,7 @@ parameters! {
         query("pid", text(), "The id of the transport's process. A changed id means that the process was restarted."),
         query("start_time", text(), "The start time of the transport's process in milliseconds. A changed time means that the process was restarted."),
     ]
-    /// The machine to remove.
+    /// The address of the Sentinel machine (a client process) to remove.
     RemovedFields [
         query("ip", text(), "The transport's address."),
         query("port", text(), "The transport's port: a number."),

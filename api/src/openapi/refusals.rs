@@ -17,7 +17,7 @@ pub(crate) enum Refused<const CODES: u64> {}
 /// too many connections.
 pub(crate) const ANY: u64 = UNAUTHENTICATED | FORBIDDEN | UNKNOWN_FIELD | INVALID | OVERLOADED;
 
-/// Errors of reads, when the node cannot serve.
+/// Errors of reads: those in [`ANY`], and those of a node that cannot serve at the moment.
 pub(crate) const READ: u64 = ANY | NO_LEADER | NOT_READY | READ_ONLY | TIMEOUT;
 
 /// Errors of lists with cursors.
@@ -50,8 +50,8 @@ fn responses(codes: u64) -> BTreeMap<String, RefOr<Response>> {
     of_status.into_iter().map(named).collect()
 }
 
-/// Returns the word that stands for a code in the name of an error response. The name consists of
-/// the words of all the response's codes, joined by dots.
+/// Returns an error code as it appears in the name of an OpenAPI response component. Such a name
+/// lists the response's codes, as in `no-leader.not-ready`.
 fn name(code: Code) -> &'static str {
     match code {
         Code::Invalid => "invalid",

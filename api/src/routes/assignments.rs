@@ -122,10 +122,10 @@ fn ids<'a>(
     Box::new(merged(live, deleted.cloned()))
 }
 
-/// Returns the shards of live instances in the apps of a set, beginning after `after`. The ids of
-/// an app's shards share a prefix, so whole apps before `after` are skipped. The cost of a page
-/// depends only on its size and on the number of instances that lack the metadata which the set
-/// requires.
+/// Returns the sorted shard ids of the live instances in a set's apps, beginning after the id
+/// `after`. The ids of an app's shards share a prefix, so whole apps before `after` are skipped
+/// without visiting their instances. Instances that lack the metadata which the set requires are
+/// skipped one by one.
 fn live<'a>(
     catalog: &'a Catalog,
     set: &'a ShardSet,
@@ -408,7 +408,8 @@ async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody
     Ok(Answer::json(&view).at(revision))
 }
 
-/// Divides shards into log entries of limited size. Returns at least one entry, which may be empty.
+/// Splits the shards to release into groups that each fit into one log entry. Always returns at
+/// least one group, which may be empty.
 fn entries(shards: impl Iterator<Item = (ShardId, Revision)>) -> Vec<Vec<(ShardId, Revision)>> {
     let mut entries = vec![Vec::new()];
     let mut bytes = OVERHEAD_BYTES;

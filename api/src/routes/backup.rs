@@ -22,19 +22,21 @@ use crate::state::Api;
 /// The size of the buffer in which a backup is collected and then sent as one piece of the body.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// The maximum number of pieces buffered for a slow reader.
+/// The maximum number of pieces of the response body (each of about [`PIECE_BYTES`]) that are
+/// buffered for a slow client.
 const PIECES_AHEAD: usize = 16;
 
-/// The ratio of a backup's duration to its CPU time. The backup thread sleeps between pieces to
-/// keep this ratio, which limits it to 17 % of one core.
+/// The ratio of a backup's duration to its CPU time. The backup thread sleeps between writes to
+/// keep this ratio, which limits the thread to 17 % of one core.
 const SLOWDOWN: u32 = 6;
 
 /// The niceness of the thread that writes a backup. Requests get the CPU first, and the backup gets
 /// about a tenth of a contended core.
 const NICE: i32 = 10;
 
-/// The maximum delay that a backup makes up for by sleeping less. Without this limit, a backup that
-/// had waited long for a slow reader would then run unthrottled.
+/// The maximum time by which a throttled backup may fall behind its schedule and still catch up by
+/// sleeping less. Without this limit, a backup that had waited long for a slow client would then
+/// run unthrottled.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
 /// Returns a backup: the whole state as one file, from which `roster serve --restore` creates a new

@@ -127,7 +127,7 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Comma
     entries.into_iter().enumerate().map(command).collect()
 }
 
-/// The result of an item, with the revision at which it was decided.
+/// The result of one item of a request, with the revision of the log entry that contained the item.
 type ItemResult<T> = Result<(Revision, T), ItemFailed>;
 
 /// Proposes the commands of one request one after the other. Each command is paired with its number

@@ -17,13 +17,16 @@ use crate::registry::FeedItem;
 use crate::state::Api;
 use crate::wire::event::{Changed, ChangesView};
 
-/// Maximum number of changed objects in an answer. Clients that missed more have to list again.
+/// Maximum number of changed objects in an answer. If more have changed, the request fails, and the
+/// client has to fetch the full lists again.
 const CHANGED_MAX: usize = 10_000;
 
-/// Interval at which to check whether the node's watch cache has caught up with its state.
+/// Interval at which a request checks whether the watch cache has caught up with the revision that
+/// this node has applied.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum time that the watch cache may take to catch up. Normally it takes milliseconds.
+/// Maximum time that a request waits for the watch cache to catch up with the applied revision.
+/// Catching up normally takes milliseconds.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
 /// Lists the objects that changed after a revision, without their values.
@@ -73,8 +76,8 @@ async fn collect(
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let max_wait = match (revision < upto, changed.is_empty()) {
-            // The feed made progress, but time ran out before it reached `upto`. With that many
-            // changes, the client is better off listing the objects again.
+            // Some changes were read, but time ran out before revision `upto` was reached. With
+            // that many changes, the client is better off listing the objects again.
             (true, _) if Instant::now() >= give_up_at && revision > after => {
                 return Err(ApiError::changes_compacted(after, revision));
             }

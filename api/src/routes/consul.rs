@@ -80,15 +80,16 @@ fn members<'a>(
     instances.filter_map(move |(id, instance)| Member::of(catalog, name, id, instance))
 }
 
-/// Encodes instances for [`array`].
+/// Encodes instances as a fragment of a JSON array. [`array`] joins such fragments into a body.
 fn list<'a, T: Serialize + From<Member<'a>>>(members: impl Iterator<Item = Member<'a>>) -> Bytes {
     let mut list = Vec::new();
     members.for_each(|member| push_item(&mut list, &T::from(member)));
     list.into()
 }
 
-/// Encodes an app with the tags of all its instances, for [`object`]. Apps without instances are
-/// left out, as in Consul.
+/// Encodes an app's name and the Consul tags of all its instances as one member of a JSON object,
+/// which [`object`] assembles. Returns no bytes for an app without instances, which leaves the app
+/// out, as in Consul.
 fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     let mut members = members(catalog, name, app).peekable();
     if members.peek().is_none() {
@@ -168,8 +169,8 @@ fn answer(api: &Api, index: Revision, body: Body) -> Answer {
         .header(LAST_CONTACT, HeaderValue::from_static("0"))
 }
 
-/// Answers with a list of an app's instances. The index is the revision of the last change among
-/// them, so changes of other apps do not end the wait of a blocking query.
+/// Answers with a list of an app's instances. The `X-Consul-Index` is the revision of the last
+/// change to these instances, so changes to other apps do not wake a blocking query.
 async fn of_app(
     api: Api,
     name: AppName,
@@ -184,8 +185,8 @@ async fn of_app(
         api.await_change(poll, interest, |event| changes_list(event, &all), known).await?;
     }
     let version = query.read(&api, Subject::from(&name)).await?;
-    // The state does not record when an app was deleted, so for a missing app the index is the
-    // newest revision.
+    // The state does not record when an app was deleted, so for a missing app, `X-Consul-Index` is
+    // the newest revision.
     let changed = version.catalog.app(&name).map(|app| app.record.members_changed);
     let (index, here) = (changed.unwrap_or(version.revision()), api.clone());
     let list = api.run_in_background(async move {

@@ -44,24 +44,26 @@ use crate::wire::sentinel::is_machine;
 /// clients fetch every 30 s to update their copy of the registry.
 const DELTA_MS: u64 = 3 * 60 * 1000;
 
-/// The `reason` stored in overrides set by Eureka clients, which tells them apart from others.
+/// The `reason` stored in the state overrides that Eureka clients set. It distinguishes them from
+/// overrides set through Roster's own API.
 const BY_EUREKA: &str = "set in Eureka";
 
-/// Maximum age of a cached delta if there are newer changes. A client applies each delta to its own
-/// list, so a delta older than the client's previous answer would undo changes. Clients poll only
-/// every 30 s, so with this short age that cannot happen.
+/// Maximum age of a cached delta (Eureka's list of recent changes) once newer changes exist. A
+/// client applies each delta to its copy of the registry, so a delta older than that copy would
+/// undo changes. This age is far below the clients' polling interval of 30 s, which prevents that.
 const DELTA_AGE: Duration = Duration::from_secs(2);
 
-/// Maximum age of a cached delta if nothing has changed since. The delta is then rebuilt anyway, to
-/// drop the changes that have become older than [`DELTA_MS`].
+/// Maximum age of a cached delta (Eureka's list of recent changes) while nothing changes. Even then
+/// the delta has to be rebuilt, to drop the changes that have become older than [`DELTA_MS`].
 const QUIET_DELTA_AGE: Duration = Duration::from_secs(30);
 
-/// Maximum time to spend reading a delta's changes from the event history, including the wait for
-/// the newest changes to be written there.
+/// Maximum time to spend reading the changes for `/eureka/apps/delta` from the event history,
+/// including the wait for the newest changes to be written there.
 const HISTORY_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// An `apps__hashcode` that never matches the one a client computes from its own list. The mismatch
-/// makes the client fetch the full list. Sent if this node cannot build a complete delta.
+/// A value for `apps__hashcode`, the checksum with which a Eureka client verifies its copy of the
+/// registry. This value never matches, so the client fetches the full list. It is sent if this
+/// node's history lacks some of the recent changes.
 const NO_HASH: &str = "INCOMPLETE";
 
 /// An extractor like [`Api`] that rejects the request if this node's Eureka interface is off.
@@ -134,8 +136,9 @@ impl Format {
         }
     }
 
-    /// Encodes an app for [`joined`]. Returns no bytes for an app without instances, which leaves
-    /// it out of the list.
+    /// Encodes an app as one item of Eureka's list of apps, with the leading one-byte separator
+    /// that [`joined`] expects. Returns no bytes for an app without instances, which leaves the app
+    /// out.
     fn application(self, name: &AppName, instances: Vec<Value>) -> Bytes {
         if instances.is_empty() {
             return Bytes::new();
@@ -160,7 +163,8 @@ struct EurekaLists {
     counts: ListCache,
 }
 
-/// The encoded list of each app, and the last delta.
+/// The cached answers in one format: each app's encoded instances, and the last answer to
+/// `/eureka/apps/delta`.
 struct EncodedLists {
     apps: ListCache,
     delta: Mutex<Option<Delta>>,
@@ -247,7 +251,8 @@ fn count(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     serde_json::to_vec(&counts).unwrap_or_default().into()
 }
 
-/// Returns the hash by which clients check their lists: the number of instances in each status.
+/// Returns Eureka's `apps__hashcode`, with which clients verify their copy of the registry. It
+/// lists the number of instances in each status, as in `DOWN_1_UP_5_`.
 fn hash(counts: &[Bytes]) -> String {
     let mut all: BTreeMap<String, u64> = BTreeMap::new();
     for of_app in counts {
@@ -368,9 +373,10 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
 /// live one.
 type Changed = BTreeMap<InstanceKey, Option<InstanceState>>;
 
-/// Returns the changes of the last [`DELTA_MS`] up to `version`, or `None` if this node does not
-/// have all of them. An incomplete delta must not be sent: clients check their lists only by
-/// instance counts, so they would not notice that one instance has replaced another.
+/// Returns the instances that changed in the last [`DELTA_MS`] up to `version`, or `None` if this
+/// node's history lacks some of those changes. An incomplete result must not be sent: clients
+/// verify their copy of the registry only by instance counts, so they would not notice that one
+/// instance has replaced another.
 ///
 /// `quiet` is the time since the last change. The state's clock advances only with log entries, so
 /// `quiet` is added to it to estimate the current time.
@@ -640,8 +646,9 @@ async fn clear(api: &Api, key: InstanceKey) -> Result<Answer, ApiError> {
 mod tests {
     use super::*;
 
-    /// If old changes stayed, then after all services had started together, every delta would
-    /// remain as large as the full list.
+    /// Old changes must expire from Eureka's delta (its list of recent changes) even in an idle
+    /// cluster. Otherwise, after all services had started together, every delta would remain as
+    /// large as the full list.
     #[test]
     fn old_changes_leave_a_delta_also_while_nothing_changes() {
         let (revision, minutes) = (Revision(7), Duration::from_secs(4 * 60));

@@ -25,10 +25,12 @@ use crate::wire::scalar::{Moment, parse_time};
 /// Number of changes to read from the history at a time.
 const STEP: usize = 256;
 
-/// Time after which a page is returned even if it is not full, as in a search for rare events.
+/// Time after which the search of the history stops and returns a partly filled page. Without this
+/// limit, a search for rare events could take very long.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 
-/// Lists events from the history. A page may be short without being the last.
+/// Lists events from the history. A page may have fewer events than the limit even if more pages
+/// follow.
 #[utoipa::path(
     get,
     path = "/v1/events",
@@ -181,7 +183,7 @@ impl Page {
         Ok(None)
     }
 
-    /// Returns the position after the changes read so far, for the next page.
+    /// Returns the cursor position just past the changes read so far, where the next page starts.
     fn rest(&self) -> Next {
         match self.query.newest_first {
             true => Next { revision: self.query.upto, ordinal: usize::MAX },
@@ -189,8 +191,8 @@ impl Page {
         }
     }
 
-    /// Adds the events that were read from the history. If the page is full, returns the position
-    /// of the next event.
+    /// Adds the events in `step` that match the request to this page. If the page has no room for
+    /// one, returns that event's position, where the next page starts.
     fn take(&mut self, step: &HistoryPage) -> Option<Next> {
         let by = &self.by;
         let is_wanted = |change: &&Arc<Change>| by.is_none() || change.by == *by;

@@ -91,9 +91,9 @@ pub(super) async fn one(
     }
 }
 
-/// Renews the session of an instance on the word of an observer: another process that has just
-/// reached the instance at its address. Refused if an instance of another app has the same address,
-/// because the observer may have reached that one instead.
+/// Renews the session of an instance at the request of an observer: another process that has just
+/// reached the instance at its address. Fails if an instance of another app has the same address,
+/// because the observer may have reached that other instance instead.
 async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require(Level::Join, key.app.as_str()))?;
     let version = api.registry.newest();

@@ -286,7 +286,7 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
     Ok(render(&page, &matches, heard))
 }
 
-/// Answers with the complete list of an app from the cache.
+/// Answers with all instances of an app, using the cache of encoded lists.
 async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     let revision = page.version.revision();
     let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
@@ -309,8 +309,8 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     Ok(Answer::json_body(list_body(encoded, revision)))
 }
 
-/// Searches the instances of all apps. A page takes at most one second, so it may be short without
-/// being the last.
+/// Searches the instances of all apps. The search for one page stops after a second, so a page may
+/// have fewer items than the limit even if more pages follow.
 #[utoipa::path(
     get,
     path = "/v1/instances",

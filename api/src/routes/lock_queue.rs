@@ -35,13 +35,14 @@ pub(super) const REPEATABLE: &str = "is not needed: repeating the request keeps 
 /// idle connections, and this gives the client time to repeat its request and keep its place.
 const RESUMES_WITHIN: Duration = Duration::from_secs(2);
 
-/// Pause between attempts to remove a waiter from the queue after its client closed the connection.
+/// Initial and maximum pause between attempts to remove a waiter from the queue after its client
+/// closed the connection. The pause doubles after each attempt.
 const WITHDRAWAL_PAUSE: Duration = Duration::from_millis(100);
 const WITHDRAWAL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time that a lock request with an unknown outcome may still take to reach the log. A
-/// withdrawal that finds nothing in the queue may have overtaken the request, so it is retried for
-/// this long.
+/// Maximum time that a lock request with an unknown outcome may still take to reach the log. The
+/// command that cancels the request may get there first and find nothing to remove, so that command
+/// is retried for this long.
 const LATE_REQUEST_MAX: Duration = Duration::from_secs(2);
 
 /// The state of a lock request when its HTTP request ends.
@@ -198,7 +199,8 @@ enum Stage {
     Proposed(JoinHandle<Result<Outcome, ApiError>>),
     /// The owner has a place in the queue.
     Queued,
-    /// Nothing to clean up: the client gets the result, or an error after which it has to retry.
+    /// The client gets the result, or an error after which it has to retry, so `drop` does not need
+    /// to remove the owner from the queue.
     Known,
 }
 
@@ -273,7 +275,7 @@ impl QueueEntry {
             },
             Err(Interrupted::Ended(why)) => Err(self.known(why)),
             // This node can no longer watch the election, but the candidate stays in the queue and
-            // may still win, so the error's outcome is `unknown`.
+            // may still win. The error therefore tells the client that the outcome is unknown.
             Err(Interrupted::Unfollowed(why)) if stays => Err(self.known(why.unknown())),
             Err(Interrupted::Unfollowed(why)) => match self.leave().await? {
                 Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
@@ -440,7 +442,8 @@ impl QueueEntry {
     }
 }
 
-/// The result of leaving the queue.
+/// The result of an attempt to leave the queue: the owner either got the lock first, or is no
+/// longer queued.
 enum Left {
     Won { fencing_token: Revision, at: Revision },
     Gone { at: Revision },

@@ -53,7 +53,7 @@ pub(super) async fn targets(api: Api, mut params: Params) -> HandlerResult {
     Ok(Answer::json_body(array(lists.await?.map_err(too_long)?)))
 }
 
-/// The encoded targets of each app.
+/// A cache of each app's instances, encoded as Prometheus targets.
 struct Targets(ListCache);
 
 impl Default for Targets {
@@ -62,7 +62,8 @@ impl Default for Targets {
     }
 }
 
-/// Encodes the targets of one app, for [`array`].
+/// Encodes an app's instances as Prometheus targets. The result is a fragment of a JSON array,
+/// which [`array`] joins with those of other apps.
 fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     let mut list = Vec::new();
     for (id, instance) in &app.instances {

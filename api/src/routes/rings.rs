@@ -31,11 +31,12 @@ use crate::wire::scalar::Integer;
 /// Number of keys to generate for a simulation if the request has none.
 const PROBES: usize = 10_000;
 
-/// Requests with at most this many keys are answered by the thread that serves the request, larger
-/// ones in the background.
+/// Maximum number of keys that the request's own task looks up. Requests with more keys run on a
+/// background thread.
 const INLINE_KEYS_MAX: usize = 1_000;
 
-/// Number of look-ups between checks of whether the task should yield or has run out of time.
+/// Number of keys to look up between two checks of whether the task should yield or has run out of
+/// time.
 const LOOKUPS_PER_CHECK: usize = 16;
 
 /// Creates the ring of an app, or changes its settings.
@@ -104,7 +105,8 @@ pub(super) async fn delete(
     Ok(changed(&app, None, revision))
 }
 
-/// Removes vacant slots from the ring. Look-ups get faster, but many keys change their owner.
+/// Compacts the ring by removing the vacant slots that departed workers left behind. Look-ups get
+/// faster, but many keys change their owner.
 #[utoipa::path(
     post,
     path = "/v1/apps/{app}/ring/compact",
@@ -196,7 +198,8 @@ fn known<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, Refus
     known.ring.as_ref().ok_or_else(|| Refusal::NoRing(app.clone()))
 }
 
-/// Returns the instances that are up but not on the ring, because it has no slots left.
+/// Returns the instances that are up but not on the ring, because adding them would exceed the
+/// ring's limit on total weight.
 fn left_out<'a>(catalog: &'a Catalog, app: &AppName, ring: &Ring) -> Vec<&'a str> {
     let Some(known) = catalog.app(app) else { return Vec::new() };
     let counts = catalog.counts(app);

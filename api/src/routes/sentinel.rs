@@ -55,11 +55,12 @@ const APP_UNITS_MAX: usize = 256;
 const IP_UNITS_MAX: usize = 128;
 const HOSTNAME_UNITS_MAX: usize = 256;
 
-/// Maximum time for a search of the history.
+/// Maximum time that a heartbeat request spends searching the event history in [`was_displaced`].
 const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The failure of a request. The variants are rendered in the format of Sentinel's dashboard, of
-/// the dashboard's web framework, and of Roster, respectively.
+/// The failure of a request to the Sentinel API. The variant selects the format of the response:
+/// that of Sentinel's dashboard (`SentinelAnswer`), of its web framework (`NotANumber`), or of
+/// Roster (`Error`).
 enum Declined {
     /// HTTP 200 with a `code` of -1 and this `msg`.
     SentinelAnswer(MachineRefusal, String),
@@ -115,7 +116,7 @@ impl Fields {
     }
 }
 
-/// A heartbeat that passed the dashboard's validation.
+/// A heartbeat from a Sentinel client, validated by the same rules as in Sentinel's dashboard.
 struct MachineHeartbeat {
     key: InstanceKey,
     ip: SmolStr,
@@ -123,18 +124,19 @@ struct MachineHeartbeat {
     hostname: SmolStr,
     version: SmolStr,
     app_type: i32,
-    /// The values of [`PROCESS_KEYS`], if known.
+    /// The sender's process id and start time, if known, in the order of [`PROCESS_KEYS`].
     of_process: [Option<SmolStr>; 2],
     heartbeat_version: i64,
     origin: SmolStr,
 }
 
-/// Validates a heartbeat as the dashboard does, in the same order and with the same messages.
+/// Validates a heartbeat as Sentinel's dashboard does, in the same order and with the same
+/// messages.
 fn checked(fields: &Fields, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
     let app_type: i32 = fields.number("app_type")?.unwrap_or(0);
     let heartbeat_version: Option<i64> = fields.number("version")?;
     let start_time: Option<u64> = fields.number("start_time")?;
-    // The dashboard does not validate `pid`, so any value is accepted.
+    // Sentinel's dashboard does not validate `pid`, so an invalid value is ignored, not refused.
     let pid: Option<i64> = fields.number("pid").ok().flatten();
     let port: Option<i32> = fields.number("port")?;
 
@@ -192,7 +194,8 @@ fn units(text: &str) -> usize {
     text.encode_utf16().count()
 }
 
-/// Registers a machine or renews its session, on behalf of a Sentinel transport.
+/// Handles the heartbeat of a Sentinel client: registers its machine (Sentinel's term for an
+/// instance) or renews the machine's session.
 ///
 /// Accepts any method and any path prefix (the dashboard's context path). Parameters in the query
 /// take precedence over those in the form.
@@ -244,14 +247,15 @@ fn sender_of(fields: &Fields, Origin(origin): &Origin) -> SmolStr {
 
 async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<Answer, Declined> {
     let mut machine = checked(fields, origin)?;
-    // A stale read is good enough to detect whether the heartbeat differs from the record.
+    // A stale read is good enough to detect whether the heartbeat's fields differ from the
+    // registered instance.
     let known = api.registry.read(&machine.key, STALE_READ).await;
     let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
     let has_restarted = live.is_some_and(|live| !machine.continues(live));
     let (answered_at, answer) = send(api, &machine).await?;
     let revision = match answer {
-        // Several machines send heartbeats with this address. Leave the record alone, or they would
-        // keep overwriting each other's data.
+        // Several processes send heartbeats with this address. Do not update the instance's record,
+        // or they would keep overwriting each other's data.
         Ok(renewed) if renewed.is_shared => answered_at,
         // While this node is still loading its state, `known` is a `not-ready` error and there is
         // no record to compare. The heartbeat still succeeds, since the leader renewed the session.
@@ -325,9 +329,10 @@ async fn propose(api: &Api, command: Command) -> Result<Revision, ApiError> {
     }
 }
 
-/// Returns batch items that remove the machines of other apps at the address of a new machine.
-/// Returns no items if the new machine was itself recently removed in this way. Both machines are
-/// then alive, as can happen behind a NAT, and would otherwise keep removing each other.
+/// Returns batch items that remove other apps' machines (Sentinel instances) at the address of the
+/// new `machine`, which has presumably replaced them. Returns no items if `machine` was itself
+/// recently removed in this way. Both machines are then alive, as can happen behind a NAT, and
+/// would otherwise keep removing each other.
 async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
     let version = api.registry.newest();
     let others = version.catalog.apps_after(None).filter(|(name, _)| **name != machine.key.app);
@@ -379,9 +384,9 @@ impl MachineHeartbeat {
         machine_process(&live.profile) == self.process()
     }
 
-    /// Returns whether the heartbeat comes from the same process as the record `live`, judging by
-    /// process id and start time. If so, copies from the record whichever of the two the heartbeat
-    /// lacks, since some transports do not send them.
+    /// Returns whether the heartbeat comes from the same process as the registered instance `live`,
+    /// judging by process id and start time. If so, copies whichever of the two values the
+    /// heartbeat lacks from `live`, since some Sentinel clients do not send them.
     fn continues(&mut self, live: &Instance) -> bool {
         let recorded = PROCESS_KEYS.map(|key| live.profile.metadata().get(key));
         let mut pairs = self.of_process.iter().zip(recorded);
@@ -471,7 +476,8 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Merges the heartbeat's fields into the known record.
+    /// Returns the instance's profile: the heartbeat's fields merged into the existing profile
+    /// `known`, or into a default one.
     fn profile(&self, known: Option<Profile>) -> Profile {
         let mut profile = known.unwrap_or(Profile { weight: 1, ..Profile::default() });
         profile.ip = self.ip.clone();
@@ -491,8 +497,8 @@ impl MachineHeartbeat {
     }
 }
 
-/// Returns the apps that have Sentinel machines, and those without any instance. The dashboard's
-/// page hides the latter.
+/// Returns the apps that have instances registered by Sentinel clients, and the apps without any
+/// instance. The web page of Sentinel's dashboard hides the empty apps itself.
 fn apps(version: &Version) -> impl Iterator<Item = (&AppName, &AppEntry)> {
     let apps = version.catalog.apps_after(None).map(|(name, app)| (name, &**app));
     apps.filter(|(_, app)| app.instances.is_empty() || machines_of(app).next().is_some())
@@ -677,7 +683,8 @@ async fn take_removal(api: &Api, name: AppName, fields: &Fields) -> Result<Answe
     Ok(answer.at(revision))
 }
 
-/// Finds a machine by its address. The dashboard's page sends the address, not the instance id.
+/// Finds a machine by its address, because Sentinel's dashboard sends the address and not the
+/// instance id.
 fn machine_at<'a>(
     app: &'a AppEntry,
     ip: &str,
@@ -688,7 +695,7 @@ fn machine_at<'a>(
     })
 }
 
-/// Returns Roster's version, in the dashboard's format.
+/// Returns Roster's version, in the format of Sentinel's dashboard.
 #[utoipa::path(
     get,
     path = "/version",

@@ -67,8 +67,8 @@ async fn options(
     headers: &HeaderMap,
 ) -> Result<WatchOptions, ApiError> {
     let from = match last_event_id(headers)? {
-        // An `EventSource` reconnects with its original URL, so its header is newer than `from` in
-        // the URL.
+        // A browser's `EventSource` reconnects with its original URL, so `from` is outdated, and
+        // the `Last-Event-ID` header takes precedence.
         Some(id) => {
             params.number("from")?;
             Some(id)
@@ -119,7 +119,8 @@ fn this_kind_alone(
     Err(Invalid::new(parameter, why))
 }
 
-/// Restricts the kinds to those that have several objects per app, each with an id.
+/// Narrows `kinds` to the kinds of events that `?id=` can select: those about objects with an id
+/// within their app. Fails if none remain.
 fn kinds_with_ids(kinds: Kinds) -> Result<Kinds, Invalid> {
     let with_ids = [Kind::Instance, Kind::Shard, Kind::Document, Kind::Worker].into_iter();
     let kinds: Kinds = with_ids.filter(|kind| kinds.has(*kind)).collect();
@@ -191,7 +192,7 @@ impl Params {
         })
     }
 
-    /// Takes all values of a parameter that contains names.
+    /// Takes all values of the repeatable query parameter `field`, and parses each with `name`.
     fn names<N: Ord>(
         &mut self,
         field: &'static str,

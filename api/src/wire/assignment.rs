@@ -75,13 +75,13 @@ pub(crate) struct WorkerLine<'a> {
     zone: &'a str,
     #[schema(value_type = InstanceState)]
     state: &'static str,
-    /// Shards that the worker holds, including those being revoked.
+    /// Number of shards that the worker holds, including those being revoked.
     held: usize,
-    /// Shards that the worker gets as soon as their holders have released them.
+    /// Number of shards that the worker gets as soon as their current holders have released them.
     incoming: usize,
-    /// Shards being revoked, which the worker has to release.
+    /// Number of shards being revoked, which the worker has to release.
     revoking: usize,
-    /// Shards planned for the worker: those that it keeps and those that it gets.
+    /// Number of shards that the worker will hold once all pending moves are complete.
     load: usize,
 }
 

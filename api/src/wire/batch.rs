@@ -173,8 +173,9 @@ pub(crate) struct ItemFailed {
 }
 
 impl ItemFailed {
-    /// Adapts the error of a failed log entry for the items in the entries after it. Those entries
-    /// were never proposed, so their outcome is `none` even if that of the failed entry is unknown.
+    /// Marks this error as having had no effect (outcome `none`). When one log entry of a batch
+    /// fails, the later entries are never proposed. Their items get the same error, but certainly
+    /// did not take effect, even if the failed entry's outcome is unknown.
     pub fn never_sent(mut self) -> Self {
         self.outcome = "none";
         self

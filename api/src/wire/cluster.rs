@@ -80,8 +80,8 @@ pub(crate) struct ClusterView<'a> {
     #[schema(required)]
     leader: Option<String>,
     term: u64,
-    /// The highest level of commands that the cluster may write to its log. Operators raise it
-    /// after all nodes were upgraded.
+    /// The cluster's level: the newest version of commands that it may write to its log. Operators
+    /// raise the level after upgrading all nodes.
     level: u32,
     /// True if all nodes have answered and their versions allow a higher level.
     can_upgrade: bool,
@@ -93,7 +93,7 @@ pub(crate) struct ClusterView<'a> {
     #[schema(required)]
     self_preservation: Option<SelfPreservationView<'a>>,
     counts: CountsView,
-    /// Heartbeats renewed in the last second; null if the leader did not answer.
+    /// Number of successful heartbeats in the last second; null if the leader did not answer.
     #[schema(required)]
     heartbeats_per_second: Option<u64>,
     ttl_scale: TtlScaleView,
@@ -151,7 +151,8 @@ impl ClusterView<'_> {
 /// The cluster's load in the last day.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct SamplesView {
-    /// Samples every 5 seconds for the last 10 minutes, and every 2 minutes before, oldest first.
+    /// The samples, oldest first. They are 5 seconds apart for the last 10 minutes, and 2 minutes
+    /// apart before that.
     pub samples: Vec<SampleView>,
 }
 
@@ -162,7 +163,8 @@ pub(crate) struct SampleView {
     /// Number of instances that are up.
     up: u64,
     instances: u64,
-    /// Heartbeats renewed in the second before; null if the leader did not answer.
+    /// Number of successful heartbeats in the second before `time`; null if the leader did not
+    /// answer.
     #[schema(required)]
     heartbeats_per_second: Option<u64>,
 }
@@ -236,12 +238,12 @@ struct MemberView {
     #[schema(required)]
     applied: Option<u64>,
     /// Number of log entries by which the node lags behind the highest commit index of all nodes;
-    /// null until the node has a state.
+    /// null until the node has applied a snapshot or a log entry.
     #[schema(required)]
     lag: Option<u64>,
     #[schema(required)]
     state_hash: Option<Hex>,
-    /// The log index of `state_hash`.
+    /// The log index at which the node's state had the hash `state_hash`.
     #[schema(required)]
     state_hash_at: Option<u64>,
     #[schema(required)]

@@ -103,7 +103,7 @@ impl<'a> DocumentView<'a> {
     }
 }
 
-/// The answer to a write.
+/// The answer to writing or deleting a document.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct DocumentChanged<'a> {
     app: &'a str,

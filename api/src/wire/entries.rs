@@ -6,8 +6,8 @@ use std::fmt;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// A sorted map of strings. Entries whose value is null are ignored. If a key occurs several
-/// times, its last string counts. Strings without escapes are borrowed from the request body.
+/// A sorted map of strings. Entries whose value is null are ignored. If a key occurs several times,
+/// its last non-null value wins. Strings without escapes are borrowed from the request body.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Entries<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
 

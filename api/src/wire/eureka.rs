@@ -58,7 +58,7 @@ fn port(value: &Value) -> Result<u16, Invalid> {
 }
 
 impl Registration {
-    /// Reads `{"instance":{…}}`. Fields without a meaning here are ignored.
+    /// Parses a registration body, `{"instance":{…}}`. Fields that Roster does not use are ignored.
     pub fn read(app: AppName, body: &Value) -> Result<Self, Invalid> {
         let info = &body["instance"];
         let field = |name: &str| text(&info[name]);
@@ -114,11 +114,13 @@ pub(crate) fn status(member: &Member<'_>) -> &'static str {
     }
 }
 
-/// Describes an instance. `action` says whether it was added or deleted.
+/// Returns an instance in Eureka's JSON format. `action` is Eureka's `actionType`: `ADDED` or
+/// `DELETED`.
 pub(crate) fn instance(member: &Member<'_>, ttl_ms: u64, action: &str) -> Value {
     let Member { app, id, instance, endpoint, .. } = member;
     let profile = &instance.profile;
-    // Payloads of instances that were not registered through Eureka's API may be anything.
+    // Eureka registrations store their extra fields as JSON in the payload. Other instances may
+    // have any payload, so a parse error just means that there are no such fields.
     let kept: Map<String, Value> = serde_json::from_slice(profile.payload()).unwrap_or_default();
     let secure = kept.get("securePort").and_then(Value::as_u64);
     let secure = secure.and_then(|port| u16::try_from(port).ok()).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Events in watches and in the history, and the markers of a watch.
+//! Events in watches and in the history, and the markers with which a watch reports its progress or
+//! its end.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -44,10 +45,11 @@ pub(crate) struct EventView<'a> {
     id: Cow<'a, str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     incarnation: Option<u64>,
-    /// The shard set, for assignments of a worker and for deleted shards that were in a set.
+    /// The shard set. Only present in events about a worker's assignments, and about deleted shards
+    /// that were in a set.
     #[serde(skip_serializing_if = "Option::is_none")]
     set: Option<&'a str>,
-    /// The shard, for assignments of a worker.
+    /// The shard. Only present in events about a worker's assignments.
     #[serde(skip_serializing_if = "Option::is_none")]
     shard: Option<&'a str>,
     /// The worker that held a deleted shard in `set`.
@@ -65,7 +67,7 @@ pub(crate) struct EventView<'a> {
     /// The reason for a deletion, or for a change of state, in one word.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
-    /// An explanation for people.
+    /// A human-readable explanation of the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     detail: Option<SmolStr>,
@@ -268,7 +270,8 @@ fn reason(event: &Event) -> Option<&Reason> {
     }
 }
 
-/// Returns the code of an event's reason: for a deletion, or for a change of state by an operator.
+/// Returns the one-word reason that clients see in an event. Only deletions and an operator's
+/// changes to an instance's state have one.
 pub(crate) fn reason_word(notification: Notification<'_>) -> Option<&'static str> {
     word_of(notification.event, notification.kind())
 }
@@ -377,7 +380,8 @@ pub(crate) enum Format {
     Lines,
 }
 
-/// Writes the lines of one chunk of the response body.
+/// A buffer that formats a watch's events and markers as SSE or NDJSON, and collects them into the
+/// next chunk of the response body.
 pub(crate) struct Frames {
     format: Format,
     bytes: BytesMut,
@@ -400,8 +404,8 @@ impl Frames {
         self.bytes.split().freeze()
     }
 
-    /// Writes an event of the initial state, with the revision of the object's last change. Clients
-    /// cannot resume a watch in the middle of the initial state, so the line has no id.
+    /// Writes an event of a watch's initial state, with the revision of the object's last change.
+    /// The event gets no SSE id, because clients cannot resume in the middle of the initial state.
     pub fn initial_event(&mut self, revision: Revision, kind: Kind, put: &Event) {
         if let Some(view) = EventView::new(revision, None, kind, put) {
             self.frame("put", Id::Keep, &view.open(), b"}");
@@ -424,7 +428,8 @@ impl Frames {
     }
 
     fn frame(&mut self, name: &str, id: Id, open: &[u8], end: &[u8]) {
-        /// Upper bound for the text around the object, including the longest revision.
+        /// Upper bound on the bytes of SSE framing around the JSON: field names, newlines, and the
+        /// longest possible revision as the id.
         const OVERHEAD: usize = 64;
         self.bytes.reserve(open.len() + end.len() + name.len() + OVERHEAD);
         if self.format == Format::Sse {
@@ -490,9 +495,9 @@ impl Mark {
         }
     }
 
-    /// Returns the effect of this marker on the revision from which a client resumes. While the
-    /// initial state is incomplete, the id is cleared: a client that resumed from a revision would
-    /// never get the rest of that state.
+    /// Returns the effect of this marker on the SSE id, the revision from which a client resumes.
+    /// The id is cleared while the initial state is incomplete, because a client that resumed from
+    /// a revision would never get the rest of that state.
     fn id(&self) -> Id {
         match self {
             Self::InitialStateEnd(at) | Self::Bookmark(at) | Self::Lagging(at) | Self::Bye(at) => {
@@ -557,8 +562,8 @@ impl HistoryView {
         self.count += 1;
     }
 
-    /// Completes the body. `covered` lists the ranges of revisions of which every change is kept,
-    /// `first` is the cluster's first revision.
+    /// Returns the complete JSON body. `covered` lists the ranges of revisions for which this
+    /// node's history has every change, and `first` is the cluster's first revision.
     pub fn body(
         self,
         next_cursor: Option<String>,

@@ -88,8 +88,8 @@ struct InstanceHeartbeat {
 }
 
 impl HeartbeatsBody {
-    /// Returns the error of a body that the leader could not parse although its JSON or MessagePack
-    /// is valid.
+    /// Works out why the leader rejected this body although it is well-formed JSON or MessagePack,
+    /// and returns the error for the client.
     pub fn problem(&self) -> ApiError {
         let sessions = self.sessions.as_deref().unwrap_or_default();
         let count = sessions.len() + self.instances.as_ref().map_or(0, Vec::len);
@@ -109,7 +109,7 @@ impl HeartbeatsBody {
 pub(crate) struct HeartbeatsView {
     /// Number of sessions and instances renewed.
     pub renewed: u64,
-    /// The shortest heartbeat interval of all that were renewed.
+    /// The shortest heartbeat interval among the sessions and instances that were renewed.
     #[schema(required)]
     pub heartbeat_interval: Option<Millis>,
     /// The newest ring epoch that all workers have acknowledged, for each app for which the request

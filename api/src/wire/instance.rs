@@ -94,7 +94,8 @@ impl InstanceBody<'_> {
         })
     }
 
-    /// Packs the record without copying its strings first.
+    /// Validates the instance's fields and encodes them as a [`PackedProfile`], without making
+    /// intermediate copies of the strings.
     fn packed(&self) -> Result<PackedProfile, Invalid> {
         let no_metadata = Entries::default();
         let metadata = self.metadata.as_ref().unwrap_or(&no_metadata);
@@ -144,7 +145,8 @@ pub(crate) struct PatchBody {
     payload: Option<Option<String>>,
 }
 
-/// Parses a field that is present, even if it is null. An absent field becomes `None`.
+/// Deserializes a field as `Some` even if its value is null, so that null can be told apart from an
+/// absent field, which defaults to `None`.
 fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(d: D) -> Result<Option<T>, D::Error> {
     T::deserialize(d).map(Some)
 }
@@ -262,7 +264,7 @@ pub(crate) struct InstanceView<'a> {
     payload: Base64<'a>,
     #[schema(value_type = InstanceState)]
     state: &'static str,
-    /// The override that caused the state. Events do not have it.
+    /// The operator's override that determines `state`, if any. Always absent in events.
     #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
     overridden: Option<SetOverrideView<'a>>,
     ttl: Millis,
@@ -275,8 +277,8 @@ pub(crate) struct InstanceView<'a> {
     /// single instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     last_heartbeat: Option<Option<Moment>>,
-    /// True if only heartbeats with `observed=true`, which other processes send, keep the instance
-    /// registered. Present if `last_heartbeat` has a value.
+    /// True if the instance stays registered only because other processes send heartbeats on its
+    /// behalf (with `observed=true`). Present if `last_heartbeat` has a value.
     #[serde(skip_serializing_if = "Option::is_none")]
     observed: Option<bool>,
 }
@@ -340,7 +342,7 @@ pub(crate) struct OverrideBody {
     state: OverrideWord,
     #[schema(value_type = Option<ReasonText>)]
     reason: Option<SmolStr>,
-    /// A duration (`"2h"`) or a time, as returned by `GET`.
+    /// The expiry of the override: a duration from now (`"2h"`), or an RFC 3339 time.
     #[schema(value_type = Option<Expires>)]
     expires: Option<SmolStr>,
 }

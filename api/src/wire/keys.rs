@@ -1,4 +1,4 @@
-//! Keys of a ring in requests: up to thousands of arbitrary byte strings.
+//! The keys that a request looks up on a ring: up to thousands of arbitrary byte strings.
 
 use std::fmt::Write as _;
 
@@ -86,7 +86,8 @@ impl<'de> Deserialize<'de> for Keys {
     }
 }
 
-/// Appends one key.
+/// A deserializer seed that appends the next array element to `Keys` without allocating a string
+/// for it.
 struct Next<'a>(&'a mut Keys);
 
 impl<'de> DeserializeSeed<'de> for Next<'_> {

@@ -15,10 +15,10 @@ use crate::access::SessionIds;
 use crate::error::{ApiError, Invalid};
 use crate::openapi::schemas::{CandidateValue, Name, OwnerText, SessionText};
 
-/// Maximum number of holders listed for a lock; the others are counted.
+/// Maximum number of a lock's holders that an answer lists. The rest are only counted.
 const HOLDERS_SHOWN: usize = 100;
 
-/// Maximum number of candidates listed for an election; the others are counted.
+/// Maximum number of an election's candidates that an answer lists. The rest are only counted.
 const CANDIDATES_SHOWN: usize = 100;
 
 /// A request for a lock on behalf of a session.
@@ -70,8 +70,8 @@ impl AcquireBody {
     }
 }
 
-/// Returns a random id for a lock request. A withdrawal names this id, so that it cannot cancel a
-/// later request of the same owner.
+/// Returns a random id for a lock request. The command that cancels the request after a timeout or
+/// disconnect names this id, so that it cannot cancel a later request of the same owner.
 fn request_id() -> u64 {
     fastrand::u64(1..)
 }
@@ -115,7 +115,8 @@ impl CampaignBody {
     }
 }
 
-/// The leadership to give up, by its fencing token, or the session whose candidacy ends.
+/// A request to resign from an election. It names either the leader's fencing token, or the session
+/// whose candidacy should end.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ResignBody {
@@ -137,8 +138,8 @@ impl ResignBody {
     }
 }
 
-/// The lock request to end: the holder's fencing token, or the session and owner of a holder or
-/// waiter.
+/// A request to release a lock or to stop waiting for it. It names the holder's fencing token, or
+/// the session and owner of a holder or waiter.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = ReleaseLockBody)]
@@ -243,7 +244,8 @@ pub(crate) struct CheckView {
     pub revision: u64,
 }
 
-/// The holders that lost the lock, or the leader that lost the election.
+/// The answer to forcibly releasing a lock or deposing an election's leader. `broken` lists the
+/// former holders or the former leader.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct BrokenView<'a> {
     #[schema(value_type = Name)]

@@ -81,9 +81,11 @@ pub(crate) struct RingDescription {
     replicas: u64,
     /// Ids and weights of the workers, in the order of ids.
     workers: Vec<(String, u64)>,
-    /// The worker in each slot, as an index into `workers`, or -1 for a vacant slot.
+    /// The worker in each slot, as an index into `workers`, or -1 for a vacant slot. Keys are
+    /// hashed to slots, and a worker holds as many slots as its weight.
     slots: Vec<i64>,
-    /// Instances that are up but not on the ring, because it has no slots left.
+    /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
+    /// on total weight.
     #[schema(required = false)]
     left_out: Vec<String>,
 }
@@ -94,7 +96,8 @@ pub(crate) struct RingView<'a> {
     #[serde(flatten)]
     #[schema(value_type = RingDescription)]
     pub description: Description,
-    /// Instances that are up but not on the ring, because it has no slots left.
+    /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
+    /// on total weight.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<&'a str>,
 }
@@ -268,7 +271,8 @@ struct KeyMoved<'a> {
     to: Option<&'a str>,
 }
 
-/// The weight of a worker (0 if absent) and its share of the examined keys, before and after.
+/// A worker's weight and its share of the examined keys, before and after the simulated change. The
+/// weight is 0 while the worker is not on the ring.
 #[derive(Serialize, ToSchema)]
 struct WorkerShare<'a> {
     id: &'a str,

@@ -83,7 +83,7 @@ pub(crate) fn parse_millis(text: &str) -> Result<Millis, String> {
 /// `invalid-wait`.
 const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
-/// Checks a wait against its limit.
+/// Checks a request's `wait` time against [`WAIT_MAX`].
 pub(crate) fn wait(wait: Millis) -> Result<Duration, Invalid> {
     if wait.0 > WAIT_MAX.0 {
         return Err(Invalid::new("wait", format!("is over the limit of {WAIT_MAX}")));
@@ -234,7 +234,7 @@ pub(crate) fn weight(named: Option<Integer<u64>>) -> Result<u16, Invalid> {
         .ok_or_else(|| Invalid::new("weight", format!("must be between 1 and {WEIGHT_MAX}")))
 }
 
-/// Checks the reason for an operator's action.
+/// Checks the length of the reason that an operator gives for an action.
 pub(crate) fn reason(text: impl Into<SmolStr>) -> Result<SmolStr, Invalid> {
     let text = text.into();
     if text.len() > REASON_BYTES_MAX {
@@ -244,7 +244,8 @@ pub(crate) fn reason(text: impl Into<SmolStr>) -> Result<SmolStr, Invalid> {
     Ok(text)
 }
 
-/// Checks a descriptive string of an instance or a session.
+/// Checks that a short text field, such as a host name or a session's name, is within the length
+/// limit and has no control characters.
 pub(crate) fn short_text(field: &'static str, text: SmolStr) -> Result<SmolStr, Invalid> {
     within_short_text(field, &text)?;
     Ok(text)

@@ -31,7 +31,7 @@ pub(crate) struct AlarmView {
     since: Moment,
     /// Number of instances that had expired or been evicted when this alarm was last updated.
     missing: u64,
-    /// Number of all instances in the scope.
+    /// Number of instances that `scope` had before they began to expire.
     of: u64,
 }
 
@@ -75,8 +75,9 @@ pub(crate) struct EvictionOverrideView<'a> {
     revision: u64,
 }
 
-/// Maximum number of scopes and of overrides listed; the others are counted. After a large outage,
-/// every app may be in self-preservation.
+/// Maximum length of the lists of overrides and of scopes (apps, nodes, or all) in
+/// self-preservation. Further entries are only counted. The limit is needed because after a large
+/// outage, every app may be in self-preservation.
 const SHOWN_MAX: usize = 100;
 
 /// The scopes in which self-preservation is active, and the operators' overrides.

@@ -12,11 +12,11 @@ use super::scalar::{Moment, unix_ms};
 use crate::options::SentinelSettings;
 use crate::registry::LastHeartbeat;
 
-/// The metadata key that stores a machine's app type.
+/// The metadata key that stores the `app_type` parameter of a Sentinel client's heartbeats.
 pub(crate) const APP_TYPE: &str = "app_type";
 
-/// Returns whether an instance is a Sentinel machine. Sentinel's heartbeats always store an app
-/// type in the metadata, which serves as the marker.
+/// Returns whether a Sentinel client registered this instance, which Sentinel calls a machine.
+/// Sentinel's heartbeats always store an app type in the metadata, which serves as the marker.
 pub(crate) fn is_machine(instance: &Instance) -> bool {
     instance.profile.metadata().get(APP_TYPE).is_some()
 }
@@ -35,7 +35,7 @@ pub fn machine_process(profile: &PackedProfile) -> SmolStr {
     process(profile.hostname(), profile.version(), app_type, of_process)
 }
 
-/// Describes the process that sent a heartbeat. `of_process` are the values of [`PROCESS_KEYS`].
+/// Describes the process that sent a heartbeat. `of_process` holds its process id and start time.
 pub(crate) fn process(
     hostname: &str,
     version: &str,
@@ -53,8 +53,8 @@ pub(crate) fn process(
     )
 }
 
-/// The outer object of all JSON answers of the dashboard. Fields without a value are null and not
-/// left out.
+/// The outer object of all JSON answers of Sentinel's dashboard. Fields without a value are written
+/// as null, not left out.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Envelope<T> {
     success: bool,
@@ -76,7 +76,8 @@ impl Envelope<()> {
     }
 }
 
-/// The answer of the dashboard's web framework if a value that should be a number is not one.
+/// The body of the 400 response that Sentinel's dashboard sends if a numeric parameter is not a
+/// number.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct BadRequest<'a> {
     timestamp: Moment,
@@ -142,7 +143,8 @@ pub(crate) struct MachineInfo<'a> {
 }
 
 impl<'a> MachineInfo<'a> {
-    /// `heard` is the leader's record of the last heartbeat; `None` if the machine has left.
+    /// Creates the view. `heard` is the leader's record of the instance's last heartbeat, or `None`
+    /// if the instance has left in the meantime.
     pub fn new(
         app: &'a str,
         instance: &'a Instance,

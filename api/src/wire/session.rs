@@ -129,7 +129,8 @@ impl<'a> SessionView<'a> {
     }
 }
 
-/// Maximum number of instances, and of locks and candidacies, that a list shows of each session.
+/// Maximum number of instances that a list of sessions shows for each session. The same limit
+/// applies to a session's locks and candidacies together.
 const SHOWN_IN_LIST: usize = 10;
 
 impl<'a> SessionView<'a> {
@@ -165,7 +166,8 @@ pub(crate) struct SessionClosed {
     pub revision: u64,
 }
 
-/// The body of a session's heartbeat: by app, the ring epoch that the client acknowledges.
+/// The body of a session's heartbeat. It maps each app to the epoch of its ring that the client
+/// acknowledges.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SessionHeartbeatBody {

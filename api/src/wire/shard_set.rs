@@ -21,10 +21,11 @@ use crate::registry::{Alarm, DesiredWorkers};
 /// The wildcard in `apps`. It stands for all apps except the workers' own app.
 const ALL: &str = "*";
 
-/// Default cooldown: `desired` only decreases after fewer workers have sufficed for this long.
+/// Default time for which fewer workers must have been enough before the desired number of workers
+/// decreases.
 const COOLDOWN: Millis = Millis(5 * 60 * 1000);
 
-/// Maximum number of moves that a dry run lists. The rest are only counted.
+/// Maximum number of shard moves that a dry run lists. The rest are only counted.
 const MOVES_MAX: usize = 10_000;
 
 /// The configuration of a shard set. Fields that are left out get their default values.
@@ -58,7 +59,8 @@ struct ScalingBody {
     min: Option<Integer<u32>>,
     #[schema(value_type = Option<Count>)]
     max: Option<Integer<u32>>,
-    /// `desired` only decreases after fewer workers have sufficed for this long [default: 5m].
+    /// Time for which fewer workers must have been enough before the desired number of workers
+    /// decreases [default: 5m].
     cooldown: Option<Millis>,
 }
 
@@ -170,7 +172,7 @@ struct CountsView {
     shards: usize,
     /// Shards held by a worker.
     assigned: usize,
-    /// Shards that wait for their holder to release them to another worker.
+    /// Shards that are moving to another worker, but that their holder has not released yet.
     pending: usize,
     /// Shards without a holder.
     unassigned: usize,
@@ -244,7 +246,7 @@ pub(crate) struct ScalingView {
     current: usize,
     min: u32,
     max: u32,
-    /// An explanation of `desired` for people.
+    /// A human-readable explanation of `desired`.
     reason: String,
     /// The workers to stop if there are too many, those with the fewest shards to move first.
     #[schema(value_type = Vec<Name>)]
@@ -351,7 +353,7 @@ pub(crate) struct PlanView<'a> {
     moves: Vec<MoveView<'a>>,
     /// Number of moves that are not listed.
     moves_left_off: usize,
-    /// Shards that would be taken from workers that stay.
+    /// Number of shards that would be taken from workers that stay in the set.
     voluntary: usize,
     /// The smallest `voluntary` that any equally balanced plan could have.
     fewest: usize,

@@ -13,8 +13,8 @@ use super::scalar::{Millis, Moment, short_text};
 use crate::error::Invalid;
 use crate::openapi::schemas::{Expires, Sha256Text, ShortText};
 
-/// A token to create or change. The cluster only gets the SHA-256 of the token's text, so nobody
-/// but the token's owner knows the text.
+/// A token to create or change. The cluster gets only the SHA-256 of the token string that clients
+/// authenticate with, so nobody but the token's owner knows that string.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({
@@ -36,7 +36,7 @@ pub(crate) struct TokenBody {
     /// request may be repeated later: repeating it with a duration would revive an expired secret.
     #[schema(value_type = Option<Expires>)]
     expires: Option<SmolStr>,
-    /// Time for which earlier secrets stay valid beside a new one [default: 0s].
+    /// Time for which the token's earlier secrets stay valid after a new one is set [default: 0s].
     overlap: Option<Millis>,
     #[schema(value_type = Option<ShortText>)]
     note: Option<SmolStr>,

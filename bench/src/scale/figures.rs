@@ -8,7 +8,8 @@ use serde::Serialize;
 
 use crate::scale::SMALL;
 
-/// A figure, which is a line of the table. `ValueEnum` lists all of them.
+/// A measured quantity, shown as one line of the results table. `ValueEnum` is derived only to
+/// iterate over the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Figure {
     HeartbeatCpu,
@@ -65,7 +66,7 @@ const PERCENT: Unit = Unit::new("%", false, 0);
 const SECONDS: Unit = Unit::new("s", false, 2);
 
 impl Figure {
-    /// Returns name, goal and unit.
+    /// Returns the figure's name, its target value and its unit.
     fn facts(self) -> (&'static str, f64, Unit) {
         match self {
             Self::HeartbeatCpu => ("heartbeats, single calls, 64 connections", 0.025, CPU),
@@ -102,8 +103,8 @@ impl Figure {
         self.facts().0
     }
 
-    /// Returns the number of instances for which the figure is measured, `None` if the fleet is too
-    /// small for it.
+    /// Returns the number of instances at which the figure is measured. `fleet` is the number that
+    /// the run registers in total; returns `None` if that is too few for this figure.
     fn size(self, fleet: usize) -> Option<usize> {
         match self {
             Self::MemorySmall | Self::RestartSmall => Some(fleet.min(SMALL)),
@@ -187,7 +188,8 @@ pub struct Line {
 }
 
 impl Line {
-    /// Creates the line for a figure, or returns `None` if the fleet is too small for the figure.
+    /// Creates the line for a figure, or returns `None` if the figure needs more than the `fleet`
+    /// instances that the run registers.
     pub fn new(figure: Figure, fleet: usize, results: &Measured) -> Option<Self> {
         let (what, goal, unit) = figure.facts();
         let measured = results.value(figure);

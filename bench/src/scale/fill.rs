@@ -1,4 +1,5 @@
-//! Registers the fleet and sends its heartbeats.
+//! Registers the fleet, which is the large set of instances that stays registered throughout the
+//! benchmark, and sends its heartbeats.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,27 +13,29 @@ use tokio::time::{sleep, sleep_until};
 use crate::connection::{Connection, Request};
 use crate::scale::servers::Servers;
 
-/// Connections that send the heartbeats of the whole fleet.
+/// Number of connections over which [`HeartbeatLoad`] sends its heartbeats.
 const BEATERS: usize = 6;
 
-/// Quiet time before memory is measured, in which allocators return unused memory.
+/// Time to wait before memory is measured, so that the nodes' allocators can return unused memory
+/// to the system.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// Servers count as idle when all of them together use less than this many cores during
-/// `REST_LOOK`. Three idle nodes use a few hundredths of a core, and several times as much in a
-/// debug build. If they are still busy after `REST_WITHIN`, measuring starts nevertheless.
+/// CPU usage, in cores, below which the servers count as idle. The usage is summed over all servers
+/// and averaged over `REST_LOOK`. Three idle nodes use a few hundredths of a core, and several
+/// times as much in a debug build. If they are still busy after `REST_WITHIN`, measuring starts
+/// nevertheless.
 const CORES_AT_REST: f64 = if cfg!(debug_assertions) { 0.6 } else { 0.15 };
 const REST_LOOK: Duration = Duration::from_millis(400);
 const REST_WITHIN: Duration = Duration::from_secs(60);
 
-/// Parameters for registering a fleet.
+/// Parameters for registering many instances in batches.
 pub struct FillOptions {
     /// Number of instances per batched registration.
     pub at_once: usize,
     pub connections: usize,
 }
 
-/// Registers these instances and returns how long it took.
+/// Registers one instance for each of `numbers` and returns how long it took.
 pub async fn fill(
     servers: &Servers,
     numbers: Range<usize>,
@@ -106,7 +109,7 @@ pub async fn wait_until_idle(servers: &Servers) {
     }
 }
 
-/// Sends heartbeats for the whole fleet at a steady rate until dropped.
+/// Sends heartbeats for all registered instances at a steady rate until dropped.
 pub struct HeartbeatLoad {
     sent: Arc<AtomicUsize>,
     failed: Arc<AtomicUsize>,
@@ -116,7 +119,8 @@ pub struct HeartbeatLoad {
 }
 
 impl HeartbeatLoad {
-    /// Sends all calls once per period, evenly spread.
+    /// Starts sending each of `calls` once per `period`, spread evenly over the period. `per_call`
+    /// is the number of heartbeats in each call.
     pub async fn start(
         addresses: &[String],
         calls: Vec<Request>,

@@ -15,7 +15,7 @@ use crate::connection::{Connection, Lines};
 use crate::scale::roster::Roster;
 use crate::scale::servers::{NODES, Servers};
 
-/// Number of short-lived instances in each round of the measurement.
+/// Number of instances that are registered together and then left to expire.
 const AT_ONCE: usize = 25;
 
 /// The shortest TTL that Roster accepts.
@@ -24,10 +24,10 @@ const TTL: Duration = Duration::from_secs(1);
 /// Heartbeat interval.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(300);
 
-/// Number of heartbeats per instance, chosen at random.
+/// Range for the random number of heartbeats that an instance sends before it falls silent.
 const HEARTBEATS: Range<u32> = 2..5;
 
-/// Maximum time after the TTL until an eviction is reported.
+/// Time to wait for an eviction after the TTL has ended, before the measurement fails.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the delays of all evictions in seconds, sorted. Negative delays mean early evictions.
@@ -42,7 +42,8 @@ pub async fn evictions(servers: &Servers, tries: usize) -> Result<Vec<f64>, Stri
     Ok(late)
 }
 
-/// The times at which the watcher on each node was notified of an eviction.
+/// For each node, a map from an instance's number to the time at which the watcher on that node saw
+/// the instance's eviction.
 type Seen = Arc<[Mutex<std::collections::BTreeMap<usize, Instant>>; NODES]>;
 
 async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, String> {
@@ -108,7 +109,7 @@ async fn note(
         let now = Instant::now();
         for number in roster.evictions(&line) {
             seen[node].lock().entry(number).or_insert(now);
-            // Sending fails only after the round has ended, when nobody is waiting.
+            // Sending fails only if `round` has returned and no longer waits for evictions.
             let _ = woken.send(());
         }
     }

@@ -1,10 +1,11 @@
-//! Generates the metadata of the fleet's instances, using as little CPU time as possible.
+//! Generates the metadata of the benchmark's instances, using as little CPU time as possible.
 
 /// Bytes of metadata per instance.
 pub const METADATA_BYTES: usize = 200;
 
 /// Appends realistic metadata: some is the same for many instances, most is not. Does not use
-/// `format!`, which would take a twentieth of the machine's CPU time while a fleet is registered.
+/// `format!`, which would take a twentieth of the machine's CPU time while the instances are being
+/// registered.
 pub fn metadata(text: &mut String, number: usize) {
     let start = text.len();
     let (day, second) = (number % 28 + 1, number % 60);
@@ -42,7 +43,8 @@ fn digits<const RADIX: u64>(text: &mut String, mut number: u64, width: usize) {
     text.extend(reversed[..width].iter().rev().map(|digit| char::from(*digit)));
 }
 
-/// Length of the JSON punctuation, which does not count as metadata.
+/// Number of bytes of JSON punctuation (braces, quotes, colons and commas) in one instance's
+/// metadata. They do not count towards [`METADATA_BYTES`].
 const PUNCTUATION: usize = 2 + 6 * 5 + 5;
 
 /// Returns a hash of the number, evenly distributed.

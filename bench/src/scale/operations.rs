@@ -54,7 +54,8 @@ pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup
     Ok(Backup { file, bytes, seconds, writes_per_second, usual_writes_per_second })
 }
 
-/// Returns the result of `work`, and the writes per second meanwhile.
+/// Returns the result of `work`, and the writes per second that [`MANY`] clients achieved while it
+/// ran.
 async fn write_during<T>(
     servers: &Servers,
     work: impl Future<Output = T>,
@@ -72,7 +73,7 @@ async fn write_during<T>(
     written.map(|written| (result, written.operations as f64 / written.seconds))
 }
 
-/// Returns the path of the backup.
+/// Runs `roster backup` and returns the path of the file that it wrote.
 async fn run_backup(servers: &Servers) -> Result<PathBuf, String> {
     let error_text = |e| format!("cannot run `roster backup`: {e}");
     let mut command =
@@ -99,7 +100,7 @@ pub async fn restore(servers: &mut Servers, backup: &Path, fleet: usize) -> Resu
     Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Empties the disk of a follower. Returns the seconds from its start until it votes again.
+/// Empties the disk of a follower. Returns the seconds from its start until it is a voter again.
 pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
     servers.ensure_up().await?;
     wait_until_idle(servers).await;

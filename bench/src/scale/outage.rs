@@ -17,14 +17,15 @@ use crate::scale::servers::{NODES, Servers};
 /// continuously to detect outages.
 const PROBE_EVERY: Duration = Duration::from_millis(2);
 
-/// Timeout before a probe tries the next node, since some servers never answer requests that were
-/// lost with the leader.
+/// Time to wait for an answer before the next node is tried. A request that was lost with the
+/// leader may never be answered.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum duration of an outage. A longer outage fails the measurement.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
-/// Time after a leadership transfer in which outages still count as its effect.
+/// Time for which measuring continues after a leadership transfer, so that an outage just after the
+/// transfer counts too.
 const AFTER_TRANSFER: Duration = Duration::from_millis(200);
 
 /// Maximum time for a node to load its state.
@@ -116,10 +117,12 @@ async fn longest_outage(
     }
 }
 
-/// The last successful call of the probes.
+/// Receives the latest successful call of the probes, the tasks that send requests continuously to
+/// detect outages.
 type Probed = watch::Receiver<Option<Call>>;
 
-/// Starts a probe at each node. They end when the tasks are dropped.
+/// Starts one task per node that sends requests continuously. The tasks end when the returned
+/// `JoinSet` is dropped.
 fn start_probes(servers: &Servers, probe: &Probe) -> (JoinSet<()>, Probed) {
     let (acknowledged, probed) = watch::channel(None);
     let probe_at =
@@ -139,7 +142,7 @@ struct Call {
 }
 
 /// Sends requests continuously, and moves to the next node after a failure. Publishes successful
-/// calls in `acknowledged`, which all probes share.
+/// calls in `acknowledged`, which all tasks that run this function share.
 async fn probe_steadily(
     addresses: Vec<String>,
     first: usize,

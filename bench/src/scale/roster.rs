@@ -17,30 +17,30 @@ use crate::scale::metadata::{decimal, hashed, metadata};
 use crate::scale::servers::NODES;
 use crate::{Target, heartbeats};
 
-/// Instances per batched registration.
+/// Number of instances in one batched registration.
 pub const REGISTERED_AT_ONCE: usize = 500;
 
-/// Heartbeats per batch.
+/// Number of heartbeats in one batched request.
 pub const HEARTBEATS_AT_ONCE: usize = 1_000;
 
-/// Instances of the fleet per app.
+/// Number of instances in each of the apps `fleet-0000`, `fleet-0001` and so on.
 const PER_APP: usize = 1_000;
 
-/// TTL of the fleet. It is longer than any measurement, so that no instance is evicted even if
-/// overloaded servers accept no heartbeats.
+/// TTL of the instances that stay registered throughout the benchmark. It is longer than any
+/// measurement, so that no instance is evicted even if overloaded servers accept no heartbeats.
 const FLEET_TTL: &str = "24h";
 
-/// Connections that read lists in parallel.
+/// Number of connections that read lists of instances in parallel.
 const READERS: usize = 4;
 
-/// Instances per page.
+/// Maximum number of instances or apps to request in one page of a list.
 const PAGE: usize = 10_000;
 
 #[derive(Clone)]
 pub struct Roster {
     /// The binary that the nodes run.
     pub program: PathBuf,
-    /// Maximum number of instances in the fleet.
+    /// Size of the fleet: the number of long-lived instances once all of them are registered.
     pub fleet: usize,
 }
 
@@ -51,8 +51,8 @@ impl Roster {
         Arc::new(move |worker, call| roster.heartbeat(hashed(worker << 40 | call) as usize))
     }
 
-    /// Returns batches of [`HEARTBEATS_AT_ONCE`] heartbeats that together renew the whole fleet,
-    /// each with instances of as many apps as possible.
+    /// Returns batches of [`HEARTBEATS_AT_ONCE`] heartbeats that together renew every long-lived
+    /// instance. Each batch mixes instances of as many apps as possible.
     pub fn all_heartbeats(&self) -> Vec<Request> {
         let calls = self.fleet.div_ceil(HEARTBEATS_AT_ONCE);
         (0..calls)
@@ -72,7 +72,8 @@ impl Roster {
         Ok(send(address, Request::get("/v1/node")).await?.json::<Node>()?.role == "leader")
     }
 
-    /// Returns a write that changes something every time.
+    /// Returns a registration whose metadata contains `number`, so that each new number changes the
+    /// state.
     pub fn write(&self, number: usize) -> Request {
         let path = format!("/v1/apps/probe/instances/writer-{}", number % NODES);
         Request::new(Method::PUT, path).json(format!(
@@ -124,8 +125,8 @@ impl Roster {
         Ok(try_join_all(readers).await?.into_iter().sum())
     }
 
-    /// Registers a short-lived instance. Each has an app of its own, so that their eviction does not
-    /// start self-preservation.
+    /// Registers a short-lived instance. Each such instance gets its own app, so that evicting many
+    /// of them does not trigger self-preservation.
     pub async fn register_short_lived(
         &self,
         connection: &mut Connection,
@@ -142,7 +143,8 @@ impl Roster {
         Ok(Lease { ttl, heartbeat: Request::new(Method::PUT, format!("{path}/heartbeat")) })
     }
 
-    /// Returns a watch for short-lived instances.
+    /// Returns a watch request for the instances that [`Self::register_short_lived`] registers with
+    /// these numbers.
     pub fn watch(&self, numbers: Range<usize>) -> Request {
         let apps: String = numbers.map(|number| format!("&app=late-{number}")).collect();
         Request::get(format!("/v1/watch?kind=instance{apps}"))
@@ -153,7 +155,8 @@ impl Roster {
         line.contains("initial-state-end")
     }
 
-    /// Returns the evicted short-lived instances in a line of a watch.
+    /// Returns the number of the instance whose deletion this line of a watch reports; empty for
+    /// any other line.
     pub fn evictions(&self, line: &str) -> Vec<usize> {
         let event = serde_json::from_str(line).ok().filter(|event: &Event| event.event == "delete");
         event.and_then(|event| event.id.parse().ok()).into_iter().collect()

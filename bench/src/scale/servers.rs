@@ -28,7 +28,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Log lines shown when a server fails.
+/// Number of lines from the end of a server's log that are shown when the server fails.
 const LINES_SHOWN: usize = 5;
 
 pub struct Servers {

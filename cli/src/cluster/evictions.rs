@@ -1,5 +1,5 @@
 //! `roster cluster evictions`: self-preservation, which slows evictions after a mass expiry, and
-//! its overrides.
+//! the operator's overrides that allow or suspend evictions.
 
 use roster_client::Call;
 use serde::Deserialize;
@@ -83,7 +83,7 @@ impl Evictions {
     }
 }
 
-/// The name printed with `-o name`.
+/// The text that the `evictions` commands print with `-o name`, since they have no named object.
 const EVICTIONS: &str = "evictions";
 
 const PATH: &str = "/v1/cluster/evictions";

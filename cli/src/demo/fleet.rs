@@ -21,7 +21,8 @@ use crate::progress::Progress;
 /// TTL of all instances. Short, so that the demo does not take long.
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
-/// Time limit for retries. A busy machine may be without a leader for a while.
+/// Time for which a failed request is retried. It is long because a cluster on a busy machine may
+/// have no leader for a while.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Suffixes of the names of the apps in which the demo registers its services.
@@ -82,7 +83,7 @@ impl WorkLog {
         self.0.lock().clone()
     }
 
-    /// Records that a worker has died.
+    /// Records that a worker has died, and so no longer works on any shard.
     pub fn died(&self, worker: &str) {
         self.0.lock().retain(|_, holder| holder != worker);
     }
@@ -161,12 +162,12 @@ impl Fleet {
         SERVICES.iter().map(|service| format!("{}-{service}", self.name)).collect()
     }
 
-    /// Returns the app of the workers.
+    /// Returns the name of the app whose instances are the shard set's workers.
     pub fn workers_app(&self) -> String {
         format!("{}-workers", self.name)
     }
 
-    /// Returns the app of the ring.
+    /// Returns the name of the app whose instances (the demo's "caches") form the ring.
     pub fn caches_app(&self) -> String {
         format!("{}-caches", self.name)
     }
@@ -253,7 +254,7 @@ impl Fleet {
         Ok(id)
     }
 
-    /// Creates the ring of the caches.
+    /// Creates a ring for the app of the demo's cache instances.
     pub async fn make_ring(&self) -> Result<(), Error> {
         let call =
             Call::put(path(&["v1", "apps", &self.caches_app(), "ring"])?).json(&json!({}))?;
@@ -308,7 +309,8 @@ impl Fleet {
         Ok((holders, pending))
     }
 
-    /// Returns the shard names of all service instances in this node's local state (a stale read).
+    /// Returns the demo's service instances that `node` has in its local state (a stale read), each
+    /// as its shard name `app/id`.
     pub async fn known_at(&self, node: &Client) -> Result<BTreeSet<String>, Error> {
         let mut known = BTreeSet::new();
         for app in self.services() {
@@ -349,7 +351,7 @@ impl Fleet {
         }
     }
 
-    /// Returns the commands that do the same as [`Fleet::clean_up`].
+    /// Returns the shell commands with which a user can do the same as [`Fleet::clean_up`].
     pub fn cleanup_commands(&self) -> String {
         let mut commands = vec![format!("roster shards delete {}", self.set())];
         let apps = self.apps();
@@ -367,7 +369,8 @@ impl Fleet {
     }
 }
 
-/// Returns an IP address that is unique for up to 62,500 instances in the same network.
+/// Returns a made-up IP address for instance `number`. `network` is the first two octets, and has
+/// room for 62,500 distinct addresses.
 fn address_of(network: &str, number: usize) -> String {
     format!("{network}.{}.{}", number / 250 % 250, number % 250 + 1)
 }

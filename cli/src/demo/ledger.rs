@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The holder of each shard.
+/// A map from each shard's name to the id of the worker that holds it.
 pub(super) type Holders = BTreeMap<String, String>;
 
-/// Two assignments to compare. Shards that are only in `before` were deleted and do not count as
-/// moved.
+/// Two assignments of shards to workers, for comparison. Shards that are only in `before` were
+/// deleted and do not count as moved.
 pub(super) struct Ledger<'a> {
     pub before: &'a Holders,
     pub after: &'a Holders,
@@ -20,8 +20,9 @@ impl Ledger<'_> {
         self.after.iter().filter(elsewhere).count()
     }
 
-    /// Returns the smallest number of moves that leads to a balanced plan. A plan is balanced if
-    /// the workers' numbers of shards differ by at most one; all workers have the same weight.
+    /// Returns the minimum number of shards that must move to get from `before` to a balanced
+    /// assignment, in which the shard counts of `workers` differ by at most one. Assumes that all
+    /// workers have the same weight.
     pub fn fewest(&self, workers: &[String]) -> usize {
         let shards = self.after.len();
         let (quota, extra) = (shards / workers.len().max(1), shards % workers.len().max(1));

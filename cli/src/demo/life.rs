@@ -15,21 +15,21 @@ use crate::demo::fleet::{Fleet, Service, TTL};
 use crate::event_lines::escaped;
 use crate::output::{CommandError, print};
 
-/// The number of instances goes up and down by this fraction of the requested number.
+/// Amplitude with which the number of instances oscillates, as a fraction of `--instances`.
 const WAVE: f64 = 0.4;
 
-/// Time in which the number of instances goes up and down once.
+/// Period with which the number of instances oscillates.
 const WAVE_EVERY: Duration = Duration::from_secs(120);
 
-/// Divisor that limits the size of one change: a change registers or deregisters at most
-/// `--instances / TOGETHER` instances, or one if that is zero.
+/// Divisor that limits the size of the demo's random changes: each one registers or deregisters at
+/// most `--instances / TOGETHER` instances, or one if that is zero.
 const TOGETHER: usize = 25;
 
-/// Maximum number of instances that die in one change.
+/// Maximum number of instances whose crash the demo simulates at the same time.
 const DIE_TOGETHER: usize = 3;
 
-/// Maximum number of deaths within [`DEATHS_WITHIN`]. If more than 10 instances of one app expired,
-/// self-preservation would slow evictions down.
+/// Maximum number of simulated crashes of instances and workers within [`DEATHS_WITHIN`]. If more
+/// than 10 instances of one app expired, self-preservation would slow evictions down.
 const DEATHS_MAX: usize = 8;
 const DEATHS_WITHIN: Duration = Duration::from_secs(60);
 
@@ -43,7 +43,7 @@ const DRAINED_FOR: Duration = Duration::from_secs(15);
 /// Maximum number of instances that are drained at the same time.
 const DRAINED_MAX: usize = 2;
 
-/// Number of changes between two summaries.
+/// Number of random changes after which the demo prints a summary line.
 const SUMMARY_EVERY: u32 = 10;
 
 /// Rate and seed of the random changes.
@@ -60,12 +60,12 @@ pub(super) struct Life<'a> {
     chance: fastrand::Rng,
     begun: Instant,
     drained: Vec<Drained>,
-    /// Times of the recent deaths.
+    /// Times of the recent simulated crashes of instances and workers.
     deaths: Vec<Instant>,
     happened: u32,
 }
 
-/// An instance with a draining override.
+/// An instance that the demo has drained, and the time at which it returns to service.
 struct Drained {
     app: String,
     id: String,
@@ -80,8 +80,8 @@ impl<'a> Life<'a> {
             chance: fastrand::Rng::with_seed(change_rate.seed),
             begun: Instant::now(),
             drained: Vec::new(),
-            // Start with the limit used up, so that nothing dies in the first minute. Some
-            // instances have just died in the scripted part.
+            // The demo's scripted part has just simulated some crashes. Start as if `DEATHS_MAX`
+            // was already reached, so that no more follow in the first minute.
             deaths: vec![Instant::now(); DEATHS_MAX],
             happened: 0,
         }
@@ -132,14 +132,16 @@ impl<'a> Life<'a> {
         Ok(format!("{count} caches form a ring: {}", self.fleet.caches_app()))
     }
 
-    /// Returns the target number of instances, which oscillates.
+    /// Returns the number of instances that the demo aims for now. It follows a sine wave around
+    /// `--instances`.
     fn wave(&self) -> usize {
         let turn = self.begun.elapsed().as_secs_f64() / WAVE_EVERY.as_secs_f64();
         let swing = 1.0 + WAVE * (turn * std::f64::consts::TAU).sin();
         (self.fleet.services_wanted as f64 * swing) as usize
     }
 
-    /// Moves the number of instances towards its target.
+    /// Registers a few instances if there are fewer than [`Self::wave`] asks for. Otherwise
+    /// deregisters a few, or simulates their crash.
     async fn move_services(&mut self) -> Result<String, Error> {
         let together = (self.fleet.services_wanted / TOGETHER).max(1);
         let count = self.chance.usize(1..=together);
@@ -153,7 +155,7 @@ impl<'a> Life<'a> {
         self.leave(count).await
     }
 
-    /// Returns whether this many more instances may die now.
+    /// Returns true if `count` more simulated crashes would stay within [`DEATHS_MAX`].
     fn may_die(&mut self, count: usize) -> bool {
         self.deaths.retain(|at| at.elapsed() < DEATHS_WITHIN);
         self.deaths.len() + count <= DEATHS_MAX
@@ -207,8 +209,8 @@ impl<'a> Life<'a> {
             return Ok(format!("{signal}: {id} joined and gets its share"));
         }
         if there > wanted {
-            // `victims` are the workers that the cluster would stop first, because the fewest
-            // shards would move.
+            // `victims` lists the workers that the cluster recommends stopping first, because
+            // stopping them moves the fewest shards.
             let victims = scaling["victims"].as_array().into_iter().flatten();
             let victim = victims
                 .filter_map(|id| id.as_str())

@@ -13,13 +13,13 @@ use crate::event_lines::escaped;
 use crate::output::{CommandError, print};
 use crate::table::Table;
 
-/// Longest wait for any step.
+/// Maximum time that the demo waits for the cluster to reach an expected state.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Polling interval while waiting.
+/// Time between checks while the demo waits for the cluster to reach an expected state.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Number of instances that die.
+/// Number of instances whose crash the demo's scripted part simulates.
 const DEAD: usize = 5;
 
 pub(super) struct Story<'a> {
@@ -112,14 +112,16 @@ impl<'a> Story<'a> {
         grid.text()
     }
 
-    /// Chooses what dies: the last worker, and instances whose shards are spread over all workers.
+    /// Chooses the worker and the instances whose crash is simulated: the worker whose id sorts
+    /// last, and instances whose shards are spread over all workers.
     fn choose_victims(&self, holders: &Holders) -> (String, Vec<String>) {
         let mut of_each: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
         for (shard, holder) in holders {
             of_each.entry(holder).or_default().push(shard);
         }
         for shards in of_each.values_mut() {
-            // Sorting by the id of the instance spreads the chosen ones over different apps.
+            // Shard names are `app/id`. Sort by id, so that the first shards, which are chosen
+            // below, do not all belong to the same app.
             shards.sort_by_key(|shard| shard.split('/').next_back());
         }
         let longest = of_each.values().map(Vec::len).max().unwrap_or(0);

@@ -15,7 +15,7 @@ const RANGE: Range<u16> = 20_000..32_000;
 
 const TRIES: usize = 100;
 
-/// The first API port and the first peer port; the nodes use consecutive ones.
+/// The first API port and the first peer port; each further node uses the next port of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ports {
     pub api: u16,
@@ -23,8 +23,9 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Rejects port 0, which chooses free ports, if the nodes have data from an earlier start. They
-    /// know each other by their addresses, so the ports must stay the same.
+    /// Fails if either port is 0, which means "any free ports". Call this when `folder` has data
+    /// from an earlier run: the nodes have stored each other's addresses, so their ports must stay
+    /// the same.
     pub fn must_be_given(self, folder: &Path) -> Result<(), CommandError> {
         for (flag, port) in [("--api-port", self.api), ("--peer-port", self.peer)] {
             if port == 0 {
@@ -53,7 +54,8 @@ impl Ports {
             let problem = format!("port {port} is already used by --api-port; choose others");
             return Err(wrong("--peer-port", problem));
         }
-        // Keep the ports in use until all are found, so that none is chosen twice.
+        // Keep a listener bound to each port until all ports are chosen, so that none is chosen
+        // twice.
         let mut held = Vec::new();
         for (flag, ports) in [("--api-port", api), ("--peer-port", peer)] {
             for port in ports {

@@ -26,16 +26,17 @@ use crate::session::report_heartbeats;
 use crate::shutdown;
 use crate::table::str_or_dash;
 
-/// Maximum number of items per batch. The nodes refuse larger batches.
+/// Maximum number of instances per `POST /v1/instances:batch`. The nodes refuse larger batches.
 const ITEMS_MAX: usize = 5_000;
 
 /// Maximum size of a batch in bytes, below the nodes' default limit for requests.
 const BYTES_MAX: usize = 2 << 20;
 
-/// Number of refused lines that are reported one by one. Further ones are only counted.
+/// Maximum number of refused lines of `--file` that are reported individually. Further ones are
+/// only counted.
 const REFUSALS_SHOWN_MAX: u64 = 20;
 
-/// Default TTL of the session for instances from a file with --keep.
+/// Default TTL of the session that `register --file --keep` opens for its instances.
 const KEPT_TTL: Duration = Duration::from_secs(15);
 
 /// Options of a single instance, which conflict with --file.
@@ -261,7 +262,7 @@ impl Register {
             registered = self.register_all(file, Some(session.id())) => registered,
             () = stop.cancelled() => Ok(()),
         };
-        // If some lines were refused, the command still keeps the others registered.
+        // Even if some lines of the file were refused, keep the other instances registered.
         if matches!(kept, Ok(()) | Err(CommandError::PartlyRefused(_))) && !stop.is_cancelled() {
             tokio::select! {
                 lost = Self::stay(&session) => kept = lost,
@@ -272,7 +273,8 @@ impl Register {
         kept
     }
 
-    /// Returns only when the session is lost.
+    /// Waits until the session is lost, reporting failed heartbeats meanwhile. Always returns an
+    /// error.
     async fn stay(session: &KeptSession) -> Result<(), CommandError> {
         note("the instances stay registered until Ctrl-C");
         Err(session.wait_until_ended(|status| report_heartbeats(session.id(), status)).await.into())
@@ -341,7 +343,7 @@ struct Batches<'a> {
     failed: u64,
 }
 
-/// A line that is ready to be sent.
+/// A parsed line of the input file: one instance to send in a batch.
 struct Item {
     line: u64,
     name: String,

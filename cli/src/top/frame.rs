@@ -7,7 +7,7 @@ use crate::table::str_or_dash;
 use crate::table::{Table, TableStyle, columns_of, state_colour};
 use crate::top::reading::{Agreement, AppStatus, Health, NodeStatus, Reading, preserved_scopes};
 
-/// Rows per section with `--once`.
+/// Maximum number of apps, of shard sets and of events that `roster top --once` prints.
 const LINES_WITHOUT_TERMINAL: usize = 20;
 
 /// The order of the apps.
@@ -128,8 +128,8 @@ impl Frame<'_> {
         lines.iter().map(|line| clipped(line, width)).collect()
     }
 
-    /// Divides the height among the sections. Each section gets at least one row, even if the
-    /// terminal is too small and the last lines are cut off.
+    /// Returns how many rows of apps, shard sets and events fit into `height` lines. Each section
+    /// gets at least one row, even if the terminal is too small and the last lines are cut off.
     fn rows(&self, height: usize) -> [usize; Part::ALL.len()] {
         // Count the lines that are not section rows: 3 each for apps and shard sets (blank line,
         // title, header), 2 for events (no header), and 1 for the key help.

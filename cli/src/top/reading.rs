@@ -141,8 +141,8 @@ fn stale_text(why: &Error) -> String {
     format!("no newer data: {why}")
 }
 
-/// The answers of one node. Each request can fail separately, since a node that is not ready still
-/// reports on the cluster.
+/// The answers of one node to one poll. Apps, shard sets and events are each a `Result`, since a
+/// node that is not ready may fail these requests but still report the cluster's status.
 pub(super) struct NodeAnswers {
     node: String,
     cluster: ClusterStatus,
@@ -168,7 +168,7 @@ pub(super) struct Poller {
     nodes: Vec<(String, Client)>,
     at: usize,
     hashes: BTreeMap<u64, BTreeMap<String, String>>,
-    /// Changes of instances: when they were seen, and the app.
+    /// Recent instance events, each as the time at which a poll saw it and the name of its app.
     changes: VecDeque<(Instant, String)>,
     newest_counted: Option<u64>,
 }
@@ -275,7 +275,8 @@ impl Poller {
         }
     }
 
-    /// Counts new changes. The events of the first answer are not counted, since they may be old.
+    /// Records the instance events that are new since the last poll, for the apps' change counts.
+    /// Skips the events of the first poll, since they may be old.
     fn count_changes(&mut self, events: &[Event]) {
         let now = Instant::now();
         self.changes.retain(|(at, _)| now.duration_since(*at) < CHANGES_WITHIN);
@@ -313,7 +314,7 @@ struct Sets {
 async fn ask(node: String, client: Client) -> Result<NodeAnswers, Error> {
     let list = |path: &str, limit: usize| {
         let call = Call::get(path.into()).query("limit", limit);
-        // Stale reads also work without a leader.
+        // Use stale reads, so that `roster top` keeps working while the cluster has no leader.
         client.send(call.query("consistency", "stale"))
     };
     let (cluster, apps, sets, events) = futures::join!(

@@ -14,7 +14,8 @@ const HEIGHT: u16 = 24;
 /// Capacity of the queue of key presses.
 const KEYS_MAX: usize = 64;
 
-/// Switches to the alternate screen without cursor and line wrapping, and back.
+/// Escape sequences: `ENTER` switches to the alternate screen, hides the cursor and turns off line
+/// wrapping; `LEAVE` undoes this.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
@@ -38,8 +39,8 @@ impl Screen {
         Ok(screen)
     }
 
-    /// Draws the lines that `lines` returns for the terminal's width and height. Fails after a
-    /// panic of another thread, which has restored the terminal.
+    /// Draws the lines that `lines` returns for the terminal's width and height. Fails if another
+    /// thread has panicked, because the panic hook has then taken the terminal out of raw mode.
     pub fn draw(&mut self, lines: impl FnOnce(usize, usize) -> Vec<String>) -> io::Result<()> {
         if SAVED_TERMIOS.lock().is_none() {
             return Err(io::Error::other("the terminal was restored after a panic"));
@@ -67,7 +68,7 @@ impl Drop for Screen {
     }
 }
 
-/// Returns columns and rows.
+/// Returns the terminal's size as `(columns, rows)`.
 fn size() -> (usize, usize) {
     let known = tcgetwinsize(io::stdout()).ok();
     let (width, height) = known.map_or((0, 0), |size| (size.ws_col, size.ws_row));
@@ -84,7 +85,7 @@ fn write(text: &str) -> io::Result<()> {
 /// Restores the terminal. Does nothing if it has already been restored.
 fn restore() {
     if let Some(before) = SAVED_TERMIOS.lock().take() {
-        // Errors mean that the terminal is gone.
+        // Ignore errors: they mean that the terminal is gone, so there is nothing to restore.
         let _ = write(LEAVE);
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &before);
     }
@@ -130,7 +131,8 @@ impl Key {
             [0x1b, b'[', b'5', b'~', ..] => (Self::PageUp, 4),
             [0x1b, b'[', b'6', b'~', ..] => (Self::PageDown, 4),
             [0x1b, ..] => (Self::Other, bytes.len()),
-            // Ctrl-C and Ctrl-D, since a terminal in raw mode sends no signals.
+            // 0x03 and 0x04 are Ctrl-C and Ctrl-D. In raw mode they arrive as plain bytes, instead
+            // of as SIGINT and end of input.
             [b'q' | b'Q' | 0x03 | 0x04, ..] => (Self::Quit, 1),
             [b'p' | b' ', ..] => (Self::Pause, 1),
             [b's', ..] => (Self::Sort, 1),

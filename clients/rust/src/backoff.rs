@@ -8,8 +8,8 @@ use crate::Options;
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 
 /// Exponential backoff with jitter over consecutive failures. Because of the jitter, the clients of
-/// a dead node do not all reach the next node at the same time. The limit of the pause doubles each
-/// time all nodes were tried.
+/// a dead node do not all reach the next node at the same time. The maximum pause doubles each time
+/// all nodes have been tried.
 #[derive(Debug)]
 pub(super) struct Backoff {
     failures: usize,

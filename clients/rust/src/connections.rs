@@ -63,13 +63,13 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    /// Trusts the CAs in the file, or those of the system without one.
+    /// Creates clients that trust the CAs in `ca_file`, or the system's CAs if it is `None`.
     pub fn with_tls(ca_file: Option<&Path>) -> Result<Self, Error> {
         let http = HttpClients::new(ca_file.map(read_cas).transpose()?, None)?;
         Ok(Self { ca_file: ca_file.map(Path::to_owned), http: ArcSwap::from_pointee(http) })
     }
 
-    /// Trusts no CA, which saves reading those of the system.
+    /// Creates clients for plain HTTP. They trust no CA, which avoids loading the system's CAs.
     pub fn without_tls(socket: Option<&Path>) -> Result<Self, Error> {
         let http = HttpClients::new(Some(RootCertStore::empty()), socket)?;
         Ok(Self { ca_file: None, http: ArcSwap::from_pointee(http) })

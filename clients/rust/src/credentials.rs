@@ -67,7 +67,8 @@ impl Token {
     }
 }
 
-/// Returns true if a token was given in place of a path, which must then not be shown.
+/// Returns true if the user gave a token by mistake where a path was expected. Such a "path" is a
+/// secret and must not be printed.
 fn is_token(path: &Path) -> bool {
     path.to_string_lossy().trim_start().starts_with("rst_") && !path.exists()
 }

@@ -17,7 +17,7 @@ const ENDPOINTS_MAX: usize = 64;
 /// divides its time limit so that this many attempts fit in.
 const NODES_BEHIND_ONE_ADDRESS: usize = 3;
 
-/// Start of the address of a Unix socket.
+/// The prefix that marks an endpoint as a Unix socket.
 const SOCKET: &str = "unix://";
 
 /// The API address of a node or of a load balancer.
@@ -88,7 +88,7 @@ pub fn with_tls(endpoints: &str) -> String {
 /// The endpoints of one cluster, and the index of the preferred one.
 #[derive(Debug)]
 pub(super) struct Endpoints {
-    /// The endpoints that the application has named, at least one.
+    /// The endpoints that the application passed to the client, at least one.
     configured: Vec<Endpoint>,
     /// Other nodes, whose addresses the cluster has reported.
     learned: ArcSwap<Vec<Endpoint>>,
@@ -191,8 +191,9 @@ impl Endpoints {
         }
     }
 
-    /// Records an attempt without an answer. Once no configured endpoint answers, the learned ones
-    /// are asked, too. Returns true if this attempt triggered that fallback.
+    /// Records an attempt without an answer. Once no configured endpoint answers, the client also
+    /// asks the addresses that it has learned from the cluster. Returns true if this attempt
+    /// triggered that fallback.
     pub fn unanswered(&self, index: usize) -> bool {
         if let Some(attempts) = self.unanswered.get(index) {
             attempts.fetch_add(1, Ordering::Relaxed);
@@ -211,12 +212,13 @@ impl Endpoints {
         self.asked.store(Arc::new(asked));
     }
 
-    /// Returns whether learned endpoints are asked, since no configured one answers.
+    /// Returns whether the client has fallen back to addresses learned from the cluster, because no
+    /// configured endpoint answers.
     pub fn asks_learned(&self) -> bool {
         self.count() > self.configured.len()
     }
 
-    /// Replaces the learned endpoints.
+    /// Replaces the fallback addresses that the client has learned from the cluster's member list.
     pub fn learn(&self, learned: Vec<Endpoint>) {
         self.learned.store(Arc::new(learned));
         if self.asks_learned() {
@@ -224,13 +226,15 @@ impl Endpoints {
         }
     }
 
-    /// Asks only the configured endpoints again, first the one at `index`.
+    /// Ends the fallback to addresses learned from the cluster. Calls go only to the configured
+    /// endpoints again, starting with the one at `index`.
     pub fn return_to(&self, index: usize) {
         self.asked.store(Arc::new(self.configured.clone()));
         self.current.store(index, Ordering::Relaxed);
     }
 
-    /// Prefers the next endpoint, unless another call has already moved away from `failed`.
+    /// Makes the endpoint after `failed` the first choice for new calls, unless another call has
+    /// already moved away from `failed`.
     pub fn fail_over_from(&self, failed: usize) {
         let next = self.after(failed);
         // If the exchange fails, another call has already moved on to the next endpoint.

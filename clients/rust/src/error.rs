@@ -76,7 +76,8 @@ pub enum Error {
          from revision {restart_from}"
     )]
     Compacted {
-        /// The revision that a new list must have reached before the watch can continue after it.
+        /// The minimum revision to restart from: list the objects again at this revision or a later
+        /// one, then watch from the revision of that list.
         restart_from: Revision,
         /// The explanation from the node.
         detail: String,
@@ -171,8 +172,8 @@ impl Error {
     }
 }
 
-/// The detail for a node that refuses connections or closes them without an answer. A dying node
-/// does either of these, depending on the moment, so both have the same text.
+/// The error text for a node that refuses connections or closes them without an answer. A dying
+/// node does either of these, depending on the moment, so both have the same text.
 pub(super) const NO_CONNECTION: &str = "connection refused or closed";
 
 /// Describes an error in the middle of an answer's body.
@@ -264,7 +265,7 @@ pub struct Problem {
     pub retryable: bool,
     /// The node's revision when it refused the call.
     pub revision: Option<Revision>,
-    /// For `stale-incarnation`: the incarnation that replaced this one.
+    /// For `stale-incarnation`: the incarnation that replaced the one in the request.
     pub incarnation: Option<Incarnation>,
     /// For `compacted`: the revision from which to list again.
     pub restart_from: Option<Revision>,

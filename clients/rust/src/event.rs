@@ -49,14 +49,14 @@ pub struct Event {
     pub holder: Option<String>,
     /// For a deleted shard: the other shard sets that contained it.
     pub also_held: Vec<FormerHolder>,
-    /// The reason for a deletion: `deregistered`, `expired`, `replaced` or `operator`; for a worker
-    /// also `released`, and `worker-left` if its registration ended; for a lock or election
-    /// `released`, also if a waiter left the queue; `unmatched` if the object still exists but no
-    /// longer matches the filter of this watch. For a put: `operator` if an override changed the
-    /// state.
+    /// The reason for the change. A deletion has `deregistered`, `expired`, `replaced` or
+    /// `operator`. A `worker` event may also have `released`, or `worker-left` if the worker's
+    /// registration ended. A lock or election has `released` also when a waiter leaves the queue.
+    /// `unmatched` means that the object still exists but no longer matches the filter of this
+    /// watch. A put has the reason `operator` if an operator's override changed the state.
     pub reason: Option<String>,
-    /// An explanation, for people. A put has one only together with a reason: the new state and the
-    /// previous one.
+    /// An explanation, for people. A put has a detail only if it has a `reason`; the detail then
+    /// names the new state and the previous one.
     pub detail: Option<String>,
     /// The name of the token with which the change was requested, if the cluster requires tokens.
     pub by: Option<String>,

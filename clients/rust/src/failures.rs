@@ -99,7 +99,7 @@ impl Group {
         self.nodes.join(", ")
     }
 
-    /// Formats the group as an addition to a more informative failure.
+    /// Formats these nodes and their failure as text to append to the main error message.
     fn text(&self) -> String {
         let (nodes, detail) = (self.names(), &self.detail);
         match self.kind {

@@ -21,19 +21,21 @@ const INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum deviation from the interval, as a fraction.
 const JITTER: f64 = 0.1;
 
-/// Minimum of the first pause, as a fraction of the interval.
+/// Lower bound of the random pause that spreads out heartbeats after a start or an outage, as a
+/// fraction of the heartbeat interval.
 const FIRST_MIN: f64 = 0.1;
 
-/// Divisor of the heartbeat interval that gives the longest pause before the first retry after a
-/// failure. [`FIRST_RETRY_MAX`] also limits that pause.
+/// The pause before the first retry of a failed heartbeat is at most the heartbeat interval divided
+/// by this number. [`FIRST_RETRY_MAX`] also limits that pause.
 const FIRST_RETRY_PARTS: u32 = 10;
 
 /// Maximum pause before the first retry after a failure, so that the end of an outage is noticed
 /// soon even with a long TTL. The limit doubles with each further failure, up to the interval.
 const FIRST_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Divisor of the lease's remaining time that gives the longest pause after a failure, even if a
-/// node's `Retry-After` asks for more. This leaves time for another attempt before the lease ends.
+/// The pause after a failed heartbeat is at most the lease's remaining time divided by this number,
+/// even if a node's `Retry-After` asks for more. This leaves time for another attempt before the
+/// lease ends.
 const SAFE_PARTS: u32 = 2;
 
 /// Longest pause between attempts after the lease has ended, in halves of the heartbeat interval.
@@ -41,9 +43,9 @@ const SAFE_PARTS: u32 = 2;
 /// lease a full TTL, so the heartbeat after such a pause still arrives in time.
 const FAILING_HALVES_MAX: u32 = 3;
 
-/// Divisor of the heartbeat interval that gives the response time above which an answer counts as
-/// late. Late answers probably reached many clients at the same moment, as at the end of an outage,
-/// so the next pause is randomized to spread their heartbeats.
+/// An answer counts as late if it took longer than the heartbeat interval divided by this number.
+/// Late answers probably reached many clients at the same moment, as at the end of an outage, so
+/// the next pause is randomized to spread their heartbeats.
 const LATE_PARTS: u32 = 10;
 
 /// The heartbeat schedule of one registration or session. [`KeepAlive`](super::KeepAlive) and
@@ -80,7 +82,8 @@ impl HeartbeatSchedule {
         self.interval
     }
 
-    /// Records a heartbeat that was acknowledged after `took`, with the interval for the next ones.
+    /// Records an acknowledged heartbeat. `took` is its response time, and `interval` is the
+    /// heartbeat interval that the response asks for.
     pub fn answered(&mut self, interval: Duration, took: Duration) {
         let sooner = bounded(interval) < self.interval;
         let needs_spread = sooner || self.failures > 0 || took > self.interval / LATE_PARTS;
@@ -98,8 +101,8 @@ impl HeartbeatSchedule {
         self.failures > 0
     }
 
-    /// Returns the pause before the next heartbeat. `safe_for` is the time for which the lease is
-    /// still safe; `chance` is uniformly distributed over 0 to 1.
+    /// Returns the pause before the next heartbeat. `safe_for` is the remaining time of the lease;
+    /// `chance` is a random number, uniformly distributed between 0 and 1.
     pub fn pause(&self, safe_for: Duration, chance: f64) -> Duration {
         let pause = match self.failures {
             0 if self.needs_spread => self.interval.mul_f64(FIRST_MIN + chance * (1.0 - FIRST_MIN)),
@@ -148,8 +151,8 @@ fn bounded(interval: Duration) -> Duration {
     interval.clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
 
-/// Returns a random time between half of the limit and the limit. Many clients may have the same
-/// limit, and they must not all send a heartbeat when it ends.
+/// Returns a random pause between half of `most` and `most`. Many clients may have the same maximum
+/// pause, and they must not all send a heartbeat at the moment it ends.
 fn spread_below(most: Duration, chance: f64) -> Duration {
     most.mul_f64(0.5 + chance / 2.0)
 }

@@ -58,9 +58,9 @@ pub struct HeldLock {
     session: KeptSession,
     fencing_token: Revision,
     watch: Watch,
-    /// True if the watch's initial state, as far as it was received, contains this lock. The flag
-    /// is a field because [`HeldLock::lost`] may be cancelled in the middle of the initial state,
-    /// and the next call continues from there.
+    /// True if this lock has appeared so far in the watch's initial state (its listing of the
+    /// existing objects). The flag is a field because [`HeldLock::lost`] may be cancelled in the
+    /// middle of the initial state, and the next call continues from there.
     listed: bool,
 }
 
@@ -101,8 +101,8 @@ impl HeldLock {
 }
 
 /// Waits until the watch reports the end of this lock and returns the reason. If the watch fails,
-/// waits forever, and the caller is left to wait for the end of the lease. `listed` records whether
-/// the initial state, as far as it was received, contains the lock.
+/// waits forever, so the caller notices a loss only when the lease ends. `listed` records whether
+/// the lock has appeared so far in the watch's initial state.
 async fn wait_for_end(
     watch: &mut Watch,
     listed: &mut bool,

@@ -31,9 +31,11 @@ pub struct EventsRequest {
     pub instance: Option<String>,
     /// Only changes made with the token of this name.
     pub by: Option<String>,
-    /// Only these locks. If this or `elections` is set, no other locks or elections are included.
+    /// Only these locks. If `locks` or `elections` is set, no other locks or elections are
+    /// included.
     pub locks: Vec<String>,
-    /// Only these elections. If this or `locks` is set, no other locks or elections are included.
+    /// Only these elections. If `elections` or `locks` is set, no other locks or elections are
+    /// included.
     pub elections: Vec<String>,
     /// Only these kinds of objects; all if empty.
     pub kinds: Vec<String>,
@@ -58,9 +60,9 @@ pub struct Page {
     /// ranges are missing on that node.
     pub covered: Vec<(Revision, Revision)>,
     /// The requested revisions that are missing in the node's history, as ranges with both ends
-    /// included; events may have happened in them. The client cannot map times to revisions: with a
-    /// time as `since` the range begins at the first revision, with a time as `until` it ends at
-    /// the newest.
+    /// included; events may have happened in them. The client cannot map times to revisions. So if
+    /// `since` is a time, all revisions from the first count as requested; if `until` is a time,
+    /// all up to the newest do.
     pub missing: Vec<(Revision, Revision)>,
 }
 

@@ -101,7 +101,7 @@ pub(super) struct Renewed {
     #[serde(deserialize_with = "span")]
     pub heartbeat_interval: Duration,
     /// For each app, the newest ring epoch that all workers have acknowledged. Only present if the
-    /// heartbeat acknowledged an epoch.
+    /// heartbeat request carried an `acked_epoch`.
     #[serde(default)]
     pub stable_epochs: BTreeMap<String, Revision>,
     /// The revision at which the instance's record last changed; 0 if the node did not know it, and
@@ -178,7 +178,8 @@ impl Registration {
         Ok(call)
     }
 
-    /// Replaces the data with that of a record. TTL, session and options stay as they are.
+    /// Copies the address, metadata and other data from `record`, the instance as the cluster
+    /// stores it. TTL, session and options stay as they are.
     pub(super) fn update(&mut self, record: Instance) {
         let Instance { ip, port, hostname, version, zone, weight, metadata, payload, .. } = record;
         let weight = Some(weight);
@@ -238,8 +239,8 @@ impl Client {
         self.replace(app, id, &registration, replaces).await
     }
 
-    /// Registers a new incarnation if the record was last changed at this revision; with `None`, if
-    /// there is no live instance.
+    /// Registers a new incarnation, provided that the live instance was last changed at revision
+    /// `replaces`. If `replaces` is `None`, there must be no live instance.
     async fn replace(
         &self,
         app: &str,
@@ -258,9 +259,9 @@ impl Client {
     /// Lists the instances of an app whose state is one of `states`, or all instances if `states`
     /// is empty. All of them are as of one revision.
     ///
-    /// Send requests to instances that are `up` or `suspect`. Suspect instances have missed their
-    /// heartbeats, but together with so many others that the network has more likely failed than
-    /// the instances.
+    /// Send requests to instances that are `up` or `suspect`. A suspect instance has missed its
+    /// heartbeats, but so have many others at the same time, so a network failure is more likely
+    /// than a dead instance.
     ///
     /// # Errors
     /// See [`Client::send`]. `unknown-app` if the app does not exist.
@@ -320,7 +321,8 @@ impl Client {
         self.delete(call, "unknown-instance").await
     }
 
-    /// Sends a heartbeat. `acked_epoch` is the acknowledged epoch of the app's ring, 0 for none.
+    /// Sends a heartbeat. `acked_epoch` is the epoch of the app's ring that this instance
+    /// acknowledges, 0 for none.
     pub(super) async fn heartbeat(
         &self,
         registered: &Registered,

@@ -79,7 +79,7 @@ struct Node {
 
 impl Client {
     /// Returns the endpoint for the `api` address that the cluster reports for a node, for programs
-    /// that ask single nodes with the credentials of this client.
+    /// that query individual nodes with the credentials of this client.
     ///
     /// # Errors
     /// [`Error::Invalid`] if `api` is not exactly one `HOST:PORT`, or if the token would go
@@ -141,9 +141,9 @@ impl Client {
         }
     }
 
-    /// Returns the endpoint of a member after checking that this member answers there; `None` also
-    /// if the endpoint is already configured. The check matters behind a proxy, where the addresses
-    /// of members may be unreachable or lead to another cluster.
+    /// Returns the endpoint of a member after checking that this member answers there. Returns
+    /// `None` if it does not, or if the endpoint is already configured. The check matters behind a
+    /// proxy, where the addresses of members may be unreachable or lead to another cluster.
     async fn reach(&self, cluster: &Cluster, member: &Member) -> Option<Endpoint> {
         let endpoint = self.endpoints.parse_reported(&member.api)?;
         if self.endpoints.configured().contains(&endpoint) {

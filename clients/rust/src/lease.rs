@@ -18,15 +18,16 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Divisor of the TTL that gives the margin: the time between the end of a lease and the earliest
-/// possible eviction.
+/// The client's lease ends before the earliest possible eviction, by a safety margin of the TTL
+/// divided by this number.
 const MARGIN_PARTS: u32 = 5;
 
 /// Interval at which a lease is checked. A single timer could be late, since the runtime's timers
 /// stand still while the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A clock that keeps running while the machine is suspended. Linux's monotonic clock stops.
+/// A clock that keeps running while the machine is suspended. On Linux, the monotonic clock stops
+/// during a suspension.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
@@ -58,7 +59,7 @@ pub(super) struct LeaseState {
     pub safe_until: BootTime,
     /// Time between the end of the lease and the earliest possible eviction.
     pub margin: Duration,
-    /// The newest stable epoch of the app's ring, 0 if none is known.
+    /// The newest epoch of the app's ring that all workers have acknowledged, 0 if none is known.
     pub stable_epoch: Revision,
 }
 
@@ -125,7 +126,7 @@ impl Lease {
         }
     }
 
-    /// Waits until the lease is safe and returns its incarnation.
+    /// Waits until the lease has time left, and returns the incarnation that it covers.
     pub(super) async fn safe(&mut self) -> Incarnation {
         loop {
             let state = *self.state.borrow_and_update();

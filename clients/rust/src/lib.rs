@@ -29,8 +29,8 @@
 //! Work is distributed in two ways. A ring maps any key to a worker: a [`RingFollower`] computes
 //! the owner of a key, and a [`RingMember`] is a worker that owns keys. A shard set assigns
 //! registered instances, one shard each, to workers: a [`ShardWorker`] starts and stops work as
-//! shards are assigned and revoked. Both stop all work when their [`Lease`] is no longer safe,
-//! before the cluster reassigns that work.
+//! shards are assigned and revoked. Both kinds of workers stop all work when their [`Lease`] runs
+//! out, which is before the cluster reassigns that work.
 //!
 //! Exclusive access comes in two forms: [`Client::lock`] acquires a lock, and
 //! [`Client::lead_unless`] runs for election. Both return a [`HeldLock`], which has a fencing token
@@ -127,7 +127,8 @@ pub struct Options {
     pub heartbeat_timeout_min: Duration,
     /// Time without any data after which a watch reconnects. Nodes send a bookmark every 10 s.
     pub idle_timeout: Duration,
-    /// Initial limit of the backoff between attempts. It doubles after each round over all nodes.
+    /// Initial maximum of the random pause between attempts. The maximum doubles each time all
+    /// nodes have been tried.
     pub backoff_min: Duration,
     /// Maximum backoff, unless a node asks for more with `Retry-After`.
     pub backoff_max: Duration,
@@ -149,8 +150,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the endpoints as a client with these options reads them. With a token or a CA file,
-    /// no scheme means `https://`, so that no token is sent in the clear by mistake.
+    /// Adds `https://` to the endpoints that have no scheme, if a token or a CA file is set. A
+    /// client with these options does the same, so that no token is sent in the clear by mistake.
     pub fn with_schemes(&self, endpoints: &str) -> String {
         match self.token.is_some() || self.ca_file.is_some() {
             true => with_tls(endpoints),

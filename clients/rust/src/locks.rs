@@ -96,8 +96,8 @@ impl Client {
     }
 }
 
-/// Checks that a node accepts this wait. Several shorter waits cannot replace a longer one, because
-/// the owner would lose its place in the queue between them.
+/// Returns an error if `wait` is longer than a node accepts. The client cannot split a long wait
+/// into several requests, because it would lose its place in the lock's queue between them.
 pub(super) fn checked_wait(wait: Duration) -> Result<Duration, Error> {
     if wait <= WAIT_MAX {
         return Ok(wait);

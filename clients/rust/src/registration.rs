@@ -41,8 +41,8 @@ const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 pub enum Status {
     /// The last heartbeat was acknowledged.
     Alive(Registered),
-    /// No node acknowledged the last heartbeat. Heartbeats continue; if the instance expires, it is
-    /// registered again.
+    /// No node acknowledged the last heartbeat. Heartbeats continue; if the instance expires, the
+    /// client registers it again.
     Unacknowledged {
         /// The last response to a registration.
         registered: Registered,
@@ -212,7 +212,8 @@ fn is_gone(error: &Error) -> bool {
 /// The background task that sends the heartbeats.
 struct HeartbeatTask {
     client: Client,
-    /// The registration to repeat after an expiry, with the instance's data at `record_revision`.
+    /// The registration to send again if the instance expires. It has the instance's data as of
+    /// `record_revision`.
     again: Registration,
     record_revision: Revision,
     registered: Registered,
@@ -222,7 +223,7 @@ struct HeartbeatTask {
     unknown_outcome_until: Option<Instant>,
     status_sender: watch::Sender<Status>,
     lease_sender: watch::Sender<LeaseState>,
-    /// The newest acknowledged epoch of the app's ring, 0 if none.
+    /// The newest epoch of the app's ring that this instance has acknowledged, 0 if none.
     acked_epoch: watch::Receiver<Revision>,
     acked_at: Option<Instant>,
     schedule: HeartbeatSchedule,
@@ -267,8 +268,8 @@ impl HeartbeatTask {
         }
     }
 
-    /// Returns whether the epoch that this instance has acknowledged is not stable yet and may soon
-    /// be. See [`UNSETTLED_EVERY`].
+    /// Returns whether this instance has recently acknowledged a ring epoch and still waits for the
+    /// other workers to acknowledge it. See [`UNSETTLED_EVERY`].
     fn waits_for_stable_epoch(&self) -> bool {
         self.acked_at.is_some_and(|at| {
             at.elapsed() < self.registered.ttl * TTLS_UNTIL_EVICTED
@@ -317,8 +318,8 @@ impl HeartbeatTask {
         self.report_alive();
     }
 
-    /// Reads the instance's record after somebody has changed it, so that a later registration has
-    /// the same data. If this fails, it is tried again after the next heartbeat.
+    /// Reads the instance's record after somebody has changed it, so that registering again after
+    /// an expiry keeps that change. A failed read is retried after the next heartbeat.
     async fn read_record(&mut self) {
         let Registered { app, id, incarnation, .. } = &self.registered;
         // Use short time limits, since the next heartbeat has to wait for this call.

@@ -31,14 +31,15 @@ const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) const MSGPACK: &str = "application/msgpack";
 
-/// Minimum wait in a repeated lock request. With a wait of 0, the session would leave the queue.
+/// Minimum wait that a retried lock request asks for. A wait of 0 would make the session leave the
+/// lock's queue.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 
-/// Interval at which the client checks that a node is alive while the node lets a call wait.
+/// Interval at which the client checks that a node is alive while that node holds a long poll open.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A connection that lasted longer than this before it broke counts as healthy, not as a failed
-/// attempt. The backoff and the time limit for retries are then reset.
+/// Time that a connection must last to count as healthy. When a healthy connection breaks, the
+/// client resets its backoff and its time limit for retries.
 pub(super) const HEALTHY_CONNECTION_MIN: Duration = Duration::from_secs(1);
 
 /// Characters that are not escaped in a path segment: unreserved ones of RFC 3986.
@@ -244,8 +245,9 @@ impl Answer {
 }
 
 impl Client {
-    /// Sends a call to one node after the other until one answers it or refuses it for good, or
-    /// until every node was asked and `Options::retry_timeout` is over.
+    /// Sends a call to each node in turn until one answers it or refuses it with an error that is
+    /// not retryable. Gives up once every node has been asked and `Options::retry_timeout` has
+    /// passed.
     ///
     /// # Errors
     /// Returns a refusal immediately if no other node would answer differently. If the call fails
@@ -321,9 +323,9 @@ impl Client {
                 }
             };
             if error.code() == "lock-held" {
-                // `lock-held` is final, unless an earlier attempt was interrupted. The cluster may
-                // have noticed that interruption late and removed the owner from the queue before
-                // the wait was over. In that case, ask again.
+                // `lock-held` normally means that the wait is over. But if the connection of an
+                // earlier attempt broke, the cluster may have noticed that late and removed this
+                // waiter from the queue too early. In that case, ask again.
                 if !failover.unknown || Instant::now() >= until {
                     return Err(error);
                 }

@@ -106,7 +106,7 @@ impl RingFollower {
         self.shared.error.borrow().clone()
     }
 
-    /// Adds a ring that another part of the client has read.
+    /// Replaces the known ring with `view`, which the caller has read itself, if `view` is newer.
     pub(super) fn offer(&self, view: View) {
         self.shared.offer(view);
     }
@@ -156,8 +156,8 @@ async fn follow(client: Client, app: String, shared: Arc<Shared>) {
     }
 }
 
-/// Switches to the next node and returns the error, because the current node's ring is older than
-/// one that the client already had. Such a node lags behind or belongs to another cluster.
+/// Handles a node that returned an older ring than the client already has: switches to the next
+/// node and returns the error to report. Such a node lags behind or belongs to another cluster.
 fn older(client: &Client, epoch: Revision, newest: Revision) -> Error {
     let at = client.endpoints.current();
     let endpoint = client.endpoints.get(at).to_string();

@@ -17,20 +17,23 @@ use roster_registry::ring::View;
 /// never lets work start too early.
 const VIEWS_MAX: usize = 256;
 
-/// The rings that one worker knows under one lease.
+/// The recent versions of the ring that a worker has seen since its lease began. They determine on
+/// which keys it may start work.
 #[derive(Clone, Debug)]
 pub(super) struct RingHandover {
     id: Arc<str>,
     /// The incarnation of the worker. Another incarnation may own other keys.
     incarnation: Incarnation,
-    /// Rings by epoch: the newest stable one, if this worker has read it, and all later ones.
+    /// Versions of the ring, oldest first: the newest one that all workers have acknowledged, if
+    /// this worker has read it, and all later ones.
     views: VecDeque<Arc<View>>,
     stable_epoch: Revision,
 }
 
 impl RingHandover {
-    /// Starts with the ring `view`. The worker must not be busy with any key. Even keys that it
-    /// owned in earlier rings have to wait until the epoch of `view` is stable.
+    /// Starts with the ring `view`. The worker must not be busy with any key. No work may start
+    /// until all workers have acknowledged the epoch of `view`, even on keys that this worker owned
+    /// before.
     pub fn new(id: &str, incarnation: Incarnation, view: Arc<View>) -> Self {
         Self {
             id: id.into(),
@@ -64,7 +67,8 @@ impl RingHandover {
         self.prune_rings();
     }
 
-    /// Records a stable epoch. Returns whether it is newer than the known one.
+    /// Records that all workers have acknowledged `epoch`. Returns whether it is newer than the
+    /// last epoch recorded.
     pub fn record_stable_epoch(&mut self, epoch: Revision) -> bool {
         let is_newer = epoch > self.stable_epoch;
         self.stable_epoch = self.stable_epoch.max(epoch);

@@ -83,9 +83,9 @@ impl Client {
 
 impl RingMember {
     /// Returns whether work on the key may start now: this worker owns it in the newest known ring,
-    /// no other worker is still busy with it, and the lease is safe. The ring may change right
-    /// after the answer. So record the work before you call this method, in a place where your
-    /// [`RingWork`] can find and stop it.
+    /// no other worker is still busy with it, and the lease has not run out. The ring may change
+    /// right after this method returns. So record the work before you call this method, in a place
+    /// where your [`RingWork`] can find and stop it.
     pub fn may_start(&self, key: &[u8]) -> bool {
         self.safe_handover().is_some_and(|handover| handover.may_start(key))
     }
@@ -95,9 +95,9 @@ impl RingMember {
         self.safe_handover().is_some()
     }
 
-    /// Returns the ring state if it belongs to the incarnation whose lease is safe now. The state
-    /// is outdated if the worker was evicted and registered again since: its keys may have been
-    /// reassigned meanwhile.
+    /// Returns the state that says which keys this worker owns. Returns `None` if the lease has run
+    /// out, or if the state belongs to an earlier incarnation: the cluster may have reassigned the
+    /// keys in both cases.
     fn safe_handover(&self) -> Option<Arc<RingHandover>> {
         let handover = self.handover.load_full()?;
         self.lease.is_safe_in(handover.incarnation()).then_some(handover)
@@ -109,16 +109,17 @@ impl RingMember {
         let _ = self.changes.changed().await;
     }
 
-    /// Returns the ring that this worker acts on. `None` before the first ring, and while the lease
-    /// is not safe.
+    /// Returns the ring that this worker acts on. `None` before the first ring has been read, and
+    /// whenever the lease has run out.
     pub fn current(&self) -> Option<Arc<View>> {
         self.safe_handover().and_then(|handover| handover.newest().cloned())
     }
 
     /// Returns the fencing token to send along with every external side effect: the newest stable
     /// epoch, that is, the newest one that all workers have acknowledged. Later owners of a key
-    /// have a larger token. So does a process that takes over this worker's id, although the ring
-    /// does not change then. `None` before any epoch is stable, and while the lease is not safe.
+    /// have a larger token. A process that takes over this worker's id also gets a larger token,
+    /// although the keys do not move. `None` before any epoch is stable, and whenever the lease has
+    /// run out.
     pub fn fencing_token(&self) -> Option<Revision> {
         let epoch = self.safe_handover()?.stable_epoch();
         (epoch > Revision(0)).then_some(epoch)
@@ -183,7 +184,8 @@ impl RingMemberTask {
         self.keep.ack_epoch(first.epoch());
         let mut handover = RingHandover::new(&self.id, incarnation, first);
         loop {
-            // Stable epochs of an earlier incarnation do not count.
+            // Record the newest epoch that all workers have acknowledged, but only if the cluster
+            // reported it to the incarnation that this call serves.
             let state = lease.state();
             if state.incarnation == incarnation {
                 handover.record_stable_epoch(state.stable_epoch);
@@ -196,8 +198,9 @@ impl RingMemberTask {
         }
     }
 
-    /// Reads the ring after the lease has become safe. A ring that was read earlier may be
-    /// outdated, since the cluster may have reassigned keys before the lease became safe.
+    /// Reads the ring from the cluster at the start of a lease, retrying until that succeeds. A
+    /// ring that was read earlier may be outdated, since the cluster may have reassigned keys while
+    /// this worker had no lease.
     async fn read(&mut self) -> Arc<View> {
         let mut backoff = Backoff::new(self.client.endpoints.count(), &self.client.options);
         loop {

@@ -15,8 +15,8 @@ pub(super) struct AssignmentState {
     /// Shards in progress that were told to stop and have not stopped yet.
     stopping: BTreeSet<String>,
     /// Shards whose release was sent. The value is true once the cluster has confirmed the release.
-    /// This worker must not start them again with the same fencing token, even if its view still
-    /// lists them, because the release may still take effect.
+    /// This worker must not start them again with the same fencing token, even if the cluster still
+    /// lists them as assigned, because the release may still take effect.
     released_shards: BTreeMap<ShardToken, bool>,
 }
 
@@ -30,10 +30,11 @@ pub(super) struct Steps {
 }
 
 impl AssignmentState {
-    /// Returns the actions that bring the work in line with the cluster's view. A shard that is
-    /// being revoked is stopped first and released by a later call; a shard with a new fencing
-    /// token is stopped first and started again later. If a revocation is cancelled while the work
-    /// stops, the shard is started again under its current fencing token.
+    /// Returns the actions that bring the running work in line with `view`, the shards that the
+    /// cluster assigns to this worker. A shard that is being revoked is stopped first and released
+    /// by a later call; a shard with a new fencing token is stopped first and started again later.
+    /// If a revocation is cancelled while the work stops, the shard is started again under its
+    /// current fencing token.
     pub fn steps(&self, view: &WorkerView) -> Steps {
         let mut steps = Steps::default();
         let mut kept = BTreeSet::new();
@@ -99,7 +100,7 @@ impl AssignmentState {
             .extend(shard_tokens.into_iter().map(|shard_token| (shard_token, true)));
     }
 
-    /// Forgets released shards that the view no longer contains.
+    /// Forgets the released shards that the cluster no longer lists as assigned to this worker.
     pub fn prune_released(&mut self, view: &WorkerView) {
         if !self.released_shards.is_empty() {
             let listed: BTreeSet<&ShardToken> =

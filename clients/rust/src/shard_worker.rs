@@ -217,7 +217,8 @@ impl ShardSetClient {
     }
 }
 
-/// Publishes a view. Wakes no one if only the epoch has changed.
+/// Publishes the worker's assigned shards. Wakes the receivers only if the shards have changed, not
+/// for a new epoch alone.
 fn publish_if_changed(views: &watch::Sender<Option<WorkerView>>, view: WorkerView) {
     views.send_if_modified(|known| {
         let other = known.as_ref().is_none_or(|known| known.shards != view.shards);
@@ -267,7 +268,8 @@ struct WorkerTask {
     served: watch::Sender<Option<Incarnation>>,
 }
 
-/// A release in progress. Returns the released shards.
+/// The request in flight that releases shards, if any. The future yields the shards whose release
+/// the cluster has confirmed.
 type Releasing = Option<BoxFuture<'static, Vec<ShardToken>>>;
 
 impl WorkerTask {
@@ -301,8 +303,8 @@ impl WorkerTask {
         }
     }
 
-    /// Starts, stops and releases shards according to the newest view, until this future is
-    /// dropped.
+    /// Starts, stops and releases shards according to the newest assignment in `views`, until this
+    /// future is dropped.
     async fn serve(
         &mut self,
         incarnation: Incarnation,
@@ -341,8 +343,8 @@ impl WorkerTask {
 
     fn start(&mut self, incarnation: Incarnation, shard_tokens: &[ShardToken]) {
         for shard_token in shard_tokens {
-            // Check the lease here: a process that was suspended may handle an old view before it
-            // notices that its lease has ended.
+            // Check the lease here: a process that was suspended may handle an outdated assignment
+            // before it notices that its lease has ended.
             if !self.lease.is_safe_in(incarnation) {
                 break;
             }
@@ -376,8 +378,9 @@ impl WorkerTask {
         stopped
     }
 
-    /// Waits until a stop completes, then up to [`RELEASE_BATCH_DELAY`] for others. Cancel safe:
-    /// completed stops are recorded immediately.
+    /// Waits until work on one shard has stopped, then up to [`RELEASE_BATCH_DELAY`] for more
+    /// shards, so that one request can release them all. Cancel safe: completed stops are recorded
+    /// immediately.
     async fn wait_for_stops(&mut self) {
         self.wait_for_stop().await;
         let others = async {
@@ -390,7 +393,7 @@ impl WorkerTask {
         self.publish();
     }
 
-    /// Waits for a stop to complete; forever if there is none.
+    /// Waits until one call of [`ShardWork::stop`] returns; forever if none is in progress.
     async fn wait_for_stop(&mut self) {
         match self.stops.next().await {
             Some(stopped) => self.state.stopped(&stopped),
@@ -398,7 +401,8 @@ impl WorkerTask {
         }
     }
 
-    /// Polls the stops in progress and records those that complete, until this future is dropped.
+    /// Polls the calls of [`ShardWork::stop`] in progress and records those that complete, until
+    /// this future is dropped.
     async fn drive_stops(&mut self) -> Infallible {
         loop {
             self.wait_for_stops().await;

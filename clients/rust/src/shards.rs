@@ -20,7 +20,7 @@ pub struct ShardToken {
     pub fencing_token: Revision,
 }
 
-/// A shard in a worker's view.
+/// A shard that is assigned to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct WorkerShard {
     /// The shard and its fencing token.
@@ -34,7 +34,8 @@ pub(super) struct WorkerShard {
 /// The shards that are assigned to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct WorkerView {
-    /// The revision of the view. The shards are as of this revision or a later one.
+    /// The revision of this list of assignments. `shards` shows the state at this revision or a
+    /// later one.
     pub epoch: Revision,
     /// The shards in the order of their names.
     pub shards: Vec<WorkerShard>,

@@ -24,7 +24,8 @@ const NDJSON: &str = "application/x-ndjson";
 /// Default time that a lagging node gets to catch up with the revision that a watch resumes from.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Maximum number of different reasons that are reported during one interruption.
+/// Maximum number of [`Item::Interrupted`] items, each with a different reason, that a watch
+/// delivers before it has reconnected.
 const REASONS_REPORTED_MAX: usize = 16;
 
 /// Selects the objects to watch. The default is everything: the initial state, then every change.
@@ -51,7 +52,8 @@ pub struct WatchRequest {
     /// revision has more than 64 MiB of changes. Without this option, the watch ends with an error
     /// in these cases, unless it is still reading its initial state.
     pub restart: bool,
-    /// Accept the initial state that the node has, without asking the leader.
+    /// Take the initial state from the node's own memory, which may be stale, without asking the
+    /// leader.
     pub stale: bool,
 }
 
@@ -303,10 +305,10 @@ impl WatchConnection {
         }
     }
 
-    /// Returns how long the next node gets to begin its stream. A node that lags behind may need
-    /// the whole `wait`. Before the watch has started, it is better to move on to another node,
-    /// which may be further ahead. So a node then gets extra time only if the request sets `wait`
-    /// or if no other node will be asked.
+    /// Returns how long the next node gets to begin its stream. When a watch resumes, this includes
+    /// `wait`, the time for a lagging node to catch up. When a watch first starts, it is better to
+    /// try another node, which may be further ahead. So the time to catch up is then included only
+    /// if the request sets `wait` explicitly, or if no other node will be asked.
     fn limit(&mut self) -> Duration {
         let (wait, nodes) = (self.wait(), self.client.endpoints.count());
         let Timeouts { failover, attempt, total } = self.client.timeouts();
@@ -420,8 +422,9 @@ impl WatchConnection {
         Ok(())
     }
 
-    /// Handles compacted changes. With `restart`, the initial state follows in the open stream.
-    /// Otherwise another node may still have the changes.
+    /// Handles a node's report that it no longer has the next changes. If the request sets
+    /// `restart`, or the initial state is not complete yet, the watch starts over with the initial
+    /// state. Otherwise it asks the other nodes, which may still have the changes.
     fn compacted(
         &mut self,
         restart_from: Revision,

@@ -22,13 +22,14 @@ const BUFFERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(super) enum Next {
     /// Keep reading.
     Continue,
-    /// Keep reading; everything up to the position is known to be complete.
+    /// Keep reading. The message completed a revision or the initial state, or was a bookmark, so
+    /// the stream is making progress.
     Complete,
     /// The node closes the stream because this client reads too slowly.
     Lagging(String),
     /// The node closes the stream because it shuts down.
     Bye(String),
-    /// The node has compacted the changes after the position.
+    /// The node has compacted the changes that the watch needs next.
     Compacted { restart_from: Revision, detail: String, line: Box<str> },
     /// The node closes the stream because the token was revoked or lost its grant.
     Forbidden(String),
@@ -46,7 +47,8 @@ pub(super) enum Rejected {
 
 #[derive(Debug)]
 pub(super) struct WatchState {
-    /// `None` until an initial state is complete.
+    /// The last revision that was delivered completely; `None` while the watch waits for a complete
+    /// initial state.
     position: Option<Revision>,
     in_initial_state: bool,
     buffered: Vec<Event>,
@@ -113,7 +115,7 @@ impl WatchState {
                 Ok(Next::Compacted { restart_from, detail, line })
             }
             // The node may not have sent all changes up to the revision in this message, so the
-            // position does not advance.
+            // watch must not resume from that revision.
             Message::Forbidden { detail } => Ok(Next::Forbidden(detail)),
             Message::Unknown => Ok(Next::Continue),
         }
@@ -200,9 +202,9 @@ impl WatchState {
         Ok(Next::Complete)
     }
 
-    /// Handles a message with which the node closes the stream. The revision in the message becomes
-    /// the position, unless a revision or the initial state was received only in part. Keeping the
-    /// old position is always safe, whereas resuming too late would lose changes.
+    /// Handles a message with which the node closes the stream. The watch will resume after the
+    /// `revision` in that message, unless it has received only part of a revision or of the initial
+    /// state. In that case it keeps its old resume point, since a later one could skip changes.
     fn stop(&mut self, revision: Revision) {
         if self.buffered.is_empty() && !self.in_initial_state {
             self.position = self.position.map(|position| position.max(revision));

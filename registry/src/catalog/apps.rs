@@ -141,7 +141,8 @@ impl Catalog {
         self.override_changed(at, key, before, "", events);
     }
 
-    /// Updates everything that depends on the state of an instance.
+    /// Updates the ring and the shard sets after an instance's override changed, and emits the
+    /// event. `before` is the instance's previous state.
     fn override_changed(
         &mut self,
         at: At,

@@ -42,11 +42,13 @@ pub struct CatalogBuilder {
     hash: StateHash,
     /// Sessions added so far, in order.
     sessions: Vec<(SessionId, Session)>,
-    /// True once a record of another kind followed the sessions.
+    /// True once the session records have ended. They must be consecutive, so any further session
+    /// record is an error.
     has_all_sessions: bool,
     /// The app whose record came last. The records of its instances follow it.
     app: Option<Arc<AppName>>,
-    /// The instances of `app` so far. They are inserted when a record of another kind follows.
+    /// The instances of `app` read so far. They are inserted in bulk once the app's instance
+    /// records end.
     instances: Vec<(InstanceId, Arc<Instance>)>,
     /// The session of each instance, in the order of the records. [`Self::finish`] uses this list
     /// to attach the instances to their sessions.
@@ -163,7 +165,8 @@ impl CatalogBuilder {
         }
     }
 
-    /// Sessions must be consecutive and sorted.
+    /// Collects a session record. Returns false unless all session records come in one block,
+    /// sorted by id.
     fn place_session(&mut self, id: SessionId, value: Session) -> bool {
         let is_next =
             !self.has_all_sessions && self.sessions.last().is_none_or(|(last, _)| *last < id);
@@ -173,7 +176,8 @@ impl CatalogBuilder {
         is_next
     }
 
-    /// Instances must be consecutive and sorted, and follow their app and its ring.
+    /// Collects an instance record. Returns false unless the app's instance records come in one
+    /// block, sorted by id, after the records of the app and its ring.
     fn place_instance(&mut self, key: InstanceKey, value: Arc<Instance>) -> bool {
         let Some(app) = self.app.as_ref().filter(|app| ***app == key.app) else { return false };
         let is_next = match self.instances.last() {
@@ -187,7 +191,8 @@ impl CatalogBuilder {
         is_next
     }
 
-    /// Inserts the collected sessions and instances.
+    /// Ends a block of session or instance records: notes which sessions are suspect, and inserts
+    /// the collected instances into their app.
     fn settle(&mut self) {
         let catalog = &mut self.catalog;
         if !self.has_all_sessions && !self.sessions.is_empty() {

@@ -58,8 +58,8 @@ impl Catalog {
         }
     }
 
-    /// Begins, updates or ends self-preservation of a scope. Ignored if the scope's app no longer
-    /// exists.
+    /// Begins, updates or ends self-preservation for all instances, one app or one node. Ignored if
+    /// the leader's term has changed or the app no longer exists.
     pub(super) fn set_self_preservation(
         &mut self,
         at: At,

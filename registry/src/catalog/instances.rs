@@ -34,9 +34,9 @@ impl Catalog {
         let policy = known.map_or(&default_policy, |app| &app.record.policy);
         let live = known.and_then(|app| app.instances.get(&c.key.id)).cloned();
         // An instance restored from a backup is only a placeholder until its process registers
-        // again, which begins a new incarnation. The process does so after its heartbeat was
-        // refused, and sends `If-None-Match: *`. For that condition, the placeholder must therefore
-        // count as absent.
+        // again, which begins a new incarnation. The process registers after its heartbeat was
+        // refused, and sends `If-None-Match: *`. That condition must succeed, so the placeholder
+        // counts as absent.
         let is_restored = live.as_ref().is_some_and(|live| self.is_restored(live));
         let is_absent = is_restored && c.condition == Condition::Absent;
         let current = live.as_ref().filter(|_| !is_absent).map(|live| live.revision);
@@ -73,9 +73,9 @@ impl Catalog {
     }
 
     /// Begins a new incarnation, on the session that the command names or on a new private one. The
-    /// app must exist. `app` is the app's shared name, or `None` if this command created the app.
-    /// Emits no [`Event::SessionPut`], since the leader also renews the session's lease when it
-    /// sees the [`Event::InstancePut`].
+    /// app must exist. `app` is the `Arc` in which the app stores its name, or `None` if this
+    /// command created the app. Emits no [`Event::SessionPut`], since the leader also renews the
+    /// session's lease when it sees the [`Event::InstancePut`].
     fn begin(
         &mut self,
         at: At,
@@ -290,7 +290,8 @@ impl Catalog {
         self.store_renewed_session(at, session, value, events);
     }
 
-    /// Stores a renewed session, which is no longer suspect.
+    /// Stores a renewed session. If the session was suspect, clears that mark and emits the state
+    /// changes of its instances.
     fn store_renewed_session(
         &mut self,
         at: At,
@@ -305,7 +306,7 @@ impl Catalog {
         }
     }
 
-    /// Returns the live instance, or an error if it is of another incarnation than `wanted`.
+    /// Returns the live instance. Fails if there is none, or if its incarnation is not `wanted`.
     fn live(
         &self,
         key: &InstanceKey,

@@ -1,8 +1,9 @@
 //! Locks and elections: requests, grants and releases.
 //!
-//! A freed lock is granted at the end of the log entry, so that it cannot go to a waiter that the
-//! same entry removes, as an eviction of several sessions can. No command sees the lock in between,
-//! free but with waiters, since an entry has at most one command about locks.
+//! A freed lock is granted to the next waiter only at the end of the log entry. Otherwise it could
+//! go to a waiter that the same entry removes, for example when several sessions are evicted
+//! together. Until then the lock is free although it has waiters, but no command sees that state,
+//! since an entry has at most one command about locks.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -45,8 +46,8 @@ impl Catalog {
         Ok(Reply::LockRequested { fencing_token })
     }
 
-    /// Handles the first request of an owner. Returns the fencing token if the lock is granted
-    /// immediately.
+    /// Handles a lock request from an owner that neither holds the lock nor waits for it yet.
+    /// Returns the fencing token if the lock is granted immediately.
     fn request_first(
         &mut self,
         at: At,
@@ -283,7 +284,8 @@ impl Catalog {
             .map(|(key, lock)| (&key.name, lock))
     }
 
-    /// Returns the refusal for a lock that cannot be acquired now.
+    /// Returns the error for a lock that cannot be acquired now, with its holder and the number of
+    /// waiters.
     pub fn lock_held(&self, key: &LockKey) -> Refusal {
         let lock = self.locks.get(key);
         lock.map_or_else(|| held(key, &LockQueue::default()), |lock| held(key, lock))

@@ -42,14 +42,14 @@ pub struct Restore {
     /// the new session ids count up from it.
     pub began_after: Revision,
     pub session_key: SessionKey,
-    /// False drops the tokens of the backup.
+    /// True if the new cluster keeps the access tokens of the backup.
     pub keeps_tokens: bool,
 }
 
 /// Builds the state of a new cluster from the records of a backup.
 ///
 /// Instances stay until their processes register again or their TTL expires. Workers keep their
-/// shards, with new fencing tokens. Dropped are all locks and elections, sessions without
+/// shards, with new fencing tokens. The restore drops all locks and elections, sessions without
 /// instances, responses kept for idempotency keys, and active self-preservation.
 ///
 /// Every node of the new cluster runs the restorer when it loads the first snapshot. So, like
@@ -61,8 +61,8 @@ pub struct Restorer {
     builder: CatalogBuilder,
     /// The hash of the backup's records so far.
     backup_hash: StateHash,
-    /// The clock and the sessions of the backup. They are added last, when it is known how many
-    /// sessions there are, and how many instances each has.
+    /// The backup's `Clock` record and its sessions. [`Self::finish`] adds them last, since they
+    /// must contain the number of sessions and each session's number of instances.
     clock: Clock,
     sessions: Vec<(SessionId, Session)>,
 }
@@ -92,7 +92,7 @@ impl Restorer {
     /// Returns the state. [`Catalog::verify_records`] checks whether it is complete.
     ///
     /// # Errors
-    /// The backup is of a higher level than this binary.
+    /// The backup comes from a cluster whose level is too high for this binary.
     pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
         let Restore { began_after, session_key, .. } = self.restore;
         let last_session = began_after.0 + self.sessions.len() as u64;
@@ -117,7 +117,8 @@ impl Restorer {
         Some(SessionId(self.restore.began_after.0 + 1 + at as u64))
     }
 
-    /// Returns the record with new numbers, or `None` if it is added later or not at all.
+    /// Returns the record with the revisions, session ids and fencing tokens of the new cluster.
+    /// Returns `None` for records that are dropped, and for those that [`Self::finish`] adds later.
     fn renumber(&mut self, record: Record) -> Option<Record> {
         let revision = self.restore.began_after;
         Some(match record {

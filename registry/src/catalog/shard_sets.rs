@@ -1,9 +1,9 @@
-//! Shard sets: keeps the shards of each set in sync with the live instances of the apps that it
-//! covers, and its workers in sync with those of the workers' app (invariants S6, S11).
+//! Keeps each shard set in sync with the live instances (invariants S6, S11): those of the apps
+//! that the set covers are its shards, and those of the workers' app are its workers.
 //! [`crate::shards`] assigns the shards to the workers.
 //!
-//! The changes of one entry are hashed and emitted once, at its end:
-//! [`Catalog::settle_shard_sets`].
+//! [`Catalog::settle_shard_sets`] updates the state hash and emits the events once, at the end of
+//! each log entry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,9 +68,9 @@ impl Catalog {
         let revision = self.known_shard_set(&c.set)?.record.revision;
         check(c.condition, Some(revision), || Refusal::ShardSetExists(c.set.clone()))?;
         self.touched.shard_sets.remove(&c.set);
-        // Changed shards are rehashed only at the end of an entry, but this entry has changed none.
-        // So the state hash matches the current shards, and `remove_shard_set` can subtract them
-        // from it.
+        // `remove_shard_set` subtracts the current shards from the state hash, so the hash must be
+        // up to date. Changed shards are rehashed only at the end of a log entry, but that is safe
+        // here: this entry has changed no shard.
         let Some(deleted) = self.remove_shard_set(&c.set) else {
             return Ok(Reply::ShardSetDeleted);
         };
@@ -155,7 +155,8 @@ impl Catalog {
         }
     }
 
-    /// Remembers the address that an instance had before the entry.
+    /// Remembers the address that an instance had before this log entry, so that
+    /// [`Self::take_moved`] can tell whether the address changed.
     fn remember_address(&mut self, key: &InstanceKey, profile: &PackedProfile) {
         let addresses = &mut self.touched.addresses;
         addresses.entry(key.clone()).or_insert_with(|| Address::of(profile));
@@ -170,7 +171,8 @@ impl Catalog {
         addresses.into_iter().filter(has_moved).map(|(key, _)| ShardId::from(&key)).collect()
     }
 
-    /// Updates an instance in the sets of which it is a worker.
+    /// Updates the weight, zone and availability of an instance in the shard sets that use it as a
+    /// worker, or adds it there as a new worker.
     pub(super) fn update_in_shard_sets(&mut self, key: &InstanceKey) {
         let sets = self.sets_that(|config| config.workers == key.app);
         if sets.is_empty() {
@@ -274,8 +276,8 @@ impl Catalog {
         self.touched.shard_sets.insert(set.clone());
     }
 
-    /// Applies a changed configuration to the table: the number of copies, and the app that
-    /// provides the workers.
+    /// Applies a changed configuration to the set's shard table: the number of workers per shard
+    /// (`copies`), and the app that provides the workers.
     fn reconfigure(
         &mut self,
         at: At,
@@ -301,8 +303,8 @@ impl Catalog {
     fn cover(&mut self, set: &ShardSetName, old: Option<&ShardSetConfig>, new: &ShardSetConfig) {
         let mut apps: Vec<_> = self.covered_by(new);
         let mut left = old.map_or_else(Vec::new, |old| self.covered_by(old));
-        // If the required metadata is the same as before, an app that was covered and still is
-        // keeps its shards.
+        // Skip the apps that both configurations cover: unless the metadata filter changed, their
+        // shards stay the same.
         if let Some(old) = old.filter(|old| old.metadata == new.metadata) {
             left.retain(|app| !new.covers(app));
             apps.retain(|app| !old.covers(app));

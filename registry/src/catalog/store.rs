@@ -70,8 +70,8 @@ impl Catalog {
         self.within_app(name, |app, hash, _| change_record(app, hash, change));
     }
 
-    /// Changes an app and updates the timer that deletes it when empty. `None` if the app does not
-    /// exist.
+    /// Changes an app and updates the timer that deletes the app once it has been empty for too
+    /// long. Returns `None` if the app does not exist.
     fn within_app<T>(
         &mut self,
         name: &AppName,
@@ -85,8 +85,8 @@ impl Catalog {
         Some(changed)
     }
 
-    /// Inserts or replaces an instance and changes its app's record with it. `None` if the app does
-    /// not exist. For a new instance on a session that is not private, call
+    /// Inserts or replaces an instance, and applies `change` to its app's record. Returns `None` if
+    /// the app does not exist. For a new instance on a session that is not private, call
     /// [`Self::attach_to_session`], too.
     pub(super) fn insert_instance(
         &mut self,
@@ -342,7 +342,7 @@ impl Catalog {
         Some(old)
     }
 
-    /// Inserts or replaces a request. The first one creates the lock or election.
+    /// Inserts or replaces a lock request. Creates the lock or election if it does not exist yet.
     pub(super) fn insert_lock_request(&mut self, key: &LockKey, lock_request: Arc<LockRequest>) {
         if !self.locks.contains_key(key) {
             self.insert_lock(key.clone(), Revision(0));
@@ -382,7 +382,7 @@ impl Catalog {
         self.hash.subtract(kind::LOCK, key, &lock.revision);
     }
 
-    /// Returns the previous record.
+    /// Stores the self-preservation state of a scope, and returns the previous one.
     pub(super) fn insert_self_preservation(
         &mut self,
         scope: Scope,
@@ -400,7 +400,8 @@ impl Catalog {
         Some(old)
     }
 
-    /// Sets the TTL scale and its timer.
+    /// Sets the TTL scale. If a lowered scale does not apply to lease deadlines yet, also sets the
+    /// timer after which it does.
     pub(super) fn insert_ttl_scale(&mut self, ttl_scale: TtlScale) {
         let due_before = ttl_scale_due(&self.clock);
         self.clock.ttl_scale = ttl_scale;
@@ -442,7 +443,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the previous response.
+    /// Caches a response for an idempotency key and sets the timer that removes it. Returns the
+    /// response that was cached before, if any.
     pub(super) fn insert_cached_response(
         &mut self,
         key: IdempotencyKey,
@@ -567,7 +569,8 @@ fn hashed(ring: &Ring) -> RingHash {
     (ring.epoch(), ring.fingerprint())
 }
 
-/// Returns the cluster time at which deadlines are shortened to the advertised TTL scale.
+/// Returns the cluster time at which a lowered TTL scale begins to apply to lease deadlines, or
+/// `None` if no such change is pending.
 pub(super) fn ttl_scale_due(clock: &Clock) -> Option<u64> {
     let TtlScale { advertised_percent, enforced_percent, enforced_until_ms } = clock.ttl_scale;
     (advertised_percent != enforced_percent).then_some(enforced_until_ms)
@@ -579,8 +582,9 @@ pub(super) fn scaling_timer(record: &ShardSetRecord) -> Option<u64> {
     scaling::due_ms(record.config.scaling.as_ref()?, record.scaling.as_ref()?)
 }
 
-/// Returns the cluster time at which an app is deleted for having no instances, if its policy says
-/// so. Never while it has documents or a ring, or provides the workers of a shard set.
+/// Returns the cluster time at which an app is deleted for having no instances, if its policy asks
+/// for that. Returns `None` while the app has documents or a ring, or provides the workers of a
+/// shard set.
 pub(super) fn empty_app_timer(app: &App) -> Option<u64> {
     if !app.documents.is_empty() || app.ring.is_some() || app.worker_sets > 0 {
         return None;

@@ -38,7 +38,8 @@ impl Catalog {
         check(self.due == self.recomputed_timers(), || "the timers do not match the records".into())
     }
 
-    /// Iterates once over the sessions and everything attached to them, all sorted by session.
+    /// Checks that each session counts its instances and lock requests correctly. One pass is
+    /// enough, since all three maps are sorted by session.
     fn verify_sessions(&self) -> Result<(), Inconsistent> {
         let mut held = self.held.keys().map(|(session, _)| *session).peekable();
         let mut lock_requests = self.lock_requests.keys().map(|(by, _)| by.session).peekable();

@@ -7,15 +7,16 @@ use std::sync::Arc;
 use super::Change;
 use crate::names::Revision;
 
-/// The maximum size of one read, unless a single change is larger. A slow reader keeps the changes
-/// that it has read alive after the cache drops them, and this limit bounds that memory.
+/// The maximum size in bytes of the changes that one read returns, unless a single change is
+/// larger. A slow reader keeps those changes in memory after the cache has dropped them, and this
+/// limit bounds that memory.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
 /// The limits of the watch cache. Beyond either, the oldest changes are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchCacheLimits {
     pub changes_max: usize,
-    /// The approximate memory of the changes, including their serialized form.
+    /// The limit on the changes' estimated memory use in bytes, including their serialized form.
     pub bytes_max: u64,
 }
 

@@ -1,6 +1,6 @@
-//! The encoding of a packed profile: its shape, its own fields and its payload, each as in memory.
-//! Decoding checks that a [`super::Writer`] could have written them, and ignores elements that a
-//! later version appends.
+//! The encoding of a packed profile: a tuple of its two packed strings and its payload, each
+//! exactly as in memory. Decoding checks that a [`super::Writer`] could have written the strings,
+//! and ignores elements that a later version appends to the tuple.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use serde_bytes::{ByteBuf, Bytes};
 
 use super::{PackedProfile, Reader, Shape};
 
-/// Number of encoded elements.
+/// Number of elements in an encoded profile: the two packed strings and the payload.
 const PARTS: usize = 3;
 
 impl Serialize for PackedProfile {
@@ -49,11 +49,11 @@ impl<'de> Visitor<'de> for Parts {
     }
 }
 
-/// Decodes a shape. Most profiles have the same shape as one decoded shortly before, so each thread
-/// remembers the last ones and reuses their memory.
+/// Decodes a [`Shape`]: a profile's version, zone and metadata keys. Most profiles have the same
+/// shape as one decoded shortly before, so each thread caches recent shapes and shares them.
 struct ShapeSeed;
 
-/// Shapes that each thread remembers.
+/// Number of recently decoded [`Shape`]s that each thread caches for reuse.
 const SHAPES_PER_THREAD: usize = 8;
 
 thread_local! {

@@ -26,9 +26,9 @@ pub fn jump(hash: u64, buckets: u32) -> u32 {
     jump_consistent_hash::hash(hash, buckets as usize)
 }
 
-/// Returns the token of one copy (virtual node) of a worker. Mixing the token with a key's hash
-/// gives the copy's score for that key. A worker of weight w has w copies, numbered from 0.
-/// `id_hash` is XXH64 of the worker's id with the ring's seed.
+/// Returns the hash of one virtual node of a worker, for rendezvous hashing. Mixing it with a key's
+/// hash gives the virtual node's score for that key. A worker of weight w has w virtual nodes, and
+/// `copy` numbers them from 0. `id_hash` is XXH64 of the worker's id with the ring's seed.
 pub const fn token(id_hash: u64, copy: u64) -> u64 {
     mix64(id_hash.wrapping_add(GAMMA.wrapping_mul(copy)))
 }

@@ -3,16 +3,17 @@
 use super::arithmetic::{GAMMA, jump, mix64, token, xxh64};
 use crate::names::InstanceId;
 
-/// The number of slots tried for a key before the highest score among all workers decides.
+/// The number of slots tried for a key. If all of them are vacant, rendezvous hashing over all
+/// workers chooses the owner.
 const PROBES: u64 = 8;
 
 /// An index into [`Table::workers`]. It may change when any worker is removed.
 pub(super) type Handle = u32;
 
-/// Takes the place of a handle in a vacant slot.
+/// The value in [`Table::slots`] for a slot that no worker holds.
 pub(super) const VACANT: Handle = Handle::MAX;
 
-/// Ends a list of slots.
+/// The end marker of a worker's linked list of slots.
 pub(super) const END: u32 = u32::MAX;
 
 /// The part of a ring that determines the owner of a key.
@@ -22,10 +23,10 @@ pub(super) struct Table {
     pub seed: u64,
     /// The holder of each slot, or [`VACANT`].
     pub slots: Vec<Handle>,
-    /// The workers by handle, in any order of ids.
+    /// The workers, indexed by [`Handle`] and not sorted.
     pub workers: Vec<Worker>,
-    /// The [`token`] of each worker's first copy (virtual node), by handle. Ranking the workers for
-    /// a key reads all of these tokens, so they are stored contiguously.
+    /// The hash ([`token`]) of each worker's first virtual node, in the order of `workers`. Ranking
+    /// the workers for a key reads all of these hashes, so they are stored contiguously.
     first_tokens: Vec<u64>,
 }
 
@@ -37,8 +38,8 @@ pub(super) struct Worker {
     pub id_hash: u64,
     /// The number of slots that the worker holds.
     pub weight: u16,
-    /// One of the worker's slots, from which [`super::Ring`] finds the others. [`END`] if it holds
-    /// none, and always in a [`super::View`].
+    /// The head of the linked list of the worker's slots, which [`super::Ring`] keeps. [`END`] if
+    /// the worker holds no slot, and always in a [`super::View`], which has no such lists.
     pub any_slot: u32,
 }
 
@@ -81,8 +82,8 @@ impl Table {
         Some(&self.worker(owner).id)
     }
 
-    /// The owner, followed by the other workers with the highest scores: at most `replicas`
-    /// distinct workers.
+    /// Returns the key's owner, followed by the other workers with the highest rendezvous hashing
+    /// scores for the key: at most `replicas` distinct workers.
     pub fn owners(&self, key: &[u8], replicas: usize) -> Vec<&InstanceId> {
         let hash = self.hash(key);
         let Some(further) = replicas.checked_sub(1) else { return Vec::new() };
@@ -120,8 +121,8 @@ impl Table {
             .find(|holder| *holder != VACANT)
     }
 
-    /// Returns the `count` workers with the highest scores as (score, handle), best first. Skips
-    /// the worker `except`.
+    /// Returns the `count` workers with the highest rendezvous hashing scores for a key's `hash`,
+    /// as (score, handle), best first. Skips the worker `except`.
     fn ranked(&self, hash: u64, count: usize, except: Handle) -> Vec<(u64, Handle)> {
         let mut best = Vec::with_capacity(count.min(self.workers.len()) + 1);
         let mut least = 0;

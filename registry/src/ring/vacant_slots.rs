@@ -8,7 +8,8 @@ use imbl::{OrdMap, OrdSet};
 use super::fingerprint;
 use crate::names::InstanceId;
 
-/// A sequence number that orders runs of slots by when they became vacant; lower is older.
+/// A sequence number that orders groups of slots ([`Run`]s) by when they became vacant; lower is
+/// older.
 type Age = u64;
 
 /// The vacant slots of a ring. All slots that a worker gives up together are stored as one [`Run`],
@@ -22,7 +23,7 @@ pub(super) struct VacantSlots {
     fingerprint: u64,
 }
 
-/// Slots that the same holder left one after another, the longest vacant first.
+/// Slots that one worker gave up together, in the order in which they became vacant.
 #[derive(Clone, Debug)]
 struct Run {
     holder: InstanceId,
@@ -32,7 +33,8 @@ struct Run {
     vacant: Range<usize>,
 }
 
-/// Identifies a vacant slot in the fingerprint.
+/// A vacant slot and the hash of its last holder's id, as the ring's checksum (fingerprint)
+/// includes them.
 #[derive(Clone, Copy)]
 struct Mark {
     slot: u32,
@@ -90,7 +92,7 @@ impl VacantSlots {
         Some(taken.slot)
     }
 
-    /// Takes the longest vacant slot.
+    /// Takes the slot that has been vacant the longest.
     pub fn take_oldest(&mut self) -> Option<u32> {
         let (age, run) = self.runs.get_min()?;
         let (age, run) = (*age, run.clone());
@@ -114,12 +116,14 @@ impl VacantSlots {
     /// An estimate of the memory used, in bytes, without the texts of ids.
     pub fn memory_bytes(&self) -> usize {
         let run = size_of::<(Age, Run)>() + size_of::<(InstanceId, Age)>();
-        // The maps' nodes are about two thirds full; each list of slots has two reference counters.
+        // The maps' B-tree nodes are about two thirds full, hence the factor 3/2. The `Arc` around
+        // each list of slots adds two reference counts.
         let runs = self.runs.len() * (run * 3 / 2 + 2 * size_of::<usize>());
         runs + self.count * size_of::<u32>()
     }
 
-    /// Puts back a run from which one slot was taken, or removes it if that was its last slot.
+    /// Stores a group of vacant slots after one slot was taken from it, or removes the group if it
+    /// is empty now.
     fn keep(&mut self, age: Age, run: Run) {
         self.count -= 1;
         if run.vacant.is_empty() {

@@ -6,7 +6,7 @@ use super::Shard;
 use super::plan::PlanKey;
 use crate::names::{InstanceId, ShardId};
 
-/// Sets of shards by state, in the order of the plan.
+/// The shards of a shard set, grouped by worker and by state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Index {
     by_worker: OrdMap<InstanceId, WorkerShards>,
@@ -39,7 +39,7 @@ impl WorkerShards {
             && self.incoming.is_empty()
     }
 
-    /// The set that contains a shard held by this worker.
+    /// Returns the set in which a shard that this worker holds belongs, given the shard's state.
     fn set_for(&mut self, shard: &Shard) -> &mut OrdSet<PlanKey> {
         if shard.deleted {
             &mut self.deleted

@@ -20,7 +20,7 @@ impl PlanKey {
     }
 }
 
-/// An available worker with the shards planned on it.
+/// A worker that may get shards, with the shards that it will have once pending handovers are done.
 pub(super) struct Seat<'a> {
     pub(super) id: &'a InstanceId,
     weight: u16,
@@ -53,19 +53,21 @@ pub(super) fn ranking<'a>(seats: &[Seat<'a>]) -> Ranking<'a> {
     Ranking::new(seats.iter().map(|seat| (seat.hash, seat.weight, seat.zone)))
 }
 
-/// The difference between a new plan and the one before.
+/// The difference between a new assignment of shards to workers and the previous one.
 pub(super) struct Replanned {
     /// The shards that get another worker, or their first one.
     pub(super) placed: Vec<(PlanKey, InstanceId)>,
-    /// The number of these shards that an available worker has to give up.
+    /// The number of shards in `placed` that are taken from an available worker only to even out
+    /// the load.
     pub(super) voluntary: usize,
     /// The lowest `voluntary` that any equally balanced plan could achieve.
     pub(super) fewest: usize,
 }
 
-/// Computes a balanced plan for the shards already planned on `seats` plus the `unplaced` shards,
-/// which have no planned worker. `seats` must be sorted by id. Shards that are not in the result
-/// stay where they are. The cost grows with the number of moves, not of shards.
+/// Computes a balanced assignment of the shards that the workers in `seats` have or are about to
+/// get, plus the `unplaced` shards, which need a worker. `seats` must be sorted by id. Shards that
+/// are not in the result stay where they are. The cost grows with the number of moves, not of
+/// shards.
 pub(super) fn replan(seats: &[Seat<'_>], mut unplaced: Vec<PlanKey>, copies: u8) -> Replanned {
     if seats.is_empty() {
         return Replanned { placed: Vec::new(), voluntary: 0, fewest: 0 };
@@ -103,7 +105,8 @@ fn shares(shards: usize, seats: &[Seat<'_>]) -> Shares {
     let kept: usize =
         seats.iter().zip(&loads).map(|(seat, quota)| seat.planned().min(*quota)).sum();
 
-    // Sorted by descending priority. The sort is stable, so equal workers stay in the order of ids.
+    // The workers whose share can be rounded up, sorted below by their priority for an extra shard.
+    // The sort is stable, so workers of equal priority stay in the order of their ids.
     let mut rounded: Vec<(bool, u64, usize)> = seats
         .iter()
         .enumerate()
@@ -119,8 +122,8 @@ fn shares(shards: usize, seats: &[Seat<'_>]) -> Shares {
     Shares { loads, kept_at_most: kept + saving.min(extra) }
 }
 
-/// Keeps up to `share` shards of a worker, first those that it holds, and adds the others to
-/// `unplaced`. Returns the number of shards kept.
+/// Lets a worker keep up to `share` shards, preferring those that it holds to those that it is
+/// about to get. Adds its other shards to `unplaced`, and returns the number kept.
 fn keep(seat: &Seat<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
     let firm = seat.firm.len().min(share);
     let soft = seat.soft.len().min(share - firm);
@@ -129,10 +132,10 @@ fn keep(seat: &Seat<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
     firm + soft
 }
 
-/// Assigns the unplaced shards, in order, to workers with room. A shard goes to one of its standby
-/// workers if possible; the remaining shards fill up the workers in the order of their ids. If
-/// there are very many shards, only the first ones try their standbys, see
-/// [`STANDBY_SEARCH_STEPS_MAX`].
+/// Assigns the `unplaced` shards, in order. `room` is the number of shards that each worker can
+/// still take. A shard goes to one of its standby workers if possible; the remaining shards fill up
+/// the workers in the order of their ids. If there are very many shards, standbys are searched only
+/// for the first ones, see [`STANDBY_SEARCH_STEPS_MAX`].
 fn place(
     seats: &[Seat<'_>],
     unplaced: Vec<PlanKey>,

@@ -14,9 +14,10 @@ pub(super) fn hash(seed: u64, id: &str) -> u64 {
 struct Candidate {
     /// The number of the worker's zone, which is faster to compare than its name.
     zone: usize,
-    /// The hash token of the worker's first copy (virtual node); `tokens` has those of the others.
-    /// A worker has one copy per unit of weight, so a heavier one ranks first for more shards. Most
-    /// workers have weight 1, so storing this token inline saves a pointer dereference per worker.
+    /// The hash of the worker's first virtual node; `tokens` has those of the others. A worker has
+    /// one virtual node per unit of weight, so a heavier worker ranks first for more shards. Most
+    /// workers have weight 1, so storing the first hash inline saves a pointer dereference per
+    /// worker.
     token: u64,
     tokens: Vec<u64>,
 }

@@ -6,11 +6,11 @@ use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-/// Scaling down assumes 10 % more shards than there are, so that a few new shards do not
-/// immediately trigger a scale-up again.
+/// Headroom for scaling down, in percent: the remaining workers must be enough for this many more
+/// shards, so that a few new shards do not immediately trigger a scale-up again.
 const HEADROOM_PERCENT: u64 = 10;
 
-/// The limits and the ratio that an operator configures.
+/// An operator's settings for computing the desired number of workers of a shard set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScalingPolicy {
     /// The number of shards that one worker can handle. 0 counts as 1.
@@ -23,7 +23,7 @@ pub struct ScalingPolicy {
     pub cooldown_ms: u64,
 }
 
-/// The desired number of workers, and the progress towards a lower one.
+/// The desired number of workers, and the state of a pending scale-down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScalingState {
     pub desired: u32,
@@ -34,7 +34,7 @@ pub struct ScalingState {
     /// falls to this number when the cool-down ends. Equal to `desired` while `lower_since_ms` is
     /// `None`.
     pub lower_need: u32,
-    /// The time at which `desired` last changed.
+    /// The cluster time at which `desired` last changed, in milliseconds.
     pub changed_at_ms: u64,
 }
 
@@ -70,7 +70,8 @@ pub fn next(
 ) -> ScalingState {
     let need = policy.need(shards);
     let state = state.copied().unwrap_or(steady(need, now_ms));
-    // Skip the cool-down if more workers are needed, or if `desired` is outside of changed limits.
+    // `desired` changes without a cool-down if more workers are needed, or if the policy changed
+    // and `desired` is no longer between its `min` and `max`.
     let desired = policy.clamped(u64::from(state.desired)).max(need);
     let state = if desired == state.desired { state } else { steady(desired, now_ms) };
     scaled_down(policy, state, shards, now_ms)

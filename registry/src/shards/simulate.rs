@@ -18,7 +18,7 @@ pub struct Simulation {
     pub loads: Vec<LoadChange>,
 }
 
-/// A shard that would be planned on another worker.
+/// A shard that would move to another worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     pub shard: ShardId,
@@ -26,8 +26,8 @@ pub struct Move {
     pub to: Option<InstanceId>,
 }
 
-/// The number of shards planned on a worker before and after the change. `before` is 0 for a worker
-/// that joins, `after` for one that leaves.
+/// The number of a worker's shards before and after the change, counting pending handovers as done.
+/// `before` is 0 for a worker that joins, `after` for one that leaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadChange {
     pub worker: InstanceId,
@@ -36,9 +36,10 @@ pub struct LoadChange {
 }
 
 impl ShardTable {
-    /// Computes the moves of the next plan if workers left and joined now. Workers in `join` that
-    /// exist already get the new properties. Moves are relative to what is planned now, so they
-    /// include those that the next rebalance would make anyway.
+    /// Computes the shards that the next rebalance would move if the workers in `leave` left and
+    /// those in `join` joined now. Workers in `join` that exist already get the new properties.
+    /// Pending handovers count as done, and the result includes the moves that the next rebalance
+    /// would make anyway.
     pub fn simulate(&self, join: &[(InstanceId, Worker)], leave: &[InstanceId]) -> Simulation {
         let at = self.epoch();
         let mut after = self.clone();
@@ -59,8 +60,9 @@ impl ShardTable {
         }
     }
 
-    /// The workers to stop when there are `count` too many: first unavailable ones, then those with
-    /// the fewest planned shards, then by id.
+    /// Returns the `count` workers to stop when scaling down: first those that are draining or in
+    /// maintenance, then those with the fewest shards (counting pending handovers as done), then by
+    /// id.
     pub fn victims(&self, count: usize) -> Vec<InstanceId> {
         let mut workers: Vec<(bool, usize, &InstanceId)> =
             self.workers().map(|(id, worker)| (worker.available, self.load(id), id)).collect();

@@ -1,7 +1,7 @@
 //! Rate limit for evictions.
 
-/// One token, in the millionths that buckets count in. At slow rates, each refill adds far less
-/// than a whole token.
+/// Number of units per token. The token bucket counts in millionths of a token, because at slow
+/// rates each refill adds far less than a whole one.
 const WHOLE: u64 = 1_000_000;
 
 /// Token bucket. Evicting one instance costs one token.

@@ -112,7 +112,8 @@ impl World {
         }
     }
 
-    /// Returns the changes of suspect marks. The sessions in `marked` have a mark in the state.
+    /// Returns the suspect marks that the policy wants to set or remove. `self.marked` stands in
+    /// for the marks in the replicated state.
     fn marks(&mut self) -> Vec<SuspectChange> {
         let known =
             |session: SessionId| Some((Revision(session.0), self.marked.contains(&session)));

@@ -52,7 +52,8 @@ impl EvictionPolicy {
         });
     }
 
-    /// Returns the unreachable member that may have kept a session's heartbeats from the leader.
+    /// Returns the member whose outage may have prevented a session's heartbeats from reaching the
+    /// leader.
     pub(super) fn fault_in(&self, expired: &ExpiredSession, now: u64) -> Option<NodeId> {
         let by = |node: NodeId| match expired.by {
             LastSignOfLife::Node(by) => by == node,
@@ -111,7 +112,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns whether the scope is a member that is back and has no expired sessions left.
+    /// Returns whether `scope` is a node that is reachable again, and whose outage is no longer
+    /// blamed for any expired session.
     pub(super) fn is_back_and_empty(&self, scope: &Scope) -> bool {
         match scope {
             Scope::All | Scope::App(_) => false,

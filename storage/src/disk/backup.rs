@@ -31,7 +31,7 @@ impl From<DiskError> for BackupError {
     }
 }
 
-/// Writes a backup of a version.
+/// Writes a compressed backup of the state in `version`, without its secrets.
 pub fn write_backup(out: impl Write, version: &Version) -> io::Result<()> {
     let catalog = version.catalog.for_backup();
     format::write(out, &Version { catalog, ..version.clone() }, true).map(drop)
@@ -52,7 +52,7 @@ impl Backup {
         Ok(Self { summary: format::verify(path, &file)?, path: path.into(), file })
     }
 
-    /// Decodes the state, and verifies that its records fit together.
+    /// Decodes the state, and verifies that its records are consistent with each other.
     pub fn read(&self) -> Result<Version, BackupError> {
         Ok(format::read(&self.path, &self.file, &|_| {})?.0)
     }

@@ -47,7 +47,7 @@ mod kind {
     pub const MEMBERSHIP: u8 = 2;
 }
 
-/// The types of our log records.
+/// The types that the `raft-log` crate stores for Roster: log ids, payloads and votes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct LogTypes;
 
@@ -167,7 +167,8 @@ fn stamp_bytes(stamp: Stamp) -> [u8; STAMP_BYTES] {
     bytes
 }
 
-/// Splits the body of a command, which has at least the length of a stamp.
+/// Splits an entry's body into the timestamps and the encoded command. `body` must have at least
+/// [`STAMP_BYTES`] bytes.
 fn proposal(mut body: Bytes) -> Proposal {
     let command = body.split_off(STAMP_BYTES);
     let (cluster, wall) = body.split_at(8);

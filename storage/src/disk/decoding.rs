@@ -9,8 +9,9 @@ use std::thread;
 
 use roster_registry::command::{Command, EncodedCommand, UnreadableCommand};
 
-/// Batches with fewer bytes than this are decoded without a thread, since starting one would cost
-/// more than it saves. Decoding a batch of this size takes a few milliseconds.
+/// The size of a batch of commands below which it is decoded on the calling thread, since starting
+/// another thread would cost more than it saves. Decoding a batch of this size takes a few
+/// milliseconds.
 const INLINE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum number of decoded commands that wait to be applied. They take more memory than their

@@ -15,7 +15,8 @@ use std::thread::{self, JoinHandle};
 /// current step.
 const STEP_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Open files that may be removed soon.
+/// Handles of log files that may be removed soon. Keeping a file open makes its removal fast, since
+/// its disk space is not freed until [`Self::free_removed`].
 pub(super) struct OpenFiles(Vec<File>);
 
 impl OpenFiles {

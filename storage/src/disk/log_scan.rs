@@ -1,4 +1,5 @@
-//! Reads a chunk of the log record by record and classifies the first unreadable one.
+//! Reads a chunk (one file of the Raft log) record by record, and decides whether the first
+//! unreadable record is a torn write or damage.
 //!
 //! A power failure can tear the end of the newest chunk: the file is cut short, or has sectors that
 //! were never written and read as zeros. A torn write was never acknowledged, since its fsync never
@@ -23,8 +24,9 @@ const SECTOR_BYTES: usize = 512;
 /// The size of the fields before an entry's body: type, log id, payload kind and payload length.
 const ENTRY_HEAD_BYTES: usize = 4 + 16 + 5;
 
-/// The number of leading zero bytes that shows that a record was not written completely. A valid
-/// record begins with at most 11: the type of a vote and the upper bytes of its term.
+/// The minimum number of leading zero bytes that proves that a record was not written completely. A
+/// valid record begins with at most 11 zero bytes: a vote has 4 for its record type and up to 7 in
+/// its term.
 const ZEROS_AT_START_MIN: usize = 13;
 
 /// The size of a record's checksum: a u64 with the CRC in its lower half.
@@ -36,10 +38,10 @@ const APPEND: u8 = 1;
 /// The highest type of a record. Types begin at 0.
 const TYPE_MAX: u8 = 5;
 
-/// The first unreadable record of a chunk.
+/// The first unreadable record of a log file.
 #[derive(Debug)]
 pub(super) struct Failure {
-    /// The offset of the record in the chunk.
+    /// The offset of the record in the file, in bytes.
     pub offset: usize,
     pub verdict: Verdict,
     pub error: io::Error,
@@ -119,8 +121,9 @@ fn is_whole_but_for_its_head(record: &[u8]) -> bool {
     heads(body).any(|candidate| matches(&candidate))
 }
 
-/// Returns candidate repairs of a record's head: copies with each possible record type, and copies
-/// as an entry with each payload kind and the length that matches the data.
+/// Returns copies of a record with every plausible correction of its header. Some copies try each
+/// record type. The others treat the record as a log entry, try each payload kind, and set the
+/// length field to the actual length.
 fn heads(body: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     let typed = (0..=TYPE_MAX).filter(|_| body.len() >= 4).map(|kind| {
         let mut candidate = body.to_vec();

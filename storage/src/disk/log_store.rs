@@ -31,7 +31,7 @@ use roster_registry::histogram::Histogram;
 /// pieces that can be sent within one heartbeat interval.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The buffer for reading a chunk at startup.
+/// The size of the buffer for reading the log's files at startup.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// The maximum number of cached entries. Far above the crate's default, so that only
@@ -71,8 +71,8 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Opens the log, creating it if it does not exist. Also returns the torn tails that were set
-    /// aside.
+    /// Opens the log, creating it if it does not exist. Also returns the repairs made: writes that
+    /// a crash left incomplete are moved from the end of the log to separate files.
     pub fn open(folder: &Path, options: LogOptions) -> Result<(Self, Vec<Repair>), DiskError> {
         ensure_dir(folder)?;
         let config = config(folder, options)?;
@@ -108,8 +108,8 @@ impl LogStore {
         self.log.read().read(from, to).map(entry).collect()
     }
 
-    /// Frees the memory of all cached entries except those of the newest chunk. They are read from
-    /// disk again when needed.
+    /// Frees the memory of all cached entries except those in the newest log file. The dropped
+    /// entries are read from disk again when needed.
     pub fn drop_cached(&self) {
         self.log.read().drain_cache_evictable();
     }
@@ -130,8 +130,8 @@ fn config(folder: &Path, options: LogOptions) -> Result<raft_log::Config, DiskEr
     config.log_cache_capacity = Some(options.cache_bytes);
     config.wal.read_buffer_size = Some(READ_BUFFER_BYTES);
     config.wal.chunk_max_size = Some(options.chunk_bytes);
-    // `repair::prepare` has removed torn tails. Anything else that the crate could truncate is
-    // acknowledged data.
+    // `raft-log` must not truncate anything: `repair::prepare` has already removed the writes that
+    // a crash left incomplete, so the rest is acknowledged data.
     config.wal.truncate_incomplete_record = Some(false);
     config.wal.flush_batch_wait = Some(BATCH_WAIT);
     Ok(config)
@@ -286,11 +286,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Syncs, since the log removes its old chunks only after the purge is synced. A separate
-    /// thread frees their disk space.
+    /// Purges the entries up to `upto` and requests a sync, since the log removes its old files
+    /// only after the purge is durable. A separate thread frees their disk space.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        // If the chunks cannot be listed, the writer thread frees the space itself, which delays
-        // writes.
+        // Holds the log's files open, so that removing them does not yet free their disk space. If
+        // they cannot be listed, the writer thread frees the space itself, which delays writes.
         let held = OpenFiles::open(repair::chunks(&self.folder).unwrap_or_default());
         let mut log = self.log.write();
         log.purge(StoredLogId(upto))?;

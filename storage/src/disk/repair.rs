@@ -19,10 +19,12 @@ use rustix::fs::{Advice, fadvise};
 use super::log_scan::{self, Failure, Verdict};
 use super::{DiskError, fsync_dir};
 
-/// The file with the name of the newest chunk that was intact at the last start.
+/// The name of a marker file that records which log file was the newest at the last start, so that
+/// the next start notices if that log file is lost.
 const NEWEST: &str = "NEWEST";
 
-/// A torn tail that was set aside. None of its entries had been acknowledged.
+/// A torn tail (the incomplete last write before a crash) that was moved from the log to a separate
+/// file. None of its entries had been acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repair {
     pub file: PathBuf,
@@ -35,7 +37,8 @@ pub struct Repair {
     pub saved_as: PathBuf,
 }
 
-/// Sets a torn tail aside. Changes nothing if there is damage. The folder must be locked.
+/// Moves an incomplete last write from the log to a separate file. Fails without changing anything
+/// if it finds other damage. The folder must be locked.
 pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
     let mut chunks = chunks(folder)?;
     let recorded = recorded_newest(folder)?;
@@ -66,7 +69,7 @@ fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The offset of a chunk's torn tail, `None` if it has none.
+/// Returns the offset of the incomplete write at the end of a log file, or `None` if there is none.
 fn torn_tail_offset(chunk: &Path, bytes: &[u8]) -> Result<Option<usize>, DiskError> {
     match log_scan::scan(bytes) {
         // An empty chunk: a crash came after the file was created and before its first record was
@@ -79,7 +82,7 @@ fn torn_tail_offset(chunk: &Path, bytes: &[u8]) -> Result<Option<usize>, DiskErr
     }
 }
 
-/// Finds the first unreadable record of any chunk, to explain why the log cannot be opened.
+/// Finds the first unreadable record in any log file, to explain why the log cannot be opened.
 pub(super) fn find_damage(folder: &Path) -> Result<(), DiskError> {
     for chunk in chunks(folder)? {
         let bytes = std::fs::read(&chunk).map_err(DiskError::io("read", &chunk))?;
@@ -90,8 +93,8 @@ pub(super) fn find_damage(folder: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Syncs the newest chunk and stores its name in [`NEWEST`], so that the next start notices if the
-/// chunk is lost. Called after the log is opened.
+/// Syncs the newest log file and stores its name in [`NEWEST`], so that the next start notices if
+/// that log file is lost. Called after the log is opened.
 pub(super) fn record_newest(folder: &Path) -> Result<(), DiskError> {
     let Some(newest) = chunks(folder)?.pop() else { return Ok(()) };
     File::open(&newest).and_then(|f| f.sync_all()).map_err(DiskError::io("sync", &newest))?;
@@ -105,7 +108,8 @@ pub(super) fn record_newest(folder: &Path) -> Result<(), DiskError> {
     fsync_dir(folder)
 }
 
-/// The chunks of the log, oldest first. Their names sort by their position in the log.
+/// Lists the chunks (files) of the log, oldest first. Their names sort by their position in the
+/// log.
 pub(super) fn chunks(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let list = || -> io::Result<Vec<PathBuf>> {
         std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
@@ -131,8 +135,8 @@ fn recorded_newest(folder: &Path) -> Result<Option<String>, DiskError> {
     }
 }
 
-/// Checks that no chunk is missing at the end of the log: the newest chunk must be at least as new
-/// as the one `recorded` at the last start.
+/// Checks that no chunk (file) is missing at the end of the log: the newest chunk must be at least
+/// as new as the one `recorded` at the last start.
 fn ensure_newest_is_there(
     folder: &Path,
     chunks: &[PathBuf],
@@ -146,8 +150,8 @@ fn ensure_newest_is_there(
     }
 }
 
-/// Cuts off the chunk's torn tail at `offset`, after saving the tail durably in a file next to the
-/// chunk.
+/// Truncates the log file `chunk` at `offset`, after saving the bytes from there on durably in a
+/// separate file. Removes `chunk` if `offset` is 0.
 fn set_aside(
     folder: &Path,
     chunk: &Path,
@@ -171,7 +175,8 @@ fn set_aside(
     })
 }
 
-/// An unused file name that the log does not mistake for a chunk.
+/// Returns an unused path for the bytes cut off `chunk`. The log does not mistake that name for one
+/// of its own files.
 fn free_name(chunk: &Path, offset: usize) -> PathBuf {
     let name = |n: u32| chunk.with_file_name(format!("{}.torn-{offset}-{n}", file_name(chunk)));
     (0..).map(name).find(|path| !path.exists()).expect("some number is free")

@@ -25,7 +25,7 @@ const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".roster";
 const UNFINISHED: &str = ".tmp";
 
-/// The file name of the [`Spare`].
+/// The file name of the [`Spare`]: an old snapshot that is kept for the next one to overwrite.
 const SPARE: &str = "snapshot.spare";
 
 /// The buffer size for copying a file.
@@ -56,7 +56,7 @@ pub struct SnapshotFile {
     pub file: Arc<File>,
     /// Deletes the file if the snapshot is dropped before it is installed.
     unfinished: Option<Arc<TempFile>>,
-    /// Set once [`Self::read`] or [`Self::send`] has failed.
+    /// True once [`Self::read`] or [`Self::send`] has failed.
     is_damaged: Arc<AtomicBool>,
 }
 
@@ -73,8 +73,9 @@ impl SnapshotFile {
         Self::finish(folder, version, temp_file, written)
     }
 
-    /// Writes a snapshot of a version, overwriting `spare` if there is one. The file of the
-    /// previous snapshot becomes the next spare.
+    /// Writes a snapshot of `version`. If `spare` (the file of an old snapshot) is given,
+    /// overwrites that file instead of allocating a new one. The snapshot being replaced becomes
+    /// the next spare.
     pub(super) fn write_into(
         folder: &Path,
         version: &Version,
@@ -283,7 +284,8 @@ struct SyncedPieces {
     direct_io: bool,
     /// The number of bytes written to the file.
     written: u64,
-    /// The current piece is `buffer[begin..begin + filled]`. `begin` aligns it for direct I/O.
+    /// The data that waits to be written is `buffer[begin..begin + filled]`. `begin` aligns it in
+    /// memory for direct I/O.
     buffer: Vec<u8>,
     begin: usize,
     filled: usize,
@@ -437,7 +439,8 @@ impl Spare {
         Ok(is_free.then_some(Self(spare)))
     }
 
-    /// Opens the spare that an earlier process left. Nobody else has it open.
+    /// Opens the spare file left by an earlier run of the node, if any. No transfer can be reading
+    /// it.
     pub fn left_behind(folder: &Path) -> Option<Arc<File>> {
         File::open(folder.join(SPARE)).ok().map(Arc::new)
     }

@@ -45,7 +45,8 @@ use roster_registry::names::Revision;
 const MAGIC: [u8; 8] = *b"ROSTSNAP";
 const FORMAT: u32 = 1;
 
-/// A block is closed once it has this size. Also the size of the read buffer.
+/// The size at which a block of records is full, so that the next record begins a new block. Also
+/// the size of the read buffer.
 const BLOCK_BYTES: usize = 256 * 1024;
 
 /// The maximum length of a block that a reader accepts. A valid block exceeds [`BLOCK_BYTES`] by at
@@ -58,11 +59,11 @@ const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// a larger one, in less time.
 const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(-2), CParameter::HashLog(11)];
 
-/// The maximum number of threads that decode blocks. More would wait for the thread that inserts the
-/// records.
+/// The maximum number of threads that decode blocks. More would not help, since a single thread
+/// inserts the decoded records into the state.
 const THREADS_MAX: usize = 8;
 
-/// The number of blocks that can wait before and after each thread of a [`thread_pool`].
+/// The capacity, in blocks, of the input and output queues of each thread in a [`thread_pool`].
 const BLOCKS_AHEAD: usize = 2;
 
 const WRONG_HASH: &str = "its records do not match its state hash";
@@ -76,7 +77,7 @@ struct Header {
     /// Backups are compressed. Periodic snapshots are not, since they are written and loaded often.
     #[serde(default)]
     is_compressed: bool,
-    /// The key figures of the state, so that a backup can be described without decoding its
+    /// The revision and counts of the state, so that a backup can be described without decoding its
     /// records. Missing in early versions of the format.
     #[serde(default)]
     summary: Option<Summary>,
@@ -125,7 +126,8 @@ impl Header {
     }
 }
 
-/// The key figures of a backup. They are stored in its header, so reading them decodes no records.
+/// An overview of a backup: its revision, its time, and counts of its content. Stored in the
+/// header, so it can be read without decoding any records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     pub revision: Revision,
@@ -494,8 +496,8 @@ impl Block {
         loop {
             match Record::deserialize(&mut input) {
                 Ok(record) => records.push(record),
-                // The end of the block. A truncated record is noticed by the count at the end of
-                // the file.
+                // The end of the block. If its last record was truncated, the record count in the
+                // file's footer will not match.
                 Err(rmp_serde::decode::Error::InvalidMarkerRead(e))
                     if e.kind() == io::ErrorKind::UnexpectedEof =>
                 {
@@ -567,7 +569,8 @@ impl<'a> Checked<'a> {
         }
     }
 
-    /// Reads the next block, `None` at the end mark. Its checksum is verified later.
+    /// Reads the next block, or returns `None` at the zero length that follows the last block. Does
+    /// not verify the block's checksum.
     fn block(&mut self) -> Result<Option<Block>, DiskError> {
         let length = u32::from_be_bytes(self.array()?) as usize;
         if length == 0 {

@@ -83,12 +83,13 @@ impl SnapshotStore {
         }
     }
 
-    /// The size of the spare file, which the next snapshot reuses, in bytes.
+    /// Returns the size in bytes of the spare file: an old snapshot that is kept for the next one
+    /// to overwrite.
     pub fn spare_bytes(&self) -> u64 {
         Spare::bytes(&self.folder)
     }
 
-    /// Deletes the spare file to free disk space.
+    /// Frees disk space by deleting the old snapshot that was kept for the next one to overwrite.
     pub fn delete_spare(&self) -> Result<(), DiskError> {
         self.retired.lock().take();
         Spare::remove(&self.folder)

@@ -30,7 +30,8 @@ use serde::{Deserialize, Serialize};
 /// a block. Larger changes are not stored, see [`super::GapReason::TooLarge`].
 pub(super) const CHANGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The buffer capacity kept between blocks, enough for all but the largest.
+/// The maximum capacity that a [`Builder`]'s buffer keeps for the next block. Enough for all but
+/// unusually large blocks.
 const KEPT_BYTES: usize = 1024 * 1024;
 
 /// A block that is being filled.
@@ -40,7 +41,7 @@ pub(super) struct Builder {
     upto: Revision,
     raw: Vec<u8>,
     marks: BTreeSet<Mark>,
-    /// The lowest and the highest wall time so far.
+    /// The lowest and highest wall time of the block's changes, in milliseconds since 1970.
     walls: Option<(u64, u64)>,
 }
 
@@ -81,7 +82,7 @@ impl Builder {
         self.walls = Some((oldest.min(wall), newest.max(wall)));
     }
 
-    /// Extends the covered range up to a revision, without changes.
+    /// Extends the block's range of revisions to `upto`, without adding any change.
     pub fn advance_to(&mut self, upto: Revision) {
         self.upto = self.upto.max(upto);
     }
@@ -133,7 +134,8 @@ impl Block {
         &self.bytes
     }
 
-    /// The keys and values of the block's parts in sled.
+    /// Splits the block into parts of at most `value_bytes`, and returns the sled key and value of
+    /// each.
     pub fn parts(&self) -> impl Iterator<Item = (Vec<u8>, &[u8])> {
         let first = self.row.first();
         (0..self.row.parts)

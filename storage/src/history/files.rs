@@ -31,7 +31,7 @@ pub(super) struct BlockLocation {
     pub offset: u64,
 }
 
-/// The files of a history, as the writer sees them.
+/// The files that store a history's large blocks. Only the writing thread uses this type.
 #[derive(Debug)]
 pub(super) struct Files {
     folder: PathBuf,

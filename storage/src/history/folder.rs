@@ -80,7 +80,8 @@ pub(super) fn mark_broken(folder: &Path, why: &str) -> io::Result<()> {
 fn opened(folder: &Path, sizes: Sizes, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
     let opening = sibling_path(folder, "opening");
     let tries = tries(&opening) + 1;
-    // Failing to count an attempt does no harm.
+    // Counts the attempt on disk, so that repeated crashes while opening are noticed. A failure to
+    // write the count is harmless.
     let _ = fs::write(&opening, tries.to_string());
     let store = Store::open(folder, sizes.segment_bytes);
     let read = store.and_then(|store| read(folder, store, sizes, notes));

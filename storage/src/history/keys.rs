@@ -35,7 +35,8 @@ mod kind {
     pub const ROW: u8 = b'R';
 }
 
-/// A key in the tree. `first` is the first revision that is covered or missing.
+/// The sled key of a record. `first` is the first revision of the block or gap that the record
+/// belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     Part { first: Revision, part: u32 },
@@ -73,7 +74,7 @@ impl Key {
         }
     }
 
-    /// The keys of all parts of the blocks that begin within this range.
+    /// Returns the range of sled keys that hold the data of all blocks beginning within `first`.
     pub fn parts(first: RangeInclusive<Revision>) -> RangeInclusive<Vec<u8>> {
         let (start, end) = first.into_inner();
         Self::Part { first: start, part: 0 }.bytes()
@@ -103,8 +104,8 @@ impl Mark {
         Self(XxHash64::oneshot(0, app.as_str().as_bytes()) as u32)
     }
 
-    /// Returns the mark of a lock. All locks share [`LOCK_MARKS`] marks: one log entry may release
-    /// 10,000 locks of a session, and the block's row must still be a small value in sled.
+    /// Hashes a lock's name to one of only [`LOCK_MARKS`] values. A block's index row lists the
+    /// hashes of its locks and must stay small, even if one log entry releases 10,000 locks.
     pub fn of_lock(lock: &LockKey) -> Self {
         let seed = match lock.kind {
             LockKind::Lock => 1,
@@ -113,20 +114,21 @@ impl Mark {
         Self(XxHash64::oneshot(seed, lock.name.as_str().as_bytes()) as u32 % LOCK_MARKS)
     }
 
-    /// The mark of the app or lock that the event is about. All events visible to clients have one.
+    /// Returns the name hash of the app or lock that the event is about. All events visible to
+    /// clients have one.
     pub fn of_event(event: &Event) -> Option<Self> {
         event.lock().map(Self::of_lock).or_else(|| event.app().map(Self::of))
     }
 }
 
-/// The metadata of a block, available without reading it.
+/// The index row of a block: its metadata, stored in sled and available without reading the block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     /// The revision before the first one that the block covers.
     pub from: Revision,
     /// The last revision that the block covers.
     pub upto: Revision,
-    /// The number of the block's parts in sled, 0 for a block in a file.
+    /// The number of sled values that the block is split into, or 0 for a block in a file.
     pub parts: u32,
     /// The location of a block that is in a file.
     pub location: Option<BlockLocation>,
@@ -135,7 +137,7 @@ pub(super) struct Row {
     /// The lowest and highest wall time of the block's changes, 0 if there are none.
     pub oldest_ms: u64,
     pub newest_ms: u64,
-    /// The marks of the block's changes, ascending.
+    /// The name hashes of the apps and locks that the block's changes affect, in ascending order.
     pub marks: Box<[Mark]>,
 }
 

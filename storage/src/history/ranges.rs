@@ -14,7 +14,7 @@ pub(super) struct Coverage {
     rows: BTreeMap<Revision, Arc<Row>>,
     /// The reasons for gaps, by the first missing revision.
     gap_records: BTreeMap<Revision, GapRecord>,
-    /// The size of all blocks.
+    /// The total size of all blocks in bytes, compressed.
     bytes: u64,
 }
 
@@ -28,8 +28,8 @@ pub(super) enum Lookup {
 }
 
 impl Coverage {
-    /// Adds a row, or replaces one with the same `from`. Returns the new row as an error if it
-    /// overlaps another one.
+    /// Adds a block's index row, or replaces the row with the same `from`. Returns the new row as
+    /// an error if it overlaps another one.
     pub fn insert(&mut self, row: Row) -> Result<(), Row> {
         let before = self.rows.range(..row.from).next_back();
         let next = self.rows.range(after(row.from)..).next();
@@ -55,7 +55,7 @@ impl Coverage {
         self.gap_records.insert(first, record);
     }
 
-    /// Removes the reasons for these gaps.
+    /// Removes the recorded reasons for the gaps that begin at these revisions.
     pub fn remove_gap_records(&mut self, firsts: &[Revision]) {
         for first in firsts {
             self.gap_records.remove(first);
@@ -91,7 +91,7 @@ impl Coverage {
         self.rows().next_back().map(|row| row.upto)
     }
 
-    /// Looks up the revisions directly after this one.
+    /// Returns the block or gap that contains the revision after `revision`.
     pub fn following(&self, revision: Revision) -> Lookup {
         match self.rows.range(..=revision).next_back() {
             Some((_, row)) if row.upto > revision => Lookup::Covered(row.clone()),
@@ -105,7 +105,7 @@ impl Coverage {
         }
     }
 
-    /// Looks up the revisions up to and including this one.
+    /// Returns the block or gap that contains `revision`, for reading backwards from there.
     pub fn leading_to(&self, revision: Revision) -> Lookup {
         match self.rows.range(..revision).next_back() {
             Some((_, row)) if row.upto >= revision => Lookup::Covered(row.clone()),
