@@ -158,18 +158,18 @@ struct Create {
     /// [default: 1]
     #[arg(long, value_name = "COUNT")]
     copies: Option<u16>,
-    /// Number of shards that one worker should handle; `roster shards scaling` recommends a number
-    /// of workers based on it
+    /// Target load from which `roster shards scaling` recommends a number of workers; it does not
+    /// limit the assignments. Requires --max
     #[arg(long, value_name = "COUNT", requires = "max")]
     shards_per_worker: Option<u32>,
-    /// Minimum number of workers to recommend [default: 1]
+    /// Minimum number of workers to recommend. Requires --shards-per-worker [default: 1]
     #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
     min: Option<u32>,
-    /// Maximum number of workers to recommend
+    /// Maximum number of workers to recommend. Requires --shards-per-worker
     #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
     max: Option<u32>,
-    /// Recommend fewer workers only after the smaller number has been enough for this long
-    /// [default: 5m]
+    /// Recommend fewer workers only after the smaller number has been enough for this long.
+    /// Requires --shards-per-worker [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "shards_per_worker")]
     cooldown: Option<Span>,
     #[command(flatten)]

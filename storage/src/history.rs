@@ -348,8 +348,8 @@ impl History {
         Ok(history)
     }
 
-    /// Reads the newest blocks to find damage. If the last ones are damaged, the history ends
-    /// before them, and their changes are appended again as far as the watch cache still has them.
+    /// Reads the newest blocks, so that damaged ones no longer count as stored. The writer then
+    /// resumes after the last intact block, which restores lost changes that are still in memory.
     fn check_newest(&self) {
         let rows: Vec<_> =
             self.state.read().coverage.rows().rev().take(CHECKED_AT_OPEN).cloned().collect();

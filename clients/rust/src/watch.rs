@@ -24,8 +24,8 @@ const NDJSON: &str = "application/x-ndjson";
 /// Default time that a lagging node gets to catch up with the revision that a watch resumes from.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Maximum number of [`Item::Interrupted`] items, each with a different reason, that a watch
-/// delivers before it has reconnected.
+/// Maximum number of [`Item::Interrupted`] items per outage. Each pair of endpoint and reason is
+/// reported once; beyond this limit, the watch keeps retrying silently.
 const REASONS_REPORTED_MAX: usize = 16;
 
 /// Selects the objects to watch. The default is everything: the initial state, then every change.

@@ -51,7 +51,7 @@ class DashboardTest {
         // With a token but without TLS, the dashboard does not learn the nodes' own addresses. The nodes require no
         // token.
         Path token = Files.writeString(Path.of("target", "unused-token"), "rst_unused_token");
-        first = new DashboardProcess(proxy.address(), Map.of("ROSTER_TOKEN_FILE", token.toAbsolutePath().toString()));
+        first = new DashboardProcess(proxy.url(), Map.of("ROSTER_TOKEN_FILE", token.toAbsolutePath().toString()));
         second = new DashboardProcess(cluster.nodes());
         first.awaitMachines("shop", 3);
         second.awaitMachines("shop", 3);

@@ -27,8 +27,8 @@ final class Proxy implements AutoCloseable {
         });
     }
 
-    String address() {
-        return "127.0.0.1:" + server.getLocalPort();
+    String url() {
+        return "http://127.0.0.1:" + server.getLocalPort();
     }
 
     private interface Task {
