@@ -332,10 +332,10 @@ impl RaftNode {
         }
     }
 
-    /// Returns the number of log entries that a member lacks. `known` is the lag according to Raft.
-    /// It is [`UNKNOWN_LAG`] until the member has acknowledged an entry to this leader, which a
-    /// member with a full disk never does. In that case, the lag is estimated from the applied
-    /// index in the member's status `answer`.
+    /// Returns the number of log entries that a member lacks. `known` is the lag according to Raft,
+    /// or [`UNKNOWN_LAG`] until the member has acknowledged an entry to this leader, which a member
+    /// with a full disk never does. An unknown lag is estimated from the applied index in the
+    /// member's status `answer`.
     fn lag(&self, known: u64, answer: &StatusAnswer) -> u64 {
         match known {
             UNKNOWN_LAG => {
