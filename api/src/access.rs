@@ -585,7 +585,10 @@ impl GuardedRegistry {
         max_wait: Duration,
     ) -> Result<Result<Box<dyn Feed>, SubscribeError>, ApiError> {
         self.check_grants(|grants| authorize_events(&filter, grants))?;
-        Ok(self.registry.follow(filter, after, max_wait).await)
+        let feed = self.registry.follow(filter.clone(), after, max_wait).await;
+        // The feed reports only later changes of tokens, so check for those during the wait.
+        self.check_grants(|grants| authorize_events(&filter, grants))?;
+        Ok(feed)
     }
 
     /// See [`Registry::query_history`].

@@ -9,6 +9,7 @@ use roster_registry::names::{
 };
 use roster_storage::version::Version;
 
+use crate::access::Subject;
 use crate::error::{ApiError, Invalid};
 use crate::extract::Params;
 use crate::filter::Wanted;
@@ -172,6 +173,7 @@ impl Api {
                 }
                 FeedItem::UpTo(_) if left(deadline).is_zero() => return Ok(()),
                 FeedItem::UpTo(_) => {}
+                FeedItem::TokensChanged => self.registry.authorize(Subject::from(&interest))?,
                 FeedItem::Lagging(_) | FeedItem::Compacted { .. } | FeedItem::Stopping(_) => {
                     return Ok(());
                 }

@@ -206,6 +206,8 @@ pub enum FeedItem {
     Changes(Vec<Arc<Change>>),
     /// No new changes: the feed has delivered all matching changes up to this revision.
     UpTo(Revision),
+    /// A token of the cluster has changed, so the reader must check its caller's grants again.
+    TokensChanged,
     /// The reader was too slow; everything up to this revision was delivered. Ends the feed.
     Lagging(Revision),
     /// The next changes are no longer kept on this node. Ends the feed.

@@ -174,19 +174,21 @@ impl WatchStream {
 
     /// Returns the next chunk; `None` at the end.
     pub async fn next_chunk(&mut self) -> Option<Bytes> {
-        while self.frames.is_empty() {
+        if matches!(self.phase, Phase::Ended) {
+            return None;
+        }
+        // Checks the grants after each wait, so that a watcher gets no change that is newer than
+        // the revocation of its token.
+        while self.api.registry.may_still_follow(&self.options.interest) {
             match &mut self.phase {
+                _ if !self.frames.is_empty() => return Some(self.frames.take()),
                 Phase::Ended => return None,
                 Phase::Snapshot { .. } => self.continue_initial_state().await,
                 Phase::Changes(_) => self.follow().await,
             }
         }
-        // Checks the grants after the wait for changes, so that a watcher gets no change that is
-        // newer than the revocation of its token.
-        if !self.api.registry.may_still_follow(&self.options.interest) {
-            self.frames = Frames::new(self.options.format);
-            self.end(&Mark::Forbidden);
-        }
+        self.frames = Frames::new(self.options.format);
+        self.end(&Mark::Forbidden);
         Some(self.frames.take())
     }
 
@@ -250,6 +252,8 @@ impl WatchStream {
                 }
             }
             FeedItem::UpTo(revision) => self.bookmark(revision),
+            // `next_chunk` checks the grants.
+            FeedItem::TokensChanged => {}
             FeedItem::Lagging(revision) => self.end(&Mark::Lagging(revision)),
             FeedItem::Stopping(revision) => self.end(&Mark::Bye(revision)),
             FeedItem::Compacted { restart_from } => {

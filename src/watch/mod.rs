@@ -20,6 +20,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, RwLock};
 use roster_api::registry::{Feed, FeedItem, SubscribeError, Unavailable};
+use roster_registry::access::Access;
 use roster_registry::events::{
     Change, Event, EventFilter, Kind, Kinds, WatchCache, WatchCacheLimits,
 };
@@ -88,6 +89,8 @@ pub struct Watches {
     stopping: CancellationToken,
     /// Set while this node lacks log entries, because its disk has no space for them.
     behind: AtomicBool,
+    /// The cluster's tokens as of the last applied entry, to detect their changes.
+    access: Mutex<Arc<Access>>,
     /// History of changes that left the watch cache; unset if no history is kept.
     history: OnceLock<HistoryHandle>,
 }
@@ -143,9 +146,12 @@ enum Topic {
     LockRequest(LockKey, LockOwner),
 }
 
+#[derive(Default)]
 struct Watcher {
     interest: EventFilter,
     queue: Mutex<Queue>,
+    /// Set when a token has changed, until the watcher has got [`FeedItem::TokensChanged`].
+    tokens_changed: AtomicBool,
     wake: Notify,
 }
 
@@ -173,7 +179,7 @@ impl Counts {
             FeedItem::Compacted { .. } => {
                 self.compacted.fetch_add(1, Ordering::Relaxed);
             }
-            FeedItem::UpTo(_) | FeedItem::Stopping(_) => {}
+            FeedItem::UpTo(_) | FeedItem::TokensChanged | FeedItem::Stopping(_) => {}
         }
     }
 }
@@ -195,6 +201,7 @@ impl Watches {
             background,
             stopping,
             behind: AtomicBool::new(false),
+            access: Mutex::default(),
             history: OnceLock::new(),
         }
     }
@@ -270,6 +277,21 @@ impl Watches {
     fn wake_all(&self) {
         let watchers = self.watchers.read();
         for watcher in watchers.all() {
+            watcher.wake.notify_one();
+        }
+    }
+
+    /// Notifies all watchers if the tokens of `version` differ from those before. So a revocation
+    /// also ends the watches and long polls that get no changes.
+    fn notify_of_changed_tokens(&self, version: &Version) {
+        let newest = version.catalog.access();
+        let before = std::mem::replace(&mut *self.access.lock(), newest.clone());
+        // Usually both are the same `Arc`, whose content is then not compared.
+        if before == *newest {
+            return;
+        }
+        for watcher in self.watchers.read().all() {
+            watcher.tokens_changed.store(true, Ordering::Release);
             watcher.wake.notify_one();
         }
     }
@@ -410,6 +432,7 @@ impl Observer for Watches {
         }
         cache.advance_to(version.revision());
         drop(cache);
+        self.notify_of_changed_tokens(version);
         self.grown.notify_one();
         if let Some(history) = self.history.get() {
             history.wake();
@@ -418,6 +441,7 @@ impl Observer for Watches {
 
     fn replaced(&self, version: &Arc<Version>) {
         self.cache.lock().reset_to(version.revision());
+        self.notify_of_changed_tokens(version);
         self.grown.notify_one();
         if let Some(history) = self.history.get() {
             history.jumped(version.revision());
@@ -540,7 +564,7 @@ impl WatcherSlot {
         interest: EventFilter,
         after: Revision,
     ) -> Result<Box<dyn Feed>, SubscribeError> {
-        let watcher = Arc::new(Watcher { interest, queue: Mutex::default(), wake: Notify::new() });
+        let watcher = Arc::new(Watcher { interest, ..Watcher::default() });
         let number = self.0.watchers.write().add(&watcher);
         let subscription = Subscription {
             slot: self,
@@ -723,6 +747,9 @@ impl Subscription {
             if watches.stopping.is_cancelled() || watches.behind.load(Ordering::Relaxed) {
                 return FeedItem::Stopping(self.position);
             }
+            if self.watcher.tokens_changed.swap(false, Ordering::Acquire) {
+                return FeedItem::TokensChanged;
+            }
             if self.behind {
                 let mut step = self.read_cache();
                 if let Step::NotCached = step {
@@ -784,12 +811,7 @@ mod tests {
     async fn waking_thousands_of_watchers_lets_other_tasks_run_in_between() {
         const WATCHERS: usize = 2_000;
         let (waiting, written) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
-        let watchers: Vec<_> = (0..WATCHERS)
-            .map(|_| {
-                let (interest, queue) = (EventFilter::default(), Mutex::default());
-                Arc::new(Watcher { interest, queue, wake: Notify::new() })
-            })
-            .collect();
+        let watchers: Vec<_> = (0..WATCHERS).map(|_| Arc::<Watcher>::default()).collect();
         for watcher in watchers.clone() {
             let (waiting, written) = (waiting.clone(), written.clone());
             tokio::spawn(async move {

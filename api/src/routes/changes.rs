@@ -101,6 +101,7 @@ async fn collect(
                 }
             }
             FeedItem::UpTo(reached) => revision = revision.max(reached),
+            FeedItem::TokensChanged => api.registry.authorize(Subject::from(&interest))?,
             FeedItem::Stopping(_) => {
                 let why = "this node is shutting down or its disk is full; use another one";
                 return Err(ApiError::not_ready(why));

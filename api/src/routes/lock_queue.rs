@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
-use roster_registry::access::Level;
+use roster_registry::access::{Grants, Level};
 use roster_registry::command::{
     AcquireLock, BreakLock, Command, LeaveQueue, Outcome, QueueExit, Refusal, Reply,
 };
@@ -326,6 +326,14 @@ impl QueueEntry {
                     }
                     FeedItem::UpTo(_) if left().is_zero() => return Ok(None),
                     FeedItem::UpTo(_) => {}
+                    FeedItem::TokensChanged => {
+                        let name = self.lock.name.as_str();
+                        let may_wait = |grants: &Grants| grants.require(Level::Join, name);
+                        self.api
+                            .registry
+                            .check_grants(may_wait)
+                            .map_err(Interrupted::Unfollowed)?;
+                    }
                     FeedItem::Lagging(upto) => {
                         after = upto;
                         break;
@@ -453,7 +461,8 @@ enum Left {
 enum Interrupted {
     /// The lock request has ended, or the client has to repeat it on another node.
     Ended(ApiError),
-    /// This node can no longer watch the lock, so it would not learn whether the owner gets it.
+    /// This node can no longer watch the lock, or the caller's token no longer permits it. So the
+    /// caller would not learn whether it gets the lock.
     Unfollowed(ApiError),
 }
 

@@ -6,6 +6,8 @@ use std::path::Path;
 use cluster_tests::client::{CallError, Client, Credentials, NodeClient, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::files_in;
+use cluster_tests::metrics::Metrics;
+use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Line, Stream};
 use futures::future::join_all;
 use reqwest::Method;
@@ -140,6 +142,46 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     let revoked = written.and(revoked).expect("all writes succeed");
     let last = last.expect("all watches end").into_iter().max().expect("there are watches");
     assert!(last <= revoked, "a watch got revision {last}, the token was revoked at {revoked}");
+}
+
+#[tokio::test]
+async fn a_revocation_ends_the_requests_that_wait_for_a_change() {
+    let folder = TempDir::new().expect("a folder");
+    let (cluster, client) = secured_node(folder.path(), "info").await;
+    let (admin, client) = (cluster.client(), client.with_timeout(READY_WITHIN));
+    let (admin, ci) = (admin.at(1), client.at(1));
+    let acquire = async |client: &NodeClient<'_>| {
+        let post = |path, body| client.send(client.request(Method::POST, path).json(&body));
+        let session = post("/v1/sessions", json!({"ttl": "10m"})).await?.json()["session"].take();
+        post("/v1/locks/pay/acquire", json!({"session": session, "wait": "5m"})).await
+    };
+    admin.register("pay", "a", "10m").await.expect("registered");
+    let index = acquire(&admin).await.expect("the lock is free").revision;
+    let poll = async |path: &str| ci.get(&format!("{path}index={index}&wait=5m")).await;
+    let watch = Stream::open(&ci, "app=pay&kind=instance", Form::Lines).await.expect("it begins");
+    let waiters =
+        async || admin.get("/v1/locks/pay").await.expect("read").json()["waiting"].clone();
+    let revoke = async {
+        until("all four requests wait", READY_WITHIN, async || {
+            let watchers =
+                Metrics::of(&admin).await.expect("metrics").value("roster_watchers", &[]);
+            if watchers == 4.0 { Ok(()) } else { Err(watchers) }
+        })
+        .await;
+        assert_eq!(waiters().await, 1);
+        admin.delete("/v1/tokens/ci").await.expect("revoked");
+    };
+    let (list, changes, lock, _, ()) = tokio::join!(
+        poll("/v1/apps/pay/instances?"),
+        poll("/v1/changes?app=pay&kind=instance&"),
+        acquire(&ci),
+        last_revision(watch),
+        revoke
+    );
+    for ended in [list, changes, lock] {
+        assert_eq!(ended.expect_err("the token is revoked").status(), Some(401));
+    }
+    assert_eq!(waiters().await, 0);
 }
 
 /// Reads a watch until the node ends it with a `forbidden` line. Returns the revision of the last
