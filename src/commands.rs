@@ -26,6 +26,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// A replicated service registry: instances, locks, elections, hash rings and shards
 #[derive(Debug, Parser)]
 #[command(name = "roster", version, max_term_width = 100)]
+#[command(after_help = "Start with `roster dev`. `roster man` lists exit codes and variables.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -34,17 +35,33 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run one node of a cluster
+    ///
+    /// Required are --node-id, --data-dir, and either --cluster or --join. To listen on other
+    /// addresses than 127.0.0.1, a node also needs --certs or --allow-unauthenticated. To try
+    /// Roster out, use `roster dev` instead.
+    ///
+    /// Each option is also a key in the --config file, with underscores: node_id. Durations are
+    /// written as 250ms, 30s, 5m, 2h or 7d, switches as --eureka or --eureka=false.
+    #[command(
+        after_help = "Example: roster serve --node-id 1 --data-dir /var/lib/roster --certs certs/1 \\
+    --cluster 1=a:7500,2=b:7500,3=c:7500 --listen 0.0.0.0:7400 --peer-listen 0.0.0.0:7500"
+    )]
     Serve(Box<Serve>),
     #[command(flatten)]
     Client(roster_cli::Command),
-    /// Write a backup of the cluster into a file, and check backups
+    /// Write a backup of the cluster, or check a backup
     ///
-    /// The file contains the whole state of the cluster, but neither the event history nor secrets.
-    /// `roster serve --restore` creates a new cluster from it.
+    /// The backup is one file with the whole state: instances, documents, locks and the hashes of
+    /// access tokens. The event history and TLS keys are not included. `roster serve --restore`
+    /// creates a new cluster from the file. Writing a backup needs the grant `admin *`.
     Backup(backup::Backup),
-    /// Measure the performance of a running cluster
+    /// Measure Roster's performance
+    ///
+    /// The suites basic, watch, ring and lock put a heavy load on the cluster at --endpoint, and
+    /// delete their test data afterwards; do not run them in production. The suite scale starts its
+    /// own nodes, and kills only those.
     Bench(roster_bench::Bench),
-    /// Check a node's settings; show them and where each comes from
+    /// Check or show the settings that `roster serve` would use
     Config(Box<config::Config>),
     /// Print a completion script for a shell
     Completion(Completion),

@@ -34,7 +34,7 @@ use loom::thread::{JoinHandle, spawn};
 use roster_registry::names::{Revision, SessionId};
 
 const TTL: u64 = 100;
-/// Later than the deadline of a new lease.
+/// The current time in the tests. A lease from `lease()` has already expired at this time.
 const NOW: u64 = 150;
 const PLAIN: ScalePercent = ScalePercent(100);
 const FIRST: Revision = Revision(1);
@@ -127,8 +127,8 @@ fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
     loom::model(|| {
         let lease = lease();
         let (touched, ends) = (lease.clone(), ends(&lease));
-        // The touch has the time 0, as if its log entry were applied late, so the lease stays
-        // expired.
+        // `touch` records a registration or update. This one has the time 0, as if its log entry
+        // were applied late, so the lease stays expired.
         touched.touch(TTL, SECOND, 0, PLAIN);
         let proposed = result(ends).expect("it is late all the time");
         let marked = lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Marked;
@@ -162,8 +162,9 @@ fn unmarking_a_dropped_eviction_keeps_the_mark_of_a_later_one() {
         let dropped = marked_session(lease.mark_for_eviction(NOW, PLAIN)).expect("it is late");
         let other = lease.clone();
         let again = spawn(move || {
-            // The second eviction is marked at the same time as the dropped one, so only the
-            // revision of the touch distinguishes the two marks.
+            // This update has the time 0, which leaves the time of the last heartbeat unchanged. So
+            // only the update's revision distinguishes the second eviction mark from the dropped
+            // one.
             other.touch(TTL, SECOND, 0, PLAIN);
             marked_session(other.mark_for_eviction(NOW, PLAIN))
         });

@@ -52,7 +52,7 @@ const TOKEN_KEY = 'roster-token';
 /** The caller: its token, and its name and grants according to the node. */
 export const caller = {
   token: storedToken(),
-  /** The token's name; null if the node requires none. */
+  /** The token's name; null if the node requires no token. */
   name: null,
   /** Grants such as `read pay-*`; null until the node was asked. */
   grants: null,

@@ -54,7 +54,8 @@ export async function pollStatus(signal) {
         await readSamplesIfDue(signal);
         update(status);
       } catch {
-        // The banner reports the error. Another node may answer at this address next time, so the id is read again.
+        // The banner reports the error. Forget the node's id, so that the next poll reads it again: another node may
+        // answer at this address by then.
         cluster.polledAt = null;
         cluster.self = null;
       }
@@ -65,8 +66,8 @@ export async function pollStatus(signal) {
 
 let samplesReadAt = 0;
 
-/** Reads the load samples of the node when the page opens, after a gap, and every ten minutes. They replace the samples
- *  in memory, which would otherwise grow without limit. */
+/** Fetches the node's samples of the cluster's load: when the page opens, after polling was interrupted, and every ten
+ *  minutes. They replace the samples in memory, which would otherwise grow without limit. */
 async function readSamplesIfDue(signal) {
   const now = Date.now();
   if (now - samplesReadAt < SAMPLES_FOR && now - cluster.samples.at(-1).at < GAP_MAX) return;

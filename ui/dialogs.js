@@ -146,7 +146,7 @@ async function movesWithout(instances) {
   return lines;
 }
 
-/** Returns whether a plan leaves at least one shard without a worker. */
+/** Returns whether the simulated shard moves in `plan` leave at least one shard without a worker. */
 export function hasNoTaker(plan) {
   return plan.moves.some((move) => move.to === null);
 }

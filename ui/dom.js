@@ -1,5 +1,5 @@
-// Creates elements and formats values. All content is created by `el` and `svg`, which only make text nodes, so the
-// name of an instance can never become markup.
+// Creates elements and formats values. All content is created by `el` and `svg`, which insert strings only as text
+// nodes. So the name of an instance can never become markup.
 
 const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
 
@@ -99,8 +99,8 @@ export function escaped(text) {
   return String(text).replace(INVISIBLE, (character) => `[${codePoint(character)}]`);
 }
 
-/** Shows text from a client, such as a name. Its direction does not affect the text around it, invisible characters
- *  are marked, and the style sheet cuts long names; the title has the whole text. */
+/** Shows untrusted text, such as a name that a client registered. Invisible characters are marked, and right-to-left
+ *  text does not affect the text around it. The style sheet cuts long texts; the tooltip has the whole text. */
 export function name(text, { class: kind, ...props } = {}) {
   const whole = String(text);
   const parts = [];

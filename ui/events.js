@@ -2,7 +2,7 @@
 
 import { addressOf, el, escaped, link, name, number, plural, route, shardRoute, showRevision, time } from './dom.js';
 
-/** Returns a key that is unique among events; one revision may have many of them. */
+/** Returns a key that is unique among events. The revision alone is not, since one revision may have many events. */
 export function eventKey(event) {
   return [event.revision, event.kind, event.event, event.app, event.id, event.set, event.shard, event.value?.session, event.value?.owner].join('\n');
 }
@@ -94,10 +94,10 @@ function details(event) {
   return parts.filter(Boolean).flatMap((part, index) => (index > 0 ? [' ', part] : [part]));
 }
 
-/** Describes an override that was set before the instance registered. Overrides outlive instances, and apply to the
- *  next one with the same id from the beginning. */
+/** Explains why a newly registered instance starts as `draining` or in `maintenance`: an operator set that state (an
+ *  override) for its id earlier. Overrides outlive instances, and apply to the next one with the same id. */
 function earlierOverride({ revision, incarnation, value, detail }) {
-  // An event's `detail` already mentions the state, so only events without one need this note.
+  // If the event has a `detail`, that text already names the instance's state, so this note is not needed.
   if (revision !== incarnation || detail || !['draining', 'maintenance'].includes(value.state)) return null;
   return [el('b', { class: 'reason reason-operator' }, value.state), ' because of an earlier override'];
 }

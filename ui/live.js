@@ -7,8 +7,8 @@
 
 import { ApiError, markReachable, markUnreachable, reconsider, send } from './api.js';
 
-/** Milliseconds without data after which a watch is closed. A healthy node sends a bookmark at least every 10
- *  seconds. */
+/** Milliseconds without data after which a watch is closed. A healthy node sends a progress line (a bookmark) at least
+ *  every 10 seconds. */
 const SILENCE_MAX = 25_000;
 
 /** Maximum pause in milliseconds that `throttled` adds after a slow run. */
@@ -22,13 +22,13 @@ const RETRY_MAX = 5_000;
  *  number of connections to one server. */
 const HIDDEN_MAX = 30_000;
 
-/** Number of events after which a batch is delivered without waiting for the rest of the data received. */
+/** Number of parsed events above which they are delivered at once, before the rest of the received text is parsed. */
 const BATCH_SIZE = 2_000;
 
 const HEADERS = { Accept: 'application/x-ndjson' };
 
-/** Reads the objects that match `filter` (parameters of `/v1/watch`) as events, and the revision from which a watch can
- *  continue. A stale read is enough, because the watch delivers everything after it. */
+/** Reads the objects that match `filter` (parameters of `/v1/watch`). Returns them as events, with the revision from
+ *  which a watch can continue. A stale read is enough, because that watch delivers all later changes. */
 export async function initialState(filter, signal) {
   const stop = new AbortController();
   const either = AbortSignal.any([signal, stop.signal]);
@@ -130,7 +130,8 @@ class EventParser {
     this.deliver = deliver;
     this.rest = '';
     this.events = [];
-    /** The last marker other than a bookmark, such as `compacted`: the reason for the end of the watch. */
+    /** The reason for the end of the watch, such as `compacted`: the name of the last line that was not a `put`,
+     *  `delete` or `bookmark`. */
     this.end = null;
   }
 
@@ -199,7 +200,7 @@ export function throttled(act, pause, signal) {
       try {
         await act();
       } catch {
-        // The banner reports errors; the next request tries again.
+        // Ignore the error: the page's banner reports errors, and the next requested run tries again.
       }
       await sleep(Math.max(pause, Math.min(PAUSE_MAX, 2 * (Date.now() - startedAt))), signal);
     }

@@ -50,7 +50,7 @@ const NAV = [
 /** Milliseconds before retrying a page that failed to open. */
 const RETRY_AFTER = 2_000;
 
-/** Milliseconds between two probes for a leader while reads are stale. */
+/** Milliseconds between two retries of a linearizable read, while the dashboard has fallen back to stale reads. */
 const PROBE_EVERY = 2_000;
 
 const byId = (id) => document.getElementById(id);
@@ -280,8 +280,8 @@ function start() {
   onCluster(refresh, forever);
   connection.listeners.add(refresh);
   every(1_000, () => { refreshHealth(); refresh(); }, forever);
-  // Only a successful linearizable read clears the stale flag, and `get` attempts none while the flag is set. So probe
-  // periodically to detect that there is a leader again.
+  // After a linearizable read has failed, `connection.stale` is set and pages use only stale reads. So `probe` retries
+  // a linearizable read periodically, which clears the flag once there is a leader again.
   every(PROBE_EVERY, throttled(async () => { if (connection.stale) await probe(forever); }, 0, forever), forever);
   pollStatus(forever);
   showPage();

@@ -11,11 +11,11 @@ const SHOW_EVERY = 500;
 /** Maximum number of rows in a table of requests. */
 export const ROWS_MAX = 100;
 
-/** Maximum number of lookups (session names and start times) that `describer` caches. */
+/** Maximum number of API answers that `describer` caches. Each has a session's name or a lock request's start time. */
 const KNOWN_MAX = 5_000;
 
-/** Watches the requests that match `filter` (parameters of `/v1/watch`). Calls `show` with all current requests,
- *  initially and after changes. The requests for one lock are in queue order. */
+/** Watches the lock and election requests that match `filter` (parameters of `/v1/watch`). Calls `show` with all
+ *  current requests, initially and after changes. The requests for one lock are in queue order. */
 export async function followRequests(filter, signal, show) {
   const requests = new Map();
   const apply = (events) => {
@@ -38,8 +38,9 @@ export async function followRequests(filter, signal, show) {
   watch(filter, from, { signal, onEvents: (events) => { apply(events); refresh(); }, onCompacted: read });
 }
 
-/** Returns a function that adds `sessionName` and `since` to requests, and then calls `show`. Looking up either field
- *  costs one API call, so tables are first shown without these fields, and have at most `ROWS_MAX` rows. */
+/** Returns a function that adds two fields to lock requests, and then calls `show`: `sessionName`, and `since`, the
+ *  time since which the request has been holding or waiting. Each field costs one API call, so tables are first shown
+ *  without these fields, and have at most `ROWS_MAX` rows. */
 export function describer(signal, show) {
   const known = new Map();
   const once = (key, read) => {

@@ -94,7 +94,8 @@ export async function createToken() {
   return true;
 }
 
-/** Creates a button for `createToken`. Browsers compute SHA-256 only on pages from HTTPS or localhost. */
+/** Creates a button for `createToken`, or a hint if that cannot work: it needs SHA-256, which browsers offer only to
+ *  pages from HTTPS or localhost. */
 export function createButton(onChange) {
   if (!crypto.subtle) {
     return el('p', { class: 'quiet' }, 'This page can create tokens only over HTTPS or on localhost. ', el('code', null, 'roster token create'), ' works everywhere.');

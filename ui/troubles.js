@@ -10,7 +10,7 @@ const RECENT = 10 * 60_000;
 const EVENTS_MAX = 5_000;
 const PAGE_SIZE = 500;
 
-/** An instance is unstable if it expired at least this often in the last ten minutes. */
+/** An instance is unstable if it expired at least this many times in a row, each less than ten minutes apart. */
 const UNSTABLE_MIN = 3;
 
 /** Maximum number of apps in one answer. */
@@ -35,15 +35,17 @@ export async function readApps(signal) {
 /** Maximum number of apps whose last event one call of `readLastEvents` fetches. */
 const EMPTY_MAX = 20;
 
-/** Follows the changes of the last ten minutes. */
+/** Tracks the instance events of the last ten minutes, to find the apps whose instances have expired. */
 export class RecentChanges {
   /** The newest instance event of each app; null if the history has none for the app. */
   lastEvents = new Map();
 
-  /** Expired instances: `app -> Map(id -> { at, isBack, times })`, `at` in milliseconds. */
+  /** Expired instances: `app -> Map(id -> { at, isBack, times })`. `at` is the time of the last expiry, in milliseconds
+   *  since 1970. `isBack` is true if the instance has registered again since then. `times` counts its expiries in a row
+   *  that were less than ten minutes apart. */
   lost = new Map();
 
-  /** Reads the changes, and returns the revision after which a watch has to continue. */
+  /** Reads the instance events of the last ten minutes. Returns the revision after which a watch has to continue. */
   async read(signal) {
     const since = Date.now() - RECENT;
     let events = [];

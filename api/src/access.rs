@@ -51,8 +51,9 @@ const CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// The prefix of every token's text. Secret scanners recognize leaked tokens by this prefix.
 pub(crate) const PREFIX: &str = "rst_";
 
-/// The sender of a request. `access` holds the cluster's tokens as of the last check of the
-/// sender's grants, so that a watch repeats the check only after a token has changed.
+/// The sender of a request. `access` holds the cluster's tokens as they were when the sender's
+/// grants were last checked. A running watch compares it with the current tokens, and checks the
+/// grants again only if they differ.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     identity: Identity,
@@ -306,20 +307,20 @@ impl Caller {
     }
 }
 
-/// The objects that a read accesses. The caller needs a `read` grant for each object's name, unless
-/// the variant says otherwise.
+/// The objects that a read request accesses. They determine the grant that the caller needs: by
+/// default a `read` grant that covers the name of each app, shard set or lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Subject<'a> {
     Name(&'a str),
-    /// All apps, shard sets and locks, which needs a grant for all names.
+    /// All apps, shard sets and locks. Reading them needs the grant `read *`.
     Everything,
     /// The status of the node or of the cluster, which every caller may read.
     Node,
     /// The events that match a filter.
     Events(&'a EventFilter),
-    /// The tokens, for which the level `admin` is needed.
+    /// The cluster's tokens. Reading them needs the grant `admin *`.
     Tokens,
-    /// The whole state. It includes the tokens, so the level `admin` is needed.
+    /// The whole state. It includes the tokens, so reading it needs the grant `admin *`.
     Backup,
 }
 
@@ -385,8 +386,9 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
     Ok(())
 }
 
-/// A wrapper around the registry that checks one caller's grants on every call. The methods of
-/// [`Node`] need no grants and are available through `Deref`.
+/// A wrapper around the registry that checks one caller's grants on every call. The methods of the
+/// trait [`Node`], such as those for the node's status, need no grants and are available through
+/// `Deref`.
 #[derive(Clone)]
 pub(crate) struct GuardedRegistry {
     registry: Arc<dyn Registry>,
@@ -448,9 +450,9 @@ impl GuardedRegistry {
         self.session_ids_from(Level::Operate)
     }
 
-    /// Returns the validator of session ids. A caller who has a grant of `level` for all names may
-    /// identify a session by its number alone. Any other caller needs the full id, which includes a
-    /// secret code.
+    /// Returns the validator of session ids. A caller who has at least the access `level` on all
+    /// names (a grant such as `operate *`) may identify a session by its number alone. Any other
+    /// caller needs the full id, which includes a secret code.
     pub fn session_ids_from(&self, level: Level) -> SessionIds {
         let access = self.access();
         let is_trusted = self.caller.identity.token(&access).is_ok_and(|token| {
@@ -586,7 +588,8 @@ impl GuardedRegistry {
     ) -> Result<Result<Box<dyn Feed>, SubscribeError>, ApiError> {
         self.check_grants(|grants| authorize_events(&filter, grants))?;
         let feed = self.registry.follow(filter.clone(), after, max_wait).await;
-        // The feed reports only later changes of tokens, so check for those during the wait.
+        // Check again: the token may have changed while `follow` waited, and the feed reports only
+        // token changes from here on.
         self.check_grants(|grants| authorize_events(&filter, grants))?;
         Ok(feed)
     }
@@ -633,8 +636,8 @@ impl GuardedRegistry {
     }
 }
 
-/// Returns the audit log text for an operator's command that creates no event, since the history
-/// cannot show who issued such a command. Returns `None` for all other commands.
+/// Describes a command for the audit log, if it is an operator's command that creates no event. The
+/// event history cannot show who issued such a command. Returns `None` for all other commands.
 fn describe_without_event(command: &Command) -> Option<String> {
     let app = |scope: &Scope| match scope.app() {
         Some(app) => format!("app {app}"),
@@ -656,11 +659,12 @@ fn describe_without_event(command: &Command) -> Option<String> {
 
 /// Validates and formats session ids for one caller. The client that opens a session gets the full
 /// id: the session's number and a secret code. Other clients see only the number, which is not
-/// enough to use the session unless they have grants for all names.
+/// enough to use the session unless they have a grant such as `operate *`, which covers all names.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionIds {
-    /// The key from which the secret part of each session id is computed. `None` while the cluster
-    /// is at level 0, where session ids have no secret part.
+    /// The key from which the secret part of each session id is computed. `None` while the
+    /// cluster's level (the version of its commands and records) is 0: at that level, session ids
+    /// have no secret part.
     key: Option<SessionKey>,
     /// True if the caller may use any session by its number alone, without the secret part of its
     /// id.

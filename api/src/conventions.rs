@@ -59,12 +59,12 @@ tokio::task_local! {
     static STATE_READ: Cell<Option<StateRead>>;
 }
 
-/// Stores the version that the current request reads. Its revision and consistency become headers
-/// of the answer or error, unless the handler sets others.
+/// Records the revision of the state that the current request reads, and the consistency of the
+/// read. Both become headers of the answer or error, unless the handler sets others.
 pub(crate) fn record_read(version: &Version, consistency: Consistency) {
     let state_read = StateRead { revision: version.revision(), consistency };
-    // Storing the version fails if a watch reads the state after its headers were sent. That is
-    // harmless, since the revision is only needed for the headers.
+    // `try_with` fails if a watch reads the state after its response headers were sent. That is
+    // harmless, since the revision is only needed for those headers.
     let _ = STATE_READ.try_with(|read| read.set(Some(state_read)));
 }
 
@@ -207,7 +207,7 @@ pub(crate) const AUDIT: &str = "roster::audit";
 pub(crate) struct ActiveRequest {
     request_id: HeaderValue,
     route_context: Arc<RouteContext>,
-    /// `None` once the request is answered.
+    /// The request's method and start time, for the metrics; `None` once the request is answered.
     begun: Option<Begun>,
     state_read: Option<StateRead>,
     span: Span,

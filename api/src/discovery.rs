@@ -136,8 +136,8 @@ pub(crate) fn joined(open: impl Into<Bytes>, lists: Vec<Bytes>, close: &'static 
 }
 
 /// Returns the encoded instance list of the app `only`, or the lists of all apps. Lists that are
-/// missing from the cache are encoded and added. There is no time limit, because the work is not
-/// wasted: later requests find the lists in the cache.
+/// missing from the cache are encoded and added. Encoding has no time limit: even if this request's
+/// client gives up, later requests find the lists in the cache.
 pub(crate) async fn cached_lists(
     cache: &ListCache,
     catalog: &Catalog,

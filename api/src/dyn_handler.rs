@@ -1,8 +1,8 @@
 //! A handler behind a trait object, which saves compile time.
 //!
 //! axum wraps a handler in about twenty generic types and functions. For each of them, the compiler
-//! proves again that the handler's future is `Send`, and has to look at all types of the catalogue
-//! for that. With [`DynHandler`], it does so once per handler.
+//! proves again that the handler's future is `Send`, which means checking every type in the
+//! replicated state. With [`DynHandler`], it does so once per handler.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use utoipa::openapi::HttpMethod;
 
 type ResponseFuture = BoxFuture<'static, Response>;
 
-/// Any handler with the state `S`.
+/// A type-erased axum handler. `S` is the router's state.
 #[derive(Clone)]
 pub struct DynHandler<S>(Arc<dyn Fn(Request, S) -> ResponseFuture + Send + Sync>);
 

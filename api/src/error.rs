@@ -81,9 +81,9 @@ codes! {
     UnknownApp UNKNOWN_APP = "unknown-app", NOT_FOUND;
     /// No live instance has this id.
     UnknownInstance UNKNOWN_INSTANCE = "unknown-instance", NOT_FOUND;
-    /// The session does not exist, or is the private session of an instance.
+    /// The session does not exist, or was created automatically for a single instance.
     UnknownSession UNKNOWN_SESSION = "unknown-session", NOT_FOUND;
-    /// No override is set for this instance.
+    /// The instance has no override that sets it to `draining` or `maintenance`.
     UnknownOverride UNKNOWN_OVERRIDE = "unknown-override", NOT_FOUND;
     /// The app has no such document.
     UnknownDocument UNKNOWN_DOCUMENT = "unknown-document", NOT_FOUND;
@@ -111,19 +111,19 @@ codes! {
     AppInUse APP_IN_USE = "app-in-use", CONFLICT;
     /// The instance was replaced by a newer incarnation, given in `incarnation`.
     StaleIncarnation STALE_INCARNATION = "stale-incarnation", CONFLICT;
-    /// `observed=true` is not possible, because an instance of another app has the same address.
+    /// Only the instance itself may send its heartbeats: another app has registered its address.
     AddressReused ADDRESS_REUSED = "address-reused", CONFLICT;
-    /// The ring is at another epoch, given in `epoch`.
+    /// The ring is not at the requested epoch (revision of its last change), but at `epoch`.
     StaleEpoch STALE_EPOCH = "stale-epoch", CONFLICT;
     /// The fencing token is outdated; `fencing_token` has the current one, if there is one.
     StaleToken STALE_TOKEN = "stale-fencing-token", CONFLICT;
-    /// Another owner holds the lock with the given `fencing_token`, or the request left the queue.
+    /// Another owner holds the lock (`fencing_token` is its token), or the request left the queue.
     LockHeld LOCK_HELD = "lock-held", CONFLICT;
-    /// With this change, the cluster would stop now or when one more node fails; see `detail`.
+    /// The change would leave no working majority, at once or if one more node fails; see `detail`.
     QuorumAtRisk QUORUM_AT_RISK = "quorum-at-risk", CONFLICT;
-    /// The node is a standby, drained, stopping or catching up, or its disk is full.
+    /// The chosen node is a non-voter, drained, stopping or catching up, or its disk is full.
     CannotLead CANNOT_LEAD = "cannot-lead", CONFLICT;
-    /// The request needs this version on all nodes, and then `roster cluster upgrade`.
+    /// Install this node's version of Roster on all nodes, then run `roster cluster upgrade`.
     NeedsUpgrade NEEDS_UPGRADE = "needs-upgrade", CONFLICT;
     /// The requested revisions are no longer kept; continue from `restart_from`.
     Compacted COMPACTED = "compacted", GONE;
@@ -180,7 +180,7 @@ struct Problem {
     /// The instance's current incarnation, for the errors `stale-incarnation` (invariant S12) and
     /// `instance-exists`.
     incarnation: Option<Incarnation>,
-    /// The ring's current epoch, if the request named another one.
+    /// The ring's current epoch (the revision of its last change), if the request named another.
     epoch: Option<Revision>,
     /// The current fencing token, if the request named another one.
     fencing_token: Option<Revision>,
@@ -308,8 +308,8 @@ impl ApiError {
         Self::new(Code::NeedsUpgrade, detail)
     }
 
-    /// Creates the error for a session that does not exist, or whose id lacks the right secret
-    /// code.
+    /// Creates the error for a session that does not exist, or that the caller may not use. A full
+    /// session id is `NUMBER.SECRET`, and the caller's secret may be missing or wrong.
     pub fn not_your_session(id: SessionId) -> Self {
         let detail = format!(
             "there is no session {id} for this caller; it ended, or its full id is needed, which only \
@@ -338,14 +338,16 @@ impl ApiError {
         Self::new(Code::UnknownOverride, "no override is set for this instance")
     }
 
-    /// The request named a ring epoch that is not the current one.
+    /// Creates the error for a request that expects another version of a ring than the current one.
+    /// A ring's epoch is the revision of its last change.
     pub fn stale_epoch(asked: Revision, current: Revision) -> Self {
         let detail = format!("the ring is at epoch {current}, not {asked}; fetch it and ask again");
         Self::new(Code::StaleEpoch, detail).with(|p| p.epoch = Some(current))
     }
 
-    /// Refuses a heartbeat with `observed=true` for an instance, because `other` has the same
-    /// address. `other` is `None` if the caller has no grant to read it.
+    /// Creates the error for a heartbeat that a third party sends for the instance `key` after it
+    /// reached the instance's address (`observed=true`). The instance `other` has the same address,
+    /// so either may have answered. `other` is `None` if the caller has no grant to read it.
     pub fn address_reused(key: &InstanceKey, other: Option<&InstanceKey>) -> Self {
         let other = match other {
             Some(other) => {
@@ -366,7 +368,7 @@ impl ApiError {
         Self::new(Code::Overloaded, detail)
     }
 
-    /// The shard set has no scaling policy.
+    /// Creates the error for a shard set that has no scaling policy.
     pub fn no_scaling(set: &ShardSetName) -> Self {
         let detail = format!(
             "shard set \"{set}\" has no scaling; switch it on with PUT /v1/shard-sets/{{set}} and \
@@ -410,7 +412,7 @@ impl ApiError {
         Self::new(Code::Compacted, detail).with(|p| p.restart_from = Some(restart_from))
     }
 
-    /// The lock owner in the request neither holds the lock nor waits for it.
+    /// Creates the error for a request whose lock owner neither holds the lock nor waits for it.
     pub fn neither_holder_nor_waiter(lock: &LockKey) -> Self {
         let detail = format!("this owner neither holds {lock} nor waits for it");
         Self::new(Code::StaleToken, detail)
@@ -446,9 +448,11 @@ impl ApiError {
         Self::new(Code::NotReady, detail)
     }
 
-    /// Converts the state machine's refusal of a command into an error. A command that names an
-    /// instance's private session is refused with `unknown-session`, although the session exists.
-    /// To avoid confusion, the error's detail then names that instance, looked up in `catalog`.
+    /// Converts the state machine's refusal of a command into an error.
+    ///
+    /// An instance that registers without a session gets a private one. A command that names such a
+    /// session is refused with `unknown-session`, although the session exists. To avoid confusion,
+    /// the error's detail then names the instance, looked up in `catalog`.
     pub fn refused(why: Refusal, catalog: &Catalog) -> Self {
         let Refusal::UnknownSession(id) = why else { return Self::from(why) };
         let private = catalog.session(id).filter(|session| session.is_private());
@@ -593,7 +597,7 @@ pub(crate) struct ProblemDocument<'a> {
     /// The current incarnation, with `stale-incarnation` and `instance-exists`.
     #[serde(skip_serializing_if = "Option::is_none")]
     incarnation: Option<u64>,
-    /// The ring's current epoch, with `stale-epoch`.
+    /// The ring's current epoch (the revision of its last change). Only with `stale-epoch`.
     #[serde(skip_serializing_if = "Option::is_none")]
     epoch: Option<u64>,
     /// The current fencing token, with errors about locks and elections.
@@ -762,8 +766,9 @@ pub(crate) fn decided(outcome: Outcome) -> Result<(Revision, Reply), ApiError> {
     }
 }
 
-/// Same as [`decided`], but gives a clearer error if the command named an instance's private
-/// session. `catalog` is this node's newest state, in which that instance is looked up.
+/// Same as [`decided`], but gives a clearer error if the command named a private session: one that
+/// was created automatically for a single instance. `catalog` is this node's newest state, in which
+/// that instance is looked up.
 pub(crate) fn decided_with_session(
     outcome: Outcome,
     catalog: &Catalog,

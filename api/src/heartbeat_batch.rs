@@ -40,10 +40,11 @@ pub struct InstanceHeartbeat<'a> {
     pub app: Cow<'a, str>,
     #[serde(borrow)]
     pub id: Cow<'a, str>,
-    /// Renews the instance only if this is its current incarnation.
+    /// The incarnation that the client got when it registered the instance. If given, the heartbeat
+    /// does not renew a later registration of the same id.
     #[serde(default, deserialize_with = "incarnation")]
     pub incarnation: Option<Incarnation>,
-    /// The newest epoch of its app's ring that the instance acknowledges having applied.
+    /// The newest version (epoch) of the app's hash ring that the instance has applied.
     #[serde(default, deserialize_with = "revision")]
     pub acked_epoch: Option<Revision>,
 }
@@ -149,8 +150,9 @@ impl Summary {
         *shortest = interval.min(*shortest);
     }
 
-    /// Adds the stable epoch of each ring for which a heartbeat acknowledged an epoch. A ring's
-    /// stable epoch is the newest one that all of its instances have acknowledged.
+    /// Adds the stable epochs of rings to the answer. An epoch is a version of a ring, and the
+    /// stable epoch is the newest one that all of the ring's instances have acknowledged. The
+    /// answer has one for each ring for which a heartbeat had an `acked_epoch`.
     pub fn add_stable_epochs(
         &mut self,
         stable_epochs: impl IntoIterator<Item = (AppName, Revision)>,

@@ -451,7 +451,7 @@ impl ListCache {
         Self { encode, cached: RwLock::default() }
     }
 
-    /// Returns the encoded list from the cache.
+    /// Returns the app's encoded instance list if it is cached and up to date.
     pub fn known(&self, name: &AppName, app: &App) -> Option<Bytes> {
         let cached = self.cached.read();
         let cached = cached.lists.get(name)?;

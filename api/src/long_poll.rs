@@ -21,7 +21,8 @@ use crate::wire::scalar::{self, parse_millis};
 /// Default wait of a long poll.
 const WAIT: Duration = Duration::from_secs(30);
 
-/// The parameters `?index=` and `?wait=`.
+/// The parameters of a long poll. The read waits for a change after the revision `?index=`, for at
+/// most the duration `?wait=`.
 #[derive(Clone, Copy)]
 pub(crate) struct Poll {
     index: Revision,
@@ -72,9 +73,10 @@ pub(crate) fn changes_app(event: &Event) -> bool {
     }
 }
 
-/// Returns the revision at which an app's instances last changed. Returns `None` if the app is
-/// missing, or if the list is filtered and instances changed after `index`: only the events show
-/// whether a changed instance matches the filter.
+/// Returns the revision at which an app's instances last changed, for a long poll that waits for
+/// changes after the revision `index`. Returns `None` if only the events can show whether the list
+/// has changed: the app is missing, or the list is filtered and some instance changed after
+/// `index`.
 pub(crate) fn members_changed(
     version: &Version,
     name: &AppName,
@@ -85,9 +87,10 @@ pub(crate) fn members_changed(
     (wanted.is_all() || changed <= index).then_some(changed)
 }
 
-/// Returns the revision of an instance's last change if that is after `index`, or a revision up to
-/// `index` if no instance of the app has changed since. Otherwise returns `None`: the instance may
-/// have been removed or its override changed, and only the events show when.
+/// Tells a long poll whether an instance has changed after the revision `index`. If it has, returns
+/// the revision of its last change. If no instance of the app has changed, returns a revision up to
+/// `index`. Otherwise returns `None`, and the caller must check the events: the instance may have
+/// been removed, or an operator may have changed its state.
 pub(crate) fn instance_changed(
     version: &Version,
     key: &InstanceKey,
@@ -100,9 +103,9 @@ pub(crate) fn instance_changed(
     }
 }
 
-/// Returns the revision of a document's last change, or a revision up to `index` if no document of
-/// the app has changed since `index`. Returns `None` if the app or the document may have been
-/// deleted after `index`, which only the events can show.
+/// Tells a long poll whether a document has changed after the revision `index`. If it has, returns
+/// the revision of its last change. If it has not, returns a revision up to `index`. Returns `None`
+/// if the app or the document may have been deleted after `index`, which only the events can show.
 pub(crate) fn document_changed(
     version: &Version,
     app: &AppName,
@@ -116,9 +119,9 @@ pub(crate) fn document_changed(
     }
 }
 
-/// Returns the epoch of the shard set if it is at most `index`, which means that no assignment has
-/// changed since. Otherwise, or if the worker is missing, returns `None`: only the events show
-/// whether a change affected this worker, or when the worker left.
+/// Tells a long poll that a worker's shards have not changed after the revision `index`: returns
+/// the revision of the set's last change (its epoch) if that is at most `index`. Returns `None` if
+/// the set has changed since, or the worker is missing. The caller must then check the events.
 pub(crate) fn worker_changed(
     version: &Version,
     set: &ShardSetName,
@@ -131,10 +134,12 @@ pub(crate) fn worker_changed(
 }
 
 impl Api {
-    /// Waits until an event after the poll's index passes both `interest` and `matters`, or until
-    /// the poll times out. Returns early if some events after the index are no longer available.
-    /// `known` is a shortcut that avoids reading old events: it returns the revision of the last
-    /// relevant change, or `None` if the state alone does not show that revision.
+    /// Waits until an event after the revision `poll.index` passes both filters, `interest` and
+    /// `matters`, or until the poll times out. Returns early if some of the events after that
+    /// revision are no longer available.
+    ///
+    /// `known` is a shortcut that avoids reading old events. It looks up the revision of the last
+    /// relevant change in the current state, and returns `None` if the state does not show it.
     pub async fn await_change(
         &self,
         poll: Poll,
@@ -226,7 +231,8 @@ pub(crate) fn of_lock(lock: &LockKey) -> EventFilter {
     EventFilter { kinds, locks: Some([lock.clone()].into()), ..EventFilter::default() }
 }
 
-/// Matches the outcome of a lock request, including the end of its session.
+/// Matches the events of the request that `by` has made for a lock: it is queued, granted or ended,
+/// for example because its session has ended.
 pub(crate) fn of_lock_request(lock: &LockKey, by: &LockOwner) -> EventFilter {
     EventFilter {
         kinds: Kinds::locks(),

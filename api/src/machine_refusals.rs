@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-/// Time after which the same refusal of a machine is logged again.
+/// Time after which a refused heartbeat is logged again for the same Sentinel client and reason.
 const LOGGED_EVERY: Duration = Duration::from_secs(60 * 60);
 
 /// Maximum number of logged refusals that are remembered to suppress duplicate log lines. At the
@@ -17,14 +17,15 @@ const LOGGED_EVERY: Duration = Duration::from_secs(60 * 60);
 /// [`LOGGED_EVERY`].
 const LOGGED_MAX: usize = 1_000;
 
-/// The reason why a heartbeat was refused.
+/// The reason why the heartbeat of a Sentinel client (a "machine") was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MachineRefusal {
     InvalidApp,
-    /// The transport sent a host name, or some other text that is not an IP address.
+    /// The Sentinel client sent a host name, or some other text that is not an IP address.
     InvalidIp,
     InvalidPort,
-    /// The transport sent port -1, because its command port is not open yet.
+    /// The Sentinel client sent port -1, because it has not yet opened the port on which it takes
+    /// commands from dashboards.
     PortNotSet,
     TooLong,
     /// A value that should be a number is not one.
@@ -67,7 +68,8 @@ impl MachineRefusal {
     }
 }
 
-/// Counts refusals by reason, and logs each once per machine and hour.
+/// Counts refused heartbeats of Sentinel clients by reason. Logs each reason at most once per
+/// client and hour.
 #[derive(Default)]
 pub(crate) struct MachineRefusals {
     counts: [AtomicU64; ALL.len()],

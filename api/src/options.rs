@@ -37,7 +37,7 @@ pub struct ApiOptions {
     pub traffic: Traffic,
     /// The node's settings by their names, for `roster diagnose`. None of the values is secret.
     pub settings: Map<String, Value>,
-    /// Returns the last lines of the node's log, oldest first.
+    /// Returns the last lines of the node's text log (not the Raft log), oldest first.
     pub log: fn() -> Vec<String>,
 }
 
@@ -58,18 +58,22 @@ impl Default for ApiOptions {
     }
 }
 
-/// The settings of Sentinel's dashboard that affect its HTTP answers. All are durations in
-/// milliseconds. Sentinel's dashboard also uses these settings to remove machines, whereas Roster
-/// removes a machine only when its TTL expires.
+/// Settings for the routes that imitate Sentinel's dashboard, where instances are called machines.
+/// All are durations in milliseconds. The settings that are taken from that dashboard only affect
+/// Roster's responses: Roster removes a silent machine only when its TTL expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentinelSettings {
-    /// `sentinel.dashboard.unhealthyMachineMillis`
+    /// Time without a heartbeat after which a machine is reported as unhealthy. Sentinel's name:
+    /// `sentinel.dashboard.unhealthyMachineMillis`.
     unhealthy_machine_ms: u64,
-    /// `sentinel.dashboard.autoRemoveMachineMillis`; 0 is off
+    /// Time without a heartbeat after which a machine is reported as dead; 0 means never.
+    /// Sentinel's name: `sentinel.dashboard.autoRemoveMachineMillis`.
     auto_remove_machine_ms: u64,
-    /// `sentinel.dashboard.app.hideAppNoMachineMillis`; 0 is off
+    /// Time without a heartbeat from any of an app's machines after which the app is reported as
+    /// hidden; 0 turns this off. Sentinel's name: `sentinel.dashboard.app.hideAppNoMachineMillis`.
     hide_app_no_machine_ms: u64,
-    /// `sentinel.dashboard.removeAppNoMachineMillis`; 0 is off
+    /// Time without a heartbeat from any of an app's machines after which the app is reported as
+    /// dead; 0 turns this off. Sentinel's name: `sentinel.dashboard.removeAppNoMachineMillis`.
     remove_app_no_machine_ms: u64,
     /// The TTL of machines that register through the API of Sentinel's dashboard.
     ttl_ms: u64,
@@ -128,17 +132,19 @@ impl SentinelSettings {
         Some(self.remove_app_no_machine_ms).filter(|ms| *ms > 0)
     }
 
-    /// Returns true if a machine last heard `ago_ms` ago is healthy.
+    /// Returns true if a Sentinel machine whose last heartbeat is `ago_ms` old counts as healthy.
     pub fn healthy(&self, ago_ms: u64) -> bool {
         ago_ms < self.unhealthy_machine_ms
     }
 
-    /// Returns true if the dashboard would have removed a machine last heard `ago_ms` ago.
+    /// Returns true if Sentinel's dashboard would have removed a machine whose last heartbeat is
+    /// `ago_ms` old.
     pub fn machine_dead(&self, ago_ms: u64) -> bool {
         self.auto_remove_machine_ms > 0 && ago_ms > self.auto_remove_machine_ms
     }
 
-    /// Returns true if an app is shown, given the age of the latest heartbeat of its machines.
+    /// Returns true if Sentinel's dashboard would show an app. `newest_ago_ms` is the age of the
+    /// latest heartbeat of the app's machines, `None` if it has no machines.
     pub fn app_shown(&self, newest_ago_ms: Option<u64>) -> bool {
         self.app_rule(newest_ago_ms, self.hide_app_no_machine_ms)
     }

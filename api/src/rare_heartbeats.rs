@@ -14,7 +14,7 @@ use roster_registry::names::InstanceKey;
 /// are too far apart for the normal TTL.
 const TTL_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Age at which a machine's last registration may be dropped from the table to make room.
+/// Age at which a Sentinel machine's entry may be dropped from a full [`RareHeartbeats`] table.
 const REMEMBERED: Duration = Duration::from_secs(60 * 60);
 
 /// Maximum number of machines whose last registration is tracked. At the limit, new machines are
@@ -28,7 +28,7 @@ pub(crate) struct RareHeartbeats(Mutex<HashMap<InstanceKey, LastRegistration>>);
 
 struct LastRegistration {
     at: Instant,
-    /// Time between the last two registrations.
+    /// Time between the Sentinel machine's last two registrations; `None` after its first.
     interval: Option<Duration>,
 }
 

@@ -60,9 +60,11 @@ pub trait Registry: Node {
     /// the leader.
     fn newest(&self) -> Arc<Version>;
 
-    /// Renews one session. Between receiving the heartbeat and answering `Ok`, the leader confirms
-    /// its leadership (invariant S4). The returned revision is at least as high as every revision
-    /// that any node has answered before (invariant S2), even if the heartbeat was refused.
+    /// Renews one session. Before answering `Ok`, the leader confirms that it still leads, so that
+    /// the session gets its full TTL from this heartbeat (invariant S4 in ARCHITECTURE.md).
+    ///
+    /// The returned revision is at least as high as that of any earlier response of any node
+    /// (invariant S2), even if the heartbeat was refused.
     async fn heartbeat(
         &self,
         heartbeat: Heartbeat,
@@ -93,9 +95,10 @@ pub trait Registry: Node {
 /// method needs a grant.
 #[async_trait]
 pub trait Node: Send + Sync + 'static {
-    /// Returns the newest tokens that this node knows, or `None` on a new node without state. The
-    /// call is cheap, and works without a leader and while the state is loading. Every change to a
-    /// token creates a new `Arc`, so callers can detect changes with `Arc::ptr_eq`.
+    /// Returns the API tokens and their grants as this node last knew them, or `None` on a new node
+    /// without state. The call is cheap, and works without a leader and while the state is loading.
+    /// Every change to a token creates a new `Arc`, so callers can detect changes with
+    /// `Arc::ptr_eq`.
     fn access(&self) -> Option<Arc<Access>>;
 
     /// Asks the leader for the last heartbeat of each session. The answers are in the order of the
@@ -109,10 +112,12 @@ pub trait Node: Send + Sync + 'static {
     /// first and last revision in ascending order.
     async fn covered_ranges(&self) -> Vec<(Revision, Revision)>;
 
-    /// Returns the revision to start after in order to read all changes since `wall_ms`
-    /// (milliseconds since 1970), or 0 if the history has no change that old. Timestamps can go
-    /// back, because the clocks of successive leaders may differ by minutes. So each change counts
-    /// as having the highest timestamp up to its revision.
+    /// Returns the revision after which to start reading to get all changes since `wall_ms`
+    /// (milliseconds since 1970). Returns 0 if the history has no change that old.
+    ///
+    /// A change may have an earlier timestamp than its predecessor, because the clocks of
+    /// successive leaders may differ by minutes. Such a change counts as being as recent as its
+    /// predecessor.
     async fn start_revision_for_time(&self, wall_ms: u64) -> Revision;
 
     /// Returns the last revision in the history whose time is before a wall-clock time, given in
@@ -249,9 +254,11 @@ pub struct HistoryPage {
     /// Changes in the requested order, each with at least one event that matches the filter. May be
     /// empty although there are more.
     pub changes: Vec<Arc<Change>>,
-    /// The revision at which the next query continues. This query has read up to and including
-    /// `reached` or, with `newest_first`, down to but excluding it. If the query made no progress,
-    /// the next changes are still being written, and the caller should try again.
+    /// The revision at which the next query continues. Oldest first, this query has read up to and
+    /// including `reached`. With `newest_first`, it has read down to but excluding `reached`.
+    ///
+    /// If `reached` is still the revision at which the query began, the next changes are still
+    /// being written to the history, and the caller should try again.
     pub reached: Revision,
 }
 
@@ -280,8 +287,9 @@ pub struct Heartbeat {
     /// A number that the client sends, which the leader stores with the time of the heartbeat.
     /// Sentinel's dashboard shows it as `heartbeatVersion`.
     pub heartbeat_version: Option<i64>,
-    /// For each ring, the newest epoch that the sender has applied. By acknowledging an epoch, the
-    /// sender confirms that it has stopped working on keys that other instances own at that epoch.
+    /// For each hash ring, the newest epoch (version of the ring) that the sender has applied. The
+    /// sender thereby confirms that it has stopped working on the keys that other instances own in
+    /// that version.
     #[serde(default)]
     pub acked_epochs: Vec<(AppName, Revision)>,
     /// The process that sent the heartbeat, if it identifies itself. The leader uses this to detect
@@ -311,8 +319,8 @@ pub struct Sender {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HeartbeatTarget {
     Session(SessionId),
-    /// The session of an instance. If `incarnation` is given, the heartbeat is refused unless that
-    /// is the instance's current incarnation.
+    /// The session of an instance. `incarnation` identifies one registration of the instance. If it
+    /// is given, the heartbeat is refused unless that registration is still the current one.
     Instance {
         key: InstanceKey,
         incarnation: Option<Incarnation>,
@@ -326,7 +334,7 @@ pub enum HeartbeatTarget {
     },
 }
 
-/// The encoding of a body, for operations that support both.
+/// The encoding of an HTTP body, for operations that accept both JSON and MessagePack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Encoding {
     Json,
@@ -393,9 +401,10 @@ pub struct Renewed {
     /// The TTL in milliseconds to report to the client. The leader lengthens it while there are too
     /// many heartbeats (TTL scaling).
     pub ttl_ms: u64,
-    /// The stable epoch of each ring for which the heartbeat acknowledged an epoch. The stable
-    /// epoch is the newest one that all instances of the ring have acknowledged. An instance that
-    /// gained a key at epoch E may use the key once the stable epoch is at least E.
+    /// The stable epoch of each hash ring for which the heartbeat acknowledged an epoch. An epoch
+    /// is a version of the ring; the stable one is the newest that all instances of the ring have
+    /// acknowledged. An instance that gained a key at epoch E may use the key once the stable epoch
+    /// is at least E.
     #[serde(default)]
     pub stable_epochs: Vec<(AppName, Revision)>,
     /// True if several processes send heartbeats for this instance. The leader can only detect this
@@ -415,8 +424,8 @@ pub enum HeartbeatError {
     UnknownSession(SessionId),
     #[error("replaced by incarnation {current}; do not register again")]
     StaleIncarnation { current: Incarnation },
-    /// The leader may already have proposed the session's eviction, or does not know the new
-    /// session yet. The next heartbeat gets a definite answer.
+    /// The session is just ending or just beginning: the leader may already have proposed its
+    /// eviction, or has no lease for it yet. The next heartbeat gets a definite answer.
     #[error("the session is being opened or closed; try again")]
     Ending,
     /// The token lacks a grant.
@@ -424,8 +433,8 @@ pub enum HeartbeatError {
     Forbidden(String),
 }
 
-/// The leader's record of a session's last heartbeat, not counting heartbeats that other processes
-/// sent on its behalf (`observed=true`).
+/// The leader's record of the last heartbeat that a session's own client sent. Heartbeats that
+/// other processes send on the client's behalf (`observed=true`) do not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastHeartbeat {
     /// Time of the last heartbeat, in milliseconds since 1970 on the leader's wall clock. Until a
@@ -554,7 +563,8 @@ pub struct NodeStatus {
     pub applied: u64,
     pub state_hash: u64,
     /// Recent pairs of log index and state hash, oldest first. A hash is recorded at every index
-    /// divisible by 1,024, so that nodes can be compared at the same index (invariant S9).
+    /// divisible by 1,024, so that nodes can be compared: at the same index they must have the same
+    /// hash (invariant S9 in ARCHITECTURE.md).
     pub state_hashes: Vec<(u64, u64)>,
     pub version: &'static str,
     /// The checks of `/readyz`; the node is ready if all are `Ok`.
@@ -576,8 +586,8 @@ impl NodeStatus {
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
     pub cluster_id: Option<String>,
-    /// The highest level of commands that the cluster may write to its log, see
-    /// [`roster_registry::command::LEVEL`].
+    /// The cluster's level: the newest version of the command format that it may write to its log.
+    /// See [`roster_registry::command::LEVEL`].
     pub level: u32,
     pub leader: Option<NodeId>,
     pub term: u64,
@@ -585,7 +595,7 @@ pub struct ClusterStatus {
     pub alarms: Vec<Alarm>,
     /// Heartbeats renewed by the leader in the last second; `None` if it did not answer.
     pub heartbeats_per_second: Option<u64>,
-    /// The number of nodes that should vote.
+    /// The target number of Raft voters. Any further nodes are standbys (Raft learners).
     pub voters: usize,
 }
 
@@ -606,7 +616,7 @@ pub struct ClusterNode {
     pub id: NodeId,
     pub api: String,
     pub peer: String,
-    /// False for a standby.
+    /// True for a Raft voter; false for a standby (a Raft learner).
     pub votes: bool,
     pub answer: Option<ClusterNodeAnswer>,
 }
@@ -618,7 +628,7 @@ pub struct ClusterNodeAnswer {
     pub applied: u64,
     pub state_hash: u64,
     pub version: String,
-    /// The highest level of commands that the node's binary can read.
+    /// The newest version of the command format that the node's binary can read.
     #[serde(default)]
     pub level: u32,
     #[serde(default)]
@@ -632,11 +642,11 @@ pub struct ClusterNodeAnswer {
 /// Thresholds of self-preservation, which slows evictions when many instances expire at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SelfPreservationSettings {
-    /// Self-preservation starts when more than this percentage of all instances expires within the
-    /// window.
+    /// Self-preservation starts when more than this percentage of all instances expires within
+    /// `window_ms`.
     pub threshold_percent: u64,
     /// Self-preservation of an app starts when more than this percentage of its instances expires
-    /// within the window.
+    /// within `window_ms`.
     pub app_threshold_percent: u64,
     pub window_ms: u64,
     /// Number of instances of one app that may expire within the window without starting
@@ -677,7 +687,7 @@ pub struct Sample {
     /// Instances that are up.
     pub up: u64,
     pub instances: u64,
-    /// `None` if the leader did not answer.
+    /// Heartbeats per second that the leader processed; `None` if the leader did not answer.
     pub heartbeats_per_second: Option<u64>,
 }
 
@@ -693,7 +703,7 @@ pub struct DesiredWorkers {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Alarm {
     pub code: SmolStr,
-    /// Wall clock, milliseconds since 1970.
+    /// Time at which the problem began, in milliseconds since 1970.
     pub since_ms: u64,
     /// A human-readable description of what is wrong, where, and how to fix it.
     pub detail: String,

@@ -11,17 +11,17 @@ use std::time::Instant;
 
 use roster_registry::limits::TTL_MS_DEFAULT;
 
-/// Target number of retries per second. The range from which `Retry-After` is chosen grows by one
-/// second for every this many refused clients.
+/// Number of retries per second that the node aims to receive from refused clients. For example, if
+/// 20,000 clients are refused at once, their `Retry-After` delays are spread over up to 4 seconds.
 const PER_SECOND: u64 = 5_000;
 
 /// Minimum number of seconds over which the `Retry-After` delays are spread. Most causes of a
 /// refusal are gone within this time.
 const SPAN_MIN: u64 = 2;
 
-/// Maximum delay in seconds. Any refused request may be a heartbeat. After an outage, the new
-/// leader gives every lease one full TTL, counted from its election. Clients that were refused just
-/// before the election must retry well within that TTL, or their leases would all expire together.
+/// Maximum `Retry-After` delay in seconds. It must stay well below the default TTL, because the
+/// refused request may be a heartbeat. After an outage, the new leader gives every session one TTL
+/// from its election. If refused clients waited longer, their sessions would all expire together.
 const SPAN_MAX: u64 = 12;
 
 const _: () = assert!(SPAN_MAX * 1_000 < TTL_MS_DEFAULT, "waiting this long would lose the lease");

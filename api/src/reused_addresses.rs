@@ -32,8 +32,9 @@ struct Search {
     revision: Revision,
     ended: Instant,
     took: Duration,
-    /// Each address that several apps share, with two of its instances from different apps. For any
-    /// given app, at least one of the two belongs to another app and can be named in the error.
+    /// Each address that several apps share, with two of its instances from different apps. The
+    /// error for a refused heartbeat names an instance of another app, and one of these two always
+    /// is such an instance.
     found: HashMap<Address, [InstanceKey; 2]>,
 }
 

@@ -38,8 +38,9 @@ pub struct ApiService {
     state: Arc<ApiState>,
     of_instances: Arc<RouteContext>,
     of_sessions: Arc<RouteContext>,
-    /// Per-connection data from [`Self::for_connection`]: the [`ClientConnection`] and the
-    /// [`InUse`] flag. The flag is removed from here once it is set.
+    /// Per-connection data from [`Self::for_connection`], to be attached to requests: the
+    /// [`ClientConnection`] and the [`InUse`] flag. The flag needs to be set only once per
+    /// connection, so it is removed from here after that.
     extensions: Extensions,
 }
 
@@ -190,8 +191,8 @@ fn without_context_path(uri: &Uri) -> Option<Uri> {
     with_path(uri, MACHINE)
 }
 
-/// The instance or session that a fast-path heartbeat renews, before the check that the caller may
-/// use the session.
+/// The instance or session named in the path of a heartbeat that bypasses the router. The caller's
+/// right to use the session is not checked yet.
 enum PlainTarget {
     Instance(InstanceKey),
     Session(GivenSession),

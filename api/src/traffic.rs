@@ -65,7 +65,7 @@ const ANSWERS: [RequestOutcome; 6] = [
     RequestOutcome::ClientClosed,
 ];
 
-/// The outcome of a request.
+/// The way in which a request ended: the class of its HTTP status, or a closed connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestOutcome {
     Informational,
@@ -143,7 +143,8 @@ impl AccessIssue {
         }
     }
 
-    /// Returns whether requests with this issue are served nevertheless.
+    /// Returns true if the node still serves a request that has this security issue, and false if
+    /// it refuses the request.
     pub fn is_served(self) -> bool {
         matches!(self, Self::Plain | Self::NoToken)
     }
@@ -154,7 +155,7 @@ impl AccessIssue {
 pub struct Requests {
     /// The template of the route, such as `/v1/apps/{app}`, or `unmatched`.
     pub route: String,
-    /// One of the known methods, or `other`.
+    /// The HTTP method, such as `GET`, or `other` for a method that is not in `METHODS`.
     pub method: &'static str,
     /// Number of requests per outcome; outcomes that did not occur are left out.
     pub answered: Vec<(RequestOutcome, u64)>,
@@ -216,7 +217,8 @@ impl Traffic {
         routes.entry(template.to_owned()).or_insert_with(new).clone()
     }
 
-    /// Creates the counter for one route.
+    /// Creates a request counter for one HTTP route. The counter learns its route from the first
+    /// request that it counts.
     pub(crate) fn route_counter(&self) -> RouteCounter {
         RouteCounter { traffic: self.clone(), route: OnceLock::new() }
     }

@@ -41,8 +41,8 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 const BOOKMARK_STEP: Duration = Duration::from_millis(50);
 const BOOKMARK_STEPS: u32 = 32;
 
-/// Number of watches started so far, used to give consecutive watches different bookmark intervals.
-/// May wrap around.
+/// Number of watches started so far; may wrap around. Each new watch derives its jitter from it,
+/// see [`BOOKMARK_STEP`].
 static WATCHES_BEGUN: AtomicU32 = AtomicU32::new(0);
 
 /// Size in bytes at which buffered events are sent as one chunk of the response body.
@@ -55,7 +55,7 @@ const YIELD_EVERY: usize = 500;
 pub(crate) struct WatchOptions {
     pub interest: EventFilter,
     pub wanted: Wanted,
-    /// Restricts the assignments of workers to this shard set.
+    /// Sends only events about the assignments of shards to workers in this shard set.
     pub set: Option<ShardSetName>,
     pub format: Format,
     /// Sends all changes after this revision; `None` sends the initial state first.
@@ -64,7 +64,7 @@ pub(crate) struct WatchOptions {
     pub restart: bool,
     /// The consistency of the initial state.
     pub reading: Reading,
-    /// Maximum time for this node to reach `from`.
+    /// Maximum time to wait until this node has caught up to the revision `from`.
     pub max_wait: Duration,
 }
 
@@ -129,8 +129,8 @@ struct Position {
     /// and elections are sent after all apps.
     lock: Option<LockKey>,
     lock_requests: VecDeque<(LockKey, Arc<LockRequest>)>,
-    /// The key of the last self-preservation alarm that was sent: all instances, an app or a node.
-    /// Alarms are sent after locks, and tokens last.
+    /// The last self-preservation alarm that was sent, identified by the group that it covers: all
+    /// instances, an app or a node. Alarms are sent after locks, and tokens are sent last.
     alarm: Option<Scope>,
     token: Option<TokenName>,
 }
@@ -242,9 +242,9 @@ impl WatchStream {
                 let last = changes.last().map(|change| change.at.revision);
                 following.changes.extend(changes);
                 following.send(&self.options, &mut self.frames).await;
-                // Bookmarks, which tell the watcher its current revision, are normally sent when
-                // the feed is idle (`UpTo`). A busy feed never is, so send a due bookmark here too,
-                // even if no change matched the filter.
+                // A bookmark tells the watcher up to which revision it has all changes. Normally
+                // the feed triggers one with `UpTo`, but only when it is idle. So also send a due
+                // bookmark here, even if no change matched the filter.
                 if let Some(last) = last.filter(|_| following.all_sent())
                     && self.bookmark_due <= Instant::now()
                 {
@@ -252,7 +252,7 @@ impl WatchStream {
                 }
             }
             FeedItem::UpTo(revision) => self.bookmark(revision),
-            // `next_chunk` checks the grants.
+            // Nothing to do here: `next_chunk` checks the watcher's grants again after each wait.
             FeedItem::TokensChanged => {}
             FeedItem::Lagging(revision) => self.end(&Mark::Lagging(revision)),
             FeedItem::Stopping(revision) => self.end(&Mark::Bye(revision)),
@@ -431,7 +431,8 @@ impl<'a> InitialState<'a> {
         true
     }
 
-    /// Writes the next lock request or candidate, after all apps; returns false if there is none.
+    /// Writes the next holder or waiter of a lock or election; returns false if there is none. In
+    /// the initial state, locks and elections follow all apps.
     fn write_next_lock_request(&mut self) -> bool {
         if !self.options.interest.kinds.intersects(Kinds::locks()) {
             return false;
@@ -470,7 +471,8 @@ impl<'a> InitialState<'a> {
         }
     }
 
-    /// Writes the next token, at the very end; returns false if there is none.
+    /// Writes the next access token; returns false if there is none. Tokens are the last part of
+    /// the initial state.
     fn write_next_token(&mut self) -> bool {
         if !self.wants(Kind::Token) {
             return false;
@@ -489,7 +491,8 @@ impl<'a> InitialState<'a> {
         true
     }
 
-    /// Writes the next alarm, after everything else but tokens; returns false if there is none.
+    /// Writes the next self-preservation alarm; returns false if there is none. In the initial
+    /// state, alarms follow locks and elections.
     fn write_next_alarm(&mut self) -> bool {
         let scopes = self.catalog.preserved_scopes_after(self.position.alarm.as_ref());
         let mut alarms = scopes.map(|(scope, self_preservation)| {

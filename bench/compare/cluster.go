@@ -226,8 +226,8 @@ type process struct {
 	ended   chan struct{}
 }
 
-// processes has all processes that were started. `exit` never unlocks it, so that no other one
-// can start.
+// processes lists all child processes that were started. `exit` locks the mutex and never unlocks
+// it, so that no further process can start.
 var processes struct {
 	sync.Mutex
 	all []*process
@@ -238,8 +238,8 @@ var processes struct {
 func startProcess(command *exec.Cmd) (*process, error) {
 	processes.Lock()
 	defer processes.Unlock()
-	// Ctrl-C sends a signal to this program's whole process group. The process has a group of its
-	// own, because this program ends it.
+	// Give the child a process group of its own, so that Ctrl-C signals only this program, which
+	// then kills the child itself.
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	if err := command.Start(); err != nil {
 		return nil, err

@@ -24,21 +24,22 @@ var (
 )
 
 func main() {
-	// Stay on the main thread, because the kernel kills processes when the thread that started them
-	// ends.
+	// Stay on the main thread. Child processes are started with Pdeathsig, so the kernel kills them
+	// as soon as the thread that started them ends.
 	runtime.LockOSThread()
 	log.SetFlags(log.Ltime)
 	flag.Func("roster", "measure the Roster at `PATH` instead of building one; given twice, "+
 		"compare only the two", addProgram)
-	// By default, the package would end the program and leave the temporary folder behind.
+	// Handle invalid flags here: by default, the flag package would end the program and leave the
+	// temporary folder behind.
 	flag.CommandLine.Init("run", flag.ContinueOnError)
 	if err := flag.CommandLine.Parse(os.Args[1:]); errors.Is(err, flag.ErrHelp) {
 		exit(0)
 	} else if err != nil {
 		exit(2)
 	}
-	// Programs that install something put temporary files into this folder, which is deleted even
-	// if they are interrupted.
+	// Make child processes, such as installers, put their temporary files into the work folder.
+	// This program deletes that folder even if they are interrupted.
 	os.Setenv("TMPDIR", *work)
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGHUP, syscall.SIGINT, syscall.SIGPIPE, syscall.SIGTERM)
@@ -81,10 +82,11 @@ type column struct {
 	figures figures
 }
 
-// figures are the results of a system. Those that were not measured are missing.
+// figures are the measured values of one system. A figure that was not measured has no entry.
 type figures map[*figure]float64
 
-// columns returns the systems to measure. The goals are about the first.
+// columns returns the systems to measure. The table checks only the first one against Roster's
+// performance goals.
 func columns() []column {
 	if len(programs) == 2 {
 		return []column{

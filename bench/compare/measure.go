@@ -14,9 +14,10 @@ const (
 	connections = 64
 	watchers    = 200
 	kills       = 9
-	// listed is the number of instances in the lists, which also receive the heartbeats.
+	// listed is the number of instances of the app that the list load reads. The heartbeat load
+	// renews the same instances.
 	listed = 100
-	// warmUp is the time before each measured load, with the same load.
+	// warmUp is the time for which each load runs before its measurement begins.
 	warmUp = 2 * time.Second
 	// attempt is the time limit for a write after the leader was killed. The writer then tries the
 	// next node.
@@ -33,7 +34,8 @@ var measurements = []struct {
 	{"outages", outages},
 }
 
-// memoryAndRestart measures idle nodes, then nodes with the fleet.
+// memoryAndRestart measures the CPU time and memory of idle nodes. It then registers `fleet`
+// instances, and measures the memory per instance and the time that a follower needs to restart.
 func memoryAndRestart(c *cluster, f figures) error {
 	time.Sleep(settleTime)
 	before := c.cpu()
@@ -63,7 +65,7 @@ func memoryAndRestart(c *cluster, f figures) error {
 	return err
 }
 
-// fill registers the fleet.
+// fill registers `fleet` instances, spread over `fleetApps` apps.
 func fill(c *cluster) error {
 	const writers = 5
 	return parallel(writers, func(writer int) error {
@@ -81,8 +83,8 @@ func fill(c *cluster) error {
 	})
 }
 
-// restartFollower kills a follower and returns the seconds from its start until it has served the
-// whole fleet.
+// restartFollower kills a follower, starts it again, and returns the seconds from that start until
+// it has listed all `fleet` instances.
 func restartFollower(c *cluster) (float64, error) {
 	follower := c.nodes[1]
 	c.kill(follower)
@@ -122,7 +124,8 @@ func loads(c *cluster, f figures) error {
 	}
 	for _, load := range []struct {
 		connections int
-		// Figures are nil if the table does not show them.
+		// rate and cpu are the figures that this load measures; nil if the table of results omits
+		// one.
 		rate, cpu *figure
 		run       func(one connection, worker, call int) error
 	}{

@@ -12,13 +12,13 @@ import (
 	"strings"
 )
 
-// roster is Roster with its REST API.
+// roster runs Roster as one of the compared systems, and calls it through its REST API.
 type roster struct {
 	// program is the path of the server's binary. If it is empty, install builds one.
 	program string
 }
 
-// fleetReaders is the number of lists that a client reads at the same time.
+// fleetReaders is the number of apps whose instance lists listFleet reads in parallel.
 const fleetReaders = 4
 
 func (r *roster) install(source string) error {

@@ -30,9 +30,11 @@ type connection interface {
 	list(app string) error
 	// watch returns when the watch has started, and calls `changed` after each change of the app.
 	watch(app string, changed func()) error
-	// fill registers the instances of one app of the fleet.
+	// fill registers the instances of one app of the fleet (the 100,000 instances with which memory
+	// and restarts are measured).
 	fill(app int) error
-	// listFleet reads the fleet from the node's own state and returns the number of instances.
+	// listFleet reads all instances that fill registered from the node's local state, and returns
+	// their number.
 	listFleet() (int, error)
 	close()
 }
@@ -47,11 +49,11 @@ func fleetApp(app int) string {
 	return fmt.Sprintf("fleet-%03d", app)
 }
 
-// shortMetadata is the metadata of instances outside the fleet.
+// shortMetadata is the metadata of all instances except those that fill registers.
 const shortMetadata = `{"build":"4711"}`
 
-// metadata returns 200 bytes of metadata, without the punctuation. Some values are the same for
-// many instances, most are not.
+// metadata returns an instance's metadata as JSON, whose keys and values add up to 200 bytes. Some
+// values are the same for many instances, most are not.
 func metadata(number int) string {
 	hash := sha256.Sum256(fmt.Append(nil, number))
 	return fmt.Sprintf(`{"build":"%d","team":"payments","pod":"fleet-7c9f8d-%07d",`+
@@ -65,7 +67,7 @@ func fields(metadata string) string {
 		`"ttl":"24h","metadata":` + metadata
 }
 
-// countFleet counts the instances in all apps of the fleet, several apps at the same time.
+// countFleet counts the instances in all apps that fill registers, `readers` apps at a time.
 func countFleet(readers int, count func(app string) (int, error)) (int, error) {
 	var sum atomic.Int64
 	err := parallel(readers, func(reader int) error {

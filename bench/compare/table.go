@@ -10,7 +10,7 @@ import (
 // figure is a row of the table.
 type figure struct {
 	name string
-	// goal is Roster's goal, or 0 if there is none.
+	// goal is the value that Roster should reach for this figure, or 0 if there is none.
 	goal     float64
 	decimals int
 	// moreIsBetter is true if the goal is a minimum.
@@ -56,7 +56,8 @@ func (f *figure) timesBetter(value, other float64) float64 {
 
 func (f *figure) show(value float64) string { return fmt.Sprintf("%.*f", f.decimals, value) }
 
-// row returns the cells of a row. The ratio and the goal are about the first column.
+// row returns the cells of this figure's row. Each column is one measured system. The first one is
+// compared with the best of the others (the ratio) and with the goal.
 func (f *figure) row(columns []column) []string {
 	best, values := 0.0, []string{}
 	for i, one := range columns {

@@ -41,7 +41,8 @@ func (zookeeper) command(n *node, all []*node) ([]string, error) {
 	if err := os.WriteFile(id, fmt.Append(nil, n.number), 0o600); err != nil {
 		return nil, err
 	}
-	// A killed JVM would leave its performance data behind.
+	// -XX:-UsePerfData turns off the JVM's performance data file, which a killed JVM would leave
+	// behind.
 	return []string{"java", "-Xmx512m", "-XX:-UsePerfData", "-cp", jars() + "/*",
 		"org.apache.zookeeper.server.quorum.QuorumPeerMain", file}, nil
 }
@@ -74,10 +75,10 @@ func (zookeeper) isLeader(address string) bool {
 	return strings.Contains(string(answer), "Mode: leader")
 }
 
-// memory returns the size of all objects on the heap after a full collection. The resident memory
-// is mostly garbage.
+// memory returns the size of all objects on the JVM's heap after a full garbage collection. The
+// process's resident memory is not used, since it is mostly garbage.
 func (zookeeper) memory(pid int) (float64, error) {
-	// The JVM creates this socket for jcmd. A killed one would leave it behind.
+	// The JVM creates this socket for jcmd, and would leave it behind when it is killed.
 	defer os.Remove(fmt.Sprintf("/tmp/.java_pid%d", pid))
 	histogram, err := exec.Command("jcmd", fmt.Sprint(pid), "GC.class_histogram").Output()
 	if err != nil {
@@ -167,7 +168,8 @@ func (c zookeeperConnection) watch(app string, changed func()) error {
 	return nil
 }
 
-// fill creates nodes that outlive the session.
+// fill registers all instances of an app as persistent znodes, so that they outlive this
+// connection's session.
 func (c zookeeperConnection) fill(app int) error {
 	if err := c.create(fleetApp(app)); err != nil {
 		return err

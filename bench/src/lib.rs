@@ -47,10 +47,10 @@ pub struct Bench {
     suite: Suite,
     #[command(flatten)]
     connection: ConnectionOptions,
-    /// Duration of each load
+    /// Duration of each benchmark
     #[arg(long, default_value = "5s", value_name = "DURATION")]
     duration: Span,
-    /// Run only loads whose names contain this text
+    /// Run only benchmarks whose names contain this text, such as heartbeat
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
     /// Number of workers on the ring, for `ring`
@@ -70,7 +70,7 @@ enum Suite {
     Ring,
     /// Locks, free and contended
     Lock,
-    /// A million instances on a new local cluster, compared with goals
+    /// A million instances on a new local cluster, compared with built-in targets
     Scale,
 }
 
@@ -113,7 +113,7 @@ struct Runner<'a> {
     cluster: &'a ClusterConnection,
     /// The addresses of all nodes.
     nodes: &'a [String],
-    /// Duration of each load.
+    /// Duration of each benchmark
     duration: Duration,
     /// The value of `--only`: only loads whose names contain this text are run.
     only: Option<&'a str>,

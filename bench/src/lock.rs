@@ -33,7 +33,7 @@ pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
     result
 }
 
-/// Returns the loads in the order in which they run.
+/// Returns the benchmark's workloads, in the order in which they run.
 fn loads(session: &str) -> Vec<Load> {
     let of_its_own = |connections: usize| Load {
         name: format!(
@@ -55,8 +55,9 @@ fn loads(session: &str) -> Vec<Load> {
     vec![of_its_own(1), of_its_own(MANY), of_all]
 }
 
-/// Returns a job that alternately acquires and releases a lock. Each connection is a separate
-/// owner, and `lock` maps the connection's index to the end of the lock's name.
+/// Returns a job that alternately acquires and releases a lock. Each connection acts as a separate
+/// lock owner. `lock` chooses a connection's lock: it maps the connection's index to the suffix of
+/// the lock's name.
 fn take_and_release(session: &str, lock: impl Fn(usize) -> String + Send + Sync + 'static) -> Job {
     let session = session.to_owned();
     Arc::new(move |worker, call| {

@@ -20,10 +20,10 @@ const KEYS: usize = 1_000;
 /// Number of connections that send batched lookups. Each connection keeps a core busy.
 const CONNECTIONS: usize = 4;
 
-/// Number of different request bodies per load.
+/// Number of different request bodies, each with its own keys, in a benchmark of batched lookups.
 const BODIES: usize = 16;
 
-/// Creates a ring, runs all loads, and deletes the ring.
+/// Creates a ring, measures each kind of lookup on it, and deletes the ring.
 pub async fn run(runner: &Runner<'_>, workers: u16) -> Result<(), CommandError> {
     let app = format!("bench-ring-{}", std::process::id());
     print(&format!(
@@ -43,7 +43,8 @@ pub async fn run(runner: &Runner<'_>, workers: u16) -> Result<(), CommandError> 
     result
 }
 
-/// Returns the loads in the order in which they run.
+/// Returns the workloads to measure, in the order in which they run: lookups of one key, of batches
+/// in JSON and of batches in MessagePack, first as linearizable and then as stale reads.
 fn loads(app: &str) -> Vec<Load> {
     let path = format!("/v1/apps/{app}/ring/owners");
     ["linearizable", "stale"]

@@ -69,8 +69,8 @@ pub struct Options {
     transfers: u64,
     /// Number of instances that stop sending heartbeats, to measure the delay of their eviction
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    tries: u64,
-    /// Directory for the servers' temporary data [default: the system's]
+    evictions: u64,
+    /// Folder for the nodes' temporary data [default: the system's temporary folder]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Also write the results to this JSON file
@@ -86,7 +86,7 @@ struct Plan {
     fleet: usize,
     kills: usize,
     transfers: usize,
-    tries: usize,
+    evictions: usize,
     duration: Duration,
     figures: Vec<Figure>,
     folder: PathBuf,
@@ -152,7 +152,7 @@ fn plan(options: &Options, duration: Duration, only: Option<&str>) -> Result<Pla
         fleet: options.instances as usize,
         kills: options.kills as usize,
         transfers: options.transfers as usize,
-        tries: options.tries as usize,
+        evictions: options.evictions as usize,
         duration,
         figures,
         folder,
@@ -488,7 +488,7 @@ async fn evictions(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     let evicted = async {
         servers.ensure_up().await?;
         wait_until_idle(servers).await;
-        lateness::evictions(servers, plan.tries).await
+        lateness::evictions(servers, plan.evictions).await
     }
     .await;
     sink.put(&figures, evicted, |late, measured| {
@@ -515,7 +515,7 @@ async fn evictions_under_load(plan: &Plan, servers: &mut Servers, sink: &Sink) {
         let per_call = HEARTBEATS_AT_ONCE.min(plan.fleet);
         let heartbeats =
             HeartbeatLoad::start(&servers.addresses(), calls, per_call, HEARTBEAT_EVERY).await?;
-        let late = lateness::evictions(servers, plan.tries).await?;
+        let late = lateness::evictions(servers, plan.evictions).await?;
         Ok((late, heartbeats.rate()))
     };
     sink.put(&[figure], evicted.await, |(late, (rate, failed)), measured| {

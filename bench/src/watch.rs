@@ -86,7 +86,8 @@ async fn fan_out(runner: &Runner<'_>, app: &str) -> Result<(), CommandError> {
     ))
 }
 
-/// Measures the memory of one node with many watchers that receive only bookmarks.
+/// Measures the memory of one node with many idle watchers, which receive no changes, only periodic
+/// progress messages (bookmarks).
 async fn idle(nodes: &[String], app: &str) -> Result<(), CommandError> {
     let node = &nodes[nodes.len() - 1..];
     let before = memory(&node[0]).await?;

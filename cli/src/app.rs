@@ -24,7 +24,7 @@ enum AppCommand {
     /// Show all apps and their number of instances by state
     #[command(after_help = "Example: roster app list --state suspect --watch")]
     List(List),
-    /// Show an app, its policy and its number of instances by state
+    /// Show an app, its policy (settings such as TTLs) and its number of instances by state
     #[command(visible_alias = "get", after_help = "Example: roster app show pay -o wide")]
     Show(Show),
     /// Create an app or replace its policy (its settings); omitted options are reset to their
@@ -34,7 +34,8 @@ enum AppCommand {
         after_help = "Example: roster app put pay --ttl 30s --remove-when-empty-after 1h"
     )]
     Put(Put),
-    /// Delete an app that has no instances; with --cascade, its instances are deleted as well
+    /// Delete an app and its ring; fails if it has instances or documents, unless you give
+    /// --cascade
     #[command(after_help = "Example: roster app delete pay --cascade --yes")]
     Delete(Delete),
     /// List the documents (named JSON values) of an app
@@ -48,10 +49,10 @@ enum AppCommand {
 #[derive(Debug, clap::Args)]
 struct List {
     /// Only apps whose names contain this text
-    #[arg(short, value_name = "TEXT")]
+    #[arg(short, long = "search", value_name = "TEXT")]
     q: Option<String>,
-    /// Only apps with an instance in this state: up, suspect (expired but not evicted yet),
-    /// draining or maintenance
+    /// Only apps with an instance in this state: up, draining, maintenance or suspect (its
+    /// heartbeats have stopped, but its removal is delayed)
     #[arg(long, value_name = "STATE")]
     state: Option<String>,
     #[command(flatten)]
@@ -74,20 +75,21 @@ struct Show {
 struct Put {
     /// Name of the app
     app: String,
-    /// App type that Alibaba Sentinel's agents report; not needed without Sentinel
+    /// Only for Alibaba Sentinel: the app type that its agents report, such as 1 for a gateway
     #[arg(long, default_value_t = 0, value_name = "NUMBER", allow_negative_numbers = true)]
     kind: i32,
-    /// Time without heartbeats after which an instance is evicted, for instances that register
-    /// without their own TTL [default: 15s]
+    /// Default TTL of instances: the time without heartbeats after which they are removed [default:
+    /// 15s]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<Span>,
-    /// Shortest TTL that an instance may request [default: 1s]
+    /// Refuse registrations with a shorter TTL than this [default: 1s]
     #[arg(long, value_name = "DURATION")]
     ttl_min: Option<Span>,
-    /// Longest TTL that an instance may request [default: 24h]
+    /// Refuse registrations with a longer TTL than this [default: 24h]
     #[arg(long, value_name = "DURATION")]
     ttl_max: Option<Span>,
-    /// Delete the app after it has had no instances for this long [default: never]
+    /// Delete the app after it has had no instances for this long, unless it has documents or a
+    /// ring [default: never]
     #[arg(long, value_name = "DURATION")]
     remove_when_empty_after: Option<Span>,
     /// Export the app's instance count in /metrics on every node, for use in alerts
@@ -108,10 +110,10 @@ struct Put {
 struct Delete {
     /// Name of the app
     app: String,
-    /// Also delete the app's instances, documents and ring
+    /// Also delete the app's instances and documents
     #[arg(long)]
     cascade: bool,
-    /// Do not ask for confirmation of --cascade
+    /// With --cascade, do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -170,7 +172,7 @@ struct DocumentPut {
     /// `roster app documents`
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<Revision>,
-    /// Author of the change, shown in listings
+    /// Author of the change, shown by `roster app documents`
     #[arg(long, value_name = "TEXT")]
     by: Option<String>,
 }
@@ -399,7 +401,8 @@ impl DocumentName {
         app_path(&self.app, &["documents", &self.name])
     }
 
-    /// Prints the document. The table formats print only its JSON value, as it was written.
+    /// Prints the document. With `-o table` or `-o wide`, prints only its JSON value, as it was
+    /// written.
     async fn show(self) -> Result<(), CommandError> {
         #[derive(serde::Deserialize)]
         struct Shown {

@@ -53,12 +53,13 @@ pub struct Cert {
 
 #[derive(Debug, clap::Subcommand)]
 enum CertCommand {
-    /// Create a TLS certificate for each node, and a certificate authority (CA) if DIR has none
+    /// Create a TLS certificate for each node, and a certificate authority (CA) if there is none
     ///
-    /// Writes ca.crt, ca.key and one directory per node, such as DIR/1, into DIR. Pass a node's
-    /// directory to `roster serve --certs`. The CA is valid for 10 years, a node's certificate for
-    /// 5 years. You need ca.key to create more certificates later; keep it where no node can
-    /// read it.
+    /// Writes ca.crt, ca.key and one folder per node, such as DIR/1, into DIR. Pass a node's folder
+    /// to `roster serve --certs`. The CA is valid for 10 years, a node's certificate for 5 years.
+    ///
+    /// Keep ca.key where no node can read it. To create more certificates later, ca.crt and ca.key
+    /// must be in DIR again; otherwise you get a new CA.
     #[command(
         after_help = "Example: roster cert create certs 1=a.example 2=b.example 3=c.example,10.0.0.3"
     )]
@@ -75,7 +76,7 @@ struct Create {
     #[arg(value_name = "DIR")]
     folder: PathBuf,
     /// Id of a node, and the host names or IP addresses at which clients reach it; one argument per
-    /// node
+    /// node. The addresses that only other nodes use are not needed
     #[arg(required = true, value_name = "ID=HOST,…")]
     nodes: Vec<NodeHosts>,
     /// Overwrite the existing certificates and keys of these nodes; the CA is kept

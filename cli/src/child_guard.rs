@@ -43,8 +43,9 @@ pub struct RunFor {
 }
 
 impl RunFor {
-    /// Execs the command, and so returns only on failure. The request for a SIGKILL on the parent's
-    /// death survives the exec, unless the program changes its user, as `sudo` does.
+    /// Asks the kernel to send this process SIGKILL when its parent dies, then execs the command.
+    /// Returns only on failure. The request survives the exec, unless the command changes its user,
+    /// as `sudo` does.
     pub fn run(self) -> ExitCode {
         #[cfg(target_os = "linux")]
         if let Err(e) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
@@ -100,12 +101,12 @@ impl GuardGroup {
     }
 }
 
-/// A helper process that kills its process group when this process dies. While this value exists,
-/// the system cannot give the group's id to other processes.
+/// Handle of the guard, a child process that kills its own process group when its parent (the lock
+/// holder) dies. While this handle exists, the system cannot reuse the group's id.
 #[derive(Debug)]
 pub struct Guard {
-    /// The guard process. This handle owns the write end of the guard's standard input, which the
-    /// kernel closes when this process dies.
+    /// The guard process. This handle owns the pipe to the guard's standard input. When the lock
+    /// holder dies, the kernel closes the pipe, which tells the guard to kill its group.
     process: Child,
     group: Pid,
 }
@@ -138,8 +139,8 @@ impl Guard {
         let _ = kill_process_group(self.group, signal);
     }
 
-    /// Kills only the guard, not its group. Call this after the command has finished, so that the
-    /// command's background processes survive.
+    /// Kills only the guard process, not the rest of its process group. Call this after the user's
+    /// command has finished, so that the command's background processes survive.
     pub fn dismiss(&mut self) {
         drop(self.process.start_kill());
     }

@@ -19,15 +19,17 @@ pub struct Cluster {
 
 #[derive(Debug, clap::Subcommand)]
 enum ClusterCommand {
-    /// Query all nodes and show their roles, the leader, active alarms, and any disagreements
+    /// Query all nodes and show their roles, the leader, and any problems
     ///
-    /// The exit code is 0 if the cluster accepts writes, and 5 if it does not.
-    #[command(after_help = "Example: roster cluster show -o wide")]
+    /// Problems include full disks, unreachable nodes, and nodes that disagree about the leader or
+    /// the data. The exit code is 0 if the cluster accepts writes, and 5 if it does not.
+    #[command(visible_alias = "status", after_help = "Example: roster cluster show -o wide")]
     Show(Target),
-    /// Enable the features of a new Roster version, after all nodes have been upgraded to it
+    /// Finish an upgrade: enable the features of the Roster version that all nodes now run
     ///
-    /// This raises the cluster's level, the version of the data format that all nodes use.
-    /// Afterwards, nodes that run an older version can no longer join the cluster.
+    /// This command installs nothing. It switches the cluster to the newest data format (its
+    /// "level"), and fails unless every node supports that format. The switch cannot be undone:
+    /// older versions can no longer join the cluster. Needs the grant `admin *`.
     Upgrade(Target),
     /// Show and control evictions, the removal of instances whose heartbeats have stopped
     ///
@@ -66,7 +68,7 @@ async fn show(target: &Target) -> Result<(), CommandError> {
 }
 
 async fn upgrade(target: &Target) -> Result<(), CommandError> {
-    // Retrying is safe: upgrading a cluster that is already at the new level changes nothing.
+    // Retrying is safe: upgrading a cluster that is already upgraded changes nothing.
     let call = Call::post("/v1/cluster/upgrade".into()).idempotent();
     let text = |upgraded: Value| {
         let (level, revision) = (&upgraded["level"], &upgraded["revision"]);

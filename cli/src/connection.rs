@@ -18,21 +18,23 @@ const TOKEN: &str = "ROSTER_TOKEN";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectionOptions {
-    /// API addresses of the nodes, HOST:PORT,… or https://HOST:PORT,…; if one does not answer, the
-    /// next is tried. `roster serve` listens on port 7400 by default [env: ROSTER_ENDPOINT]
+    /// Addresses of the nodes: HOST:PORT,… or https://HOST:PORT,…. The usual port is 7400
     ///
-    /// Without this option, commands use the first of these that applies:
+    /// Without this option, the first of these applies:
     ///
-    /// (1) The admin socket of a node on this machine, which gives full access without a token:
-    /// ROSTER_ADMIN_SOCKET if set, otherwise admin.sock in ROSTER_DATA_DIR. Skipped if the socket
-    /// does not exist, or if ROSTER_TOKEN or ROSTER_TOKEN_FILE is set.
+    /// (1) The admin socket of a node on this machine, if ROSTER_ADMIN_SOCKET or ROSTER_DATA_DIR
+    /// points to one and no token is set in the environment. The socket gives full access without a
+    /// token.
     ///
     /// (2) The addresses in ROSTER_ENDPOINT.
     ///
     /// (3) The addresses stored by `roster login`.
     ///
-    /// (4) The default addresses of `roster dev`, ports 7401 to 7403 on 127.0.0.1.
-    #[arg(long, value_name = "LIST")]
+    /// (4) The addresses of `roster dev`: ports 7401 to 7403 on 127.0.0.1.
+    ///
+    /// A secured cluster needs an access token. The token comes from ROSTER_TOKEN_FILE, else
+    /// ROSTER_TOKEN, else `roster login`.
+    #[arg(long, alias = "endpoints", value_name = "ADDRESSES")]
     endpoint: Option<String>,
     #[command(flatten)]
     ca: CaOptions,
@@ -40,8 +42,8 @@ pub struct ConnectionOptions {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CaOptions {
-    /// PEM file with the CA that issued the nodes' certificates [env: ROSTER_CA_FILE] [default: the
-    /// file stored by `roster login`, otherwise the system's CAs]
+    /// PEM file with the certificate authority (CA) that issued the nodes' certificates [env:
+    /// ROSTER_CA_FILE] [default: the file of the last login, else the system's CAs]
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
 }

@@ -40,17 +40,16 @@ pub struct Demo {
     /// Start a temporary cluster, even if --endpoint is set or a cluster is running
     #[arg(long)]
     own_cluster: bool,
-    /// Number of instances to register; each one is a shard, a unit of work for the workers
+    /// Number of instances to register; the workers divide them among themselves
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(10..=5_000))]
     instances: u16,
-    /// Number of workers that share the shards
+    /// Number of workers
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(2..=50))]
     workers: u16,
-    /// Time to keep making random changes after the scripted part, 0s for none [default: until
-    /// Ctrl-C]
+    /// Time to keep making random changes after the scenario, 0s for none [default: until Ctrl-C]
     #[arg(long, value_name = "DURATION")]
     duration: Option<Span>,
-    /// Number of random changes per minute after the scripted part
+    /// Number of random changes per minute
     #[arg(long, default_value_t = 60, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=600))]
     rate: u16,
     /// Seed for the random changes; runs with the same seed can still differ, because the changes

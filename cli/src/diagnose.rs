@@ -33,7 +33,8 @@ const EVENTS: usize = 1_000;
 /// Number of likely causes that are printed. The diagnosis file lists all of them.
 const CAUSES_SHOWN: usize = 3;
 
-/// Number of evictions among the recent events from which an instance is reported as unstable.
+/// An instance is reported as unstable if the recent events show at least this many evictions of
+/// it.
 const EVICTIONS_MIN: usize = 3;
 
 /// Largest difference between the clocks of two nodes that is not reported as a problem.

@@ -37,22 +37,27 @@ enum ElectionCommand {
     Get(Get),
     /// Become a candidate and wait to be elected; then run a command, or stay leader until Ctrl-C
     ///
-    /// Without a command, prints a line when elected and stays the leader until stopped; if
-    /// leadership is lost, the exit code is 4.
-    ///
     /// The command gets the environment variables ROSTER_ELECTION_NAME and ROSTER_FENCING_TOKEN (a
-    /// number that is higher for each new leader). Signals are passed on to the command, and its
-    /// exit code is returned. If leadership may be lost, the command and the processes it started
-    /// get SIGTERM, then SIGKILL a tenth of the TTL later, and the exit code is 4. For what happens
-    /// when this process itself is killed, see `roster lock run --help`.
+    /// number that is higher for each new leader). Signals are passed on to the command. When the
+    /// command exits, roster resigns and exits with the same code.
+    ///
+    /// The leadership is lost if no node can be reached for 80 % of --ttl, or if an operator
+    /// removes the leader. The command and its child processes then get SIGTERM, and SIGKILL after
+    /// another 10 % of --ttl. Roster exits with code 4 and does not campaign again.
     #[command(
         after_help = "Example: roster election campaign scheduler --value 10.0.0.1:8719 -- ./scheduler"
     )]
     Campaign(Campaign),
-    /// Give up leadership, or withdraw a candidate
+    /// Give up your leadership, or withdraw your candidate
+    ///
+    /// Requires --fencing-token or --session. To remove somebody else, use
+    /// `roster election step-down`.
     #[command(after_help = "Example: roster election resign scheduler --fencing-token 813")]
     Resign(Resign),
     /// Force the current leader out, even if it is still working; the next candidate takes over
+    ///
+    /// This is for the elections of your own processes. For the leader of the Roster cluster, see
+    /// `roster node lead`.
     #[command(after_help = "Example: roster election step-down scheduler --fencing-token 813")]
     StepDown(StepDown),
 }
@@ -71,7 +76,8 @@ struct Get {
 struct Campaign {
     /// Name of the election
     name: String,
-    /// Text published while this process is the leader, such as its address
+    /// Text that others can read while this process leads, such as its address;
+    /// `roster election show` prints it
     #[arg(long, value_name = "TEXT")]
     value: String,
     /// Time after which leadership ends if this process or its connection dies
@@ -88,8 +94,8 @@ struct Campaign {
 struct Resign {
     /// Name of the election
     name: String,
-    /// Fencing token of the leader, as shown by `roster election show`
-    #[arg(long, value_name = "REVISION", required_unless_present = "session")]
+    /// Number that identifies this leadership, as shown by `roster election show`
+    #[arg(long, value_name = "NUMBER", required_unless_present = "session")]
     fencing_token: Option<Revision>,
     /// Session id of the leader or candidate, as shown by `roster election show`
     #[arg(long, value_name = "ID", conflicts_with = "fencing_token")]
@@ -102,9 +108,9 @@ struct Resign {
 struct StepDown {
     /// Name of the election
     name: String,
-    /// Fail unless the leader has this fencing token, so that a newer leader is not removed by
-    /// mistake
-    #[arg(long, value_name = "REVISION")]
+    /// Fail unless the leader has this fencing token (the number in `roster election show`), so
+    /// that a newer leader is not removed by mistake
+    #[arg(long, value_name = "NUMBER")]
     fencing_token: Option<Revision>,
     /// Reason, shown to other operators
     #[arg(long, value_name = "TEXT")]

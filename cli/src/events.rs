@@ -14,11 +14,11 @@ pub struct Events {
     /// Only changes of this app
     #[arg(long, value_name = "APP")]
     app: Option<String>,
-    /// Only changes of this instance
+    /// Only changes of instances with this id
     #[arg(long, value_name = "ID")]
     instance: Option<String>,
     /// Only changes made with the access token of this name
-    #[arg(long, value_name = "TOKEN")]
+    #[arg(long, value_name = "NAME")]
     by: Option<String>,
     /// Only changes of this lock; can be repeated
     #[arg(long, value_name = "NAME")]
@@ -26,13 +26,19 @@ pub struct Events {
     /// Only changes of this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Only changes of this kind of object: app, instance, shard, document, ring, worker (shard
-    /// assignments), lock, election, alarm or token; can be repeated [default: all except token]
+    /// Only changes of this kind: app, instance, document, ring, lock, election, shard (created or
+    /// deleted), worker (a shard was assigned or taken away), alarm (a slowdown of mass removals
+    /// began or ended) or token; can be repeated [default: all except token]
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
-    /// Only changes with this reason: expired (evicted for missing heartbeats), deregistered,
-    /// operator, replaced, released or worker-left; for the end of self-preservation, recovered or
-    /// evicted. Can be repeated
+    /// Only changes with this reason; can be repeated
+    ///
+    /// expired: the heartbeats stopped. deregistered: the instance removed itself. operator: an
+    /// operator made the change. replaced: another process took over the id. released: a lock or
+    /// shard was given up. worker-left: a shard's worker is gone.
+    ///
+    /// Alarms end with recovered (the heartbeats came back) or evicted (the silent instances were
+    /// removed).
     #[arg(long, value_name = "REASON")]
     reason: Vec<String>,
     /// Only changes after this time (2026-11-21T20:36:17Z) or revision (the number in the REVISION
@@ -42,7 +48,7 @@ pub struct Events {
     /// Only changes up to this revision or time
     #[arg(long, value_name = "WHEN")]
     until: Option<String>,
-    /// Maximum number of changes
+    /// Maximum number of changes: the newest ones, or with --order asc the oldest
     #[arg(long, default_value_t = 500, value_name = "COUNT")]
     limit: usize,
     /// Sort by revision: oldest first (asc) or newest first (desc)
@@ -124,8 +130,8 @@ fn report_missing(missing: &[(Revision, Revision)], reported: &mut Vec<(Revision
     ));
 }
 
-/// Maximum number of missing ranges to list; the newest ones are shown. A node has many gaps only
-/// if its disk is failing.
+/// Maximum number of gaps in a node's event history (ranges of missing revisions) to print; the
+/// newest ones are shown. A node has many gaps only if its disk is failing.
 const RANGES_SHOWN_MAX: usize = 20;
 
 fn ranges(ranges: &[(Revision, Revision)]) -> String {

@@ -42,9 +42,11 @@ impl<'a> StagedFile<'a> {
     }
 
     /// Copies the owner, group and mode from the file that will be replaced, if there is one, so
-    /// that everyone who could read the old file can read the new one. If other users can write to
-    /// the folder, fails if the old file is a link or belongs to another user, since an attacker
-    /// may have planted it to get access to the new contents.
+    /// that everyone who could read the old file can read the new one.
+    ///
+    /// In a folder that other users can write to, an attacker may have planted the old file to get
+    /// access to the new contents. So in such a folder, this fails if the old file is a link or
+    /// belongs to another user.
     pub fn with_access_of_replaced(self) -> Result<Self, String> {
         let folder = fs::metadata(folder_of(self.path)).map_err(|e| problem(self.path, &e))?;
         let is_shared = folder.mode() & WRITABLE_BY_OTHERS != 0;

@@ -1,4 +1,5 @@
-//! `roster instance`: shows, registers and changes instances, and sets operator overrides.
+//! `roster instance`: shows, registers and changes instances, and takes them out of service (drain,
+//! maintenance) and back.
 
 mod register;
 
@@ -26,8 +27,7 @@ enum InstanceCommand {
     /// Show the instances of one app or of all apps
     #[command(after_help = "Example: roster instance list pay --filter 'zone == \"a\"' --watch")]
     List(List),
-    /// Show an instance, its metadata and any drain or maintenance; if it is gone, when and why it
-    /// left
+    /// Show an instance's state and metadata; for a removed instance, when and why it was removed
     #[command(
         visible_alias = "get",
         after_help = "Example: roster instance show pay 10.0.0.1:8719"
@@ -35,37 +35,49 @@ enum InstanceCommand {
     Show(Show),
     /// Register or update an instance, or many from a file
     ///
-    /// An instance that sends no heartbeat for its TTL is evicted (removed). With --keep, this
-    /// command sends the heartbeats until Ctrl-C and then deregisters the instance; if another
-    /// process registers the same id in the meantime, the exit code is 4.
+    /// The app is created if it does not exist. If the id is registered already, its address,
+    /// metadata and other fields are replaced. An instance that sends no heartbeat for its TTL
+    /// (time to live) is removed; --keep-alive sends the heartbeats for you.
     ///
     /// The file for --file has one JSON object per line, such as
-    /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. The fields are those of POST
-    /// /v1/instances:batch in the HTTP API, without `op`. Instances are sent in batches of up to
-    /// 5,000. If lines are refused, their line numbers are reported and the exit code is 4; the
-    /// other lines are still registered.
+    /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. Only app and id are
+    /// required. Further fields are hostname, version, zone, weight, metadata and session. If lines
+    /// are refused, their line numbers are reported and the exit code is 4; the other lines are
+    /// still registered.
     #[command(
-        after_help = "Example: roster instance register pay a --ip 10.0.0.1 --port 8080 --keep\n\
+        after_help = "Example: roster instance register pay a --ip 10.0.0.1 --port 8080 --keep-alive\n\
                       roster instance register --file instances.ndjson"
     )]
     Register(register::Register),
     /// Deregister an instance, or many from a file
+    ///
+    /// A process that is still running usually registers again. To keep it out of service, use
+    /// `roster instance drain`.
     #[command(
         visible_alias = "delete",
         after_help = "Example: roster instance deregister pay 10.0.0.1:8719 --reason 'moved'"
     )]
     Deregister(register::Deregister),
-    /// Send one heartbeat for an instance
+    /// Send one heartbeat, which restarts an instance's TTL; fails if it is not registered
     #[command(after_help = "Example: roster instance heartbeat pay 10.0.0.1:8719")]
     Heartbeat(Heartbeat),
     /// Change the weight or metadata of an instance
     #[command(after_help = "Example: roster instance update pay a --weight 2 --metadata build=48")]
     Update(Update),
-    /// Take an instance out of service: it stays registered with the state `draining`, and its ring
-    /// keys and shards move to other instances
+    /// Take an instance out of service, for example before you stop it
+    ///
+    /// The instance stays registered with the state `draining`, and must keep sending heartbeats.
+    /// Clients that list only available instances leave it out, and its hash ring keys and shards
+    /// move to other instances. `drain` and `maintenance` differ only in the state that is shown.
+    /// Undo with `roster instance resume`.
     #[command(after_help = "Example: roster instance drain pay 10.0.0.1:8719 --expires 2h")]
     Drain(Override),
-    /// Take an instance out of service like `drain`, but with the state `maintenance`
+    /// Take an instance out of service for maintenance
+    ///
+    /// The instance stays registered with the state `maintenance`, and must keep sending
+    /// heartbeats. Clients that list only available instances leave it out, and its hash ring keys
+    /// and shards move to other instances. `drain` and `maintenance` differ only in the state that
+    /// is shown. Undo with `roster instance resume`.
     #[command(after_help = "Example: roster instance maintenance pay a --reason 'new disk'")]
     Maintenance(Override),
     /// Return an instance to service after `drain` or `maintenance`
@@ -82,7 +94,7 @@ struct InstanceRef {
     /// App of the instance; or app and id as APP/ID, as printed by `-o name`
     #[arg(value_name = "APP")]
     app: String,
-    /// Id of the instance
+    /// Id of the instance; required unless it is given as APP/ID
     #[arg(value_name = "ID")]
     id: Option<String>,
 }
@@ -115,14 +127,14 @@ struct List {
     /// App whose instances are shown [default: all apps]
     app: Option<String>,
     /// Only instances that match this CEL (Common Expression Language) expression, such as 'zone ==
-    /// "a"'
+    /// "a"'. Fields: app, id, ip, port, hostname, version, zone, weight, metadata and state
     #[arg(long, value_name = "EXPRESSION")]
     filter: Option<String>,
     /// Only instances with this text in their id, address or metadata
-    #[arg(short, value_name = "TEXT")]
+    #[arg(short, long = "search", value_name = "TEXT")]
     q: Option<String>,
-    /// Only instances in these states, separated by commas: up, suspect (expired but not evicted
-    /// yet), draining or maintenance
+    /// Only instances in these states, separated by commas: up, draining, maintenance or suspect
+    /// (its heartbeats have stopped, but its removal is delayed)
     #[arg(long, value_name = "STATES")]
     state: Option<String>,
     #[command(flatten)]
@@ -145,20 +157,20 @@ struct Show {
 struct Heartbeat {
     #[command(flatten)]
     which: InstanceRef,
-    /// Fail unless the instance has this incarnation, the number that `register` prints to identify
-    /// one registration of the id
-    #[arg(long, value_name = "REVISION")]
+    /// Fail unless the instance has this incarnation: the number that identifies one registration
+    /// of its id, as shown by `roster instance show`
+    #[arg(long, value_name = "NUMBER")]
     incarnation: Option<Incarnation>,
     #[command(flatten)]
     target: Target,
 }
 
 #[derive(Debug, clap::Args)]
-#[group(id = "changes", required = true, multiple = true, args = ["weight", "metadata", "forget"])]
+#[group(id = "changes", required = true, multiple = true, args = ["weight", "metadata", "remove_metadata"])]
 struct Update {
     #[command(flatten)]
     which: InstanceRef,
-    /// Share of the work relative to other instances, 1 to 1,024
+    /// Relative share of hash ring keys and shards that the instance gets, 1 to 1,024
     #[arg(long, value_name = "NUMBER")]
     weight: Option<u16>,
     /// Add or replace a metadata entry; can be repeated
@@ -166,7 +178,7 @@ struct Update {
     metadata: Vec<(String, String)>,
     /// Remove a metadata entry; can be repeated
     #[arg(long, value_name = "KEY")]
-    forget: Vec<String>,
+    remove_metadata: Vec<String>,
     #[command(flatten)]
     target: Target,
 }
@@ -178,9 +190,9 @@ struct Override {
     /// Reason, shown to other operators
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
-    /// Duration (2h) or time (2026-11-21T20:00:00Z) after which the instance returns to service
-    /// [default: only with `roster instance resume`]
-    #[arg(long, value_name = "DURATION")]
+    /// Return the instance to service after this duration (2h) or at this time
+    /// (2026-11-21T20:00:00Z) [default: never]
+    #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
     #[command(flatten)]
     target: Target,
@@ -443,7 +455,7 @@ impl Show {
         source.show(self.follow, request).await
     }
 
-    /// Shows the instance's row, its metadata and its override.
+    /// Shows the instance's row, its metadata, and any drain or maintenance that an operator set.
     async fn describe(&self, call: Call) -> Result<(), CommandError> {
         let instance: Value = self.target.client()?.send(call).await?.json()?;
         let mut grid = self.target.grid(&COLUMNS);
@@ -491,7 +503,7 @@ impl Update {
         for (key, value) in &self.metadata {
             patch["metadata"][key] = value.as_str().into();
         }
-        for key in &self.forget {
+        for key in &self.remove_metadata {
             patch["metadata"][key] = Value::Null;
         }
         let call = Call::patch(self.which.path(&[])?).json(&patch)?;

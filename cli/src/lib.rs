@@ -46,20 +46,24 @@ use crate::output::{CommandError, exit};
 pub enum Command {
     /// Run a cluster on this machine for trying Roster out
     ///
-    /// Starts the nodes, prints their addresses, and runs until Ctrl-C. With the default ports,
-    /// other commands use this cluster unless you name a different one.
+    /// Starts the nodes, prints their addresses, and runs until Ctrl-C. Other commands use the
+    /// default ports of this cluster, unless --endpoint, the environment or `roster login` selects
+    /// another cluster.
     Dev(dev::Dev),
     /// Run a demo: workers share out work and take over from a worker that crashes
     ///
-    /// After this scripted part, the demo keeps making random changes until Ctrl-C, so that the
-    /// dashboard has something to show. At the end, it deletes everything that it created. If you
-    /// name no cluster and `roster dev` is not running, the demo starts a temporary cluster.
+    /// The demo first plays this scenario. Then it makes random changes until Ctrl-C, so that the
+    /// web dashboard has something to show; it prints the dashboard's address. At the end, it
+    /// deletes everything that it created.
+    ///
+    /// The demo uses the same cluster as other commands (see --endpoint). If none is configured and
+    /// `roster dev` is not running, it starts a temporary cluster.
     Demo(demo::Demo),
-    /// Show, create and delete apps and their documents
+    /// Show, create and delete apps (services) and their JSON documents
     ///
     /// An app is a named group of instances, like a service in other registries. Its policy has
-    /// settings such as the default TTL of its instances. A document is a small JSON value stored
-    /// with an app, such as configuration.
+    /// settings such as the default TTL (time to live) of its instances. A document is a small JSON
+    /// value stored with an app, such as configuration.
     App(app::App),
     /// Show, register, drain and deregister instances
     ///
@@ -72,10 +76,11 @@ pub enum Command {
     /// A session is a lease that heartbeats renew. Instances, locks and election candidates belong
     /// to a session, and are removed when the session expires or is closed.
     Session(session::Session),
-    /// Show the current state, then every change, until Ctrl-C
+    /// Print apps, instances, locks and other objects, then every change to them until Ctrl-C
     ///
-    /// If the connection breaks, the watch continues on the next node without losing changes, and
-    /// reports that on standard error.
+    /// After a disconnect, the watch resumes on another node without losing changes, and prints a
+    /// notice to standard error. --app, --lock and --election add up: you get the changes of each
+    /// one that you name.
     Watch(watch::Watch),
     /// Show a live overview of nodes, instances, apps, shard sets and events
     ///
@@ -84,7 +89,8 @@ pub enum Command {
     Top(top::Top),
     /// Show past changes and their reasons
     ///
-    /// The changes come from the event history on the disk of the node that answers.
+    /// Each node keeps its own history of changes, by default for 7 days. So the oldest changes may
+    /// differ between nodes.
     Events(events::Events),
     /// Show which worker owns a key on an app's hash ring; create and delete rings
     ///
@@ -93,22 +99,21 @@ pub enum Command {
     Ring(ring::Ring),
     /// Show which worker holds which shard; create and change shard sets
     ///
-    /// A shard is the work to be done for one registered instance, such as polling it. A shard set
-    /// assigns each shard to a worker, which is an instance of another app. For example, a shard
-    /// set divides the polling of 1,000 instances among 10 workers.
+    /// A shard set divides registered instances among workers, which are the instances of another
+    /// app. For example, it divides 1,000 instances among 10 workers that poll them. Each of the
+    /// 1,000 is called a shard. To divide arbitrary keys instead, see `roster ring`.
     Shards(shards::Shards),
     /// Run a command while holding a lock; show, acquire and release locks
     ///
     /// Each holder of a lock gets a fencing token: a number that is higher for later holders, so
     /// that other systems can reject requests from an earlier holder.
     Lock(lock::Lock),
-    /// Run a command as the leader of an election; show and watch elections
+    /// Run a command as the leader of an election; show elections
     ///
     /// An election picks one leader among your own processes; the other candidates wait in a queue.
-    /// These elections are separate from the choice of the cluster's leader (see
-    /// `roster node lead`).
+    /// For the leader of the Roster cluster itself, see `roster node lead`.
     Election(election::Election),
-    /// Show the nodes, the leader and active alarms; control evictions
+    /// Show the nodes, the leader and problems; control the removal of expired instances
     Cluster(cluster::Cluster),
     /// List and remove nodes, choose the leader, and prepare a node for maintenance
     ///
@@ -118,28 +123,32 @@ pub enum Command {
     Cert(cert::Cert),
     /// Create, show, rotate and revoke access tokens
     Token(token::TokenCommands),
-    /// Store a cluster's addresses and an access token as the default for later commands
+    /// Store a cluster's addresses, CA file and access token as the default for later commands
     ///
-    /// The token is read from the terminal, or from standard input. It is stored in
-    /// ~/.config/roster/login.toml, which only its owner can read.
+    /// The token is read from the terminal, or from standard input; `roster token create` makes
+    /// one. Everything is stored in ~/.config/roster/login.toml, which only its owner can read.
     Login(login::LoginCommand),
     /// Delete the addresses and token that `roster login` stored; the token stays valid
     Logout,
     /// Show the name and the grants (permissions) of the access token in use
     Whoami(token::Whoami),
-    /// Show the OpenStack services that are registered
-    Service(service::Service),
-    /// Find out what is wrong with a cluster, and collect all information in one file
+    /// Show the services of OpenStack Nova
     ///
-    /// Queries all nodes and prints the most likely causes, each with what to do next. Also writes
-    /// the nodes' states, metrics, settings, log lines and recent changes to a file. The file names
-    /// apps, instances and addresses, but contains no tokens, metadata, payloads or documents. In a
-    /// secured cluster, collecting settings and log lines needs a token with the grant `admin *`.
+    /// For other services, see `roster app list` and `roster instance list`.
+    Service(service::Service),
+    /// Diagnose a cluster, and write a file for a bug report
+    ///
+    /// Queries all nodes and prints the most likely problems, each with what to do next. The file
+    /// has the nodes' states, metrics, settings, log lines and recent changes. App names, instance
+    /// ids and addresses appear in it; tokens, documents and the metadata and payloads of instances
+    /// do not. In a secured cluster, collecting settings and log lines needs a token with the grant
+    /// `admin *`.
     Diagnose(diagnose::Diagnose),
     /// Check whether nodes are ready to serve requests
     ///
-    /// Checks each address in --endpoint separately. The exit code is 0 if all of these nodes are
-    /// ready.
+    /// A node is ready if it reaches a leader, has caught up with it, can write to disk and is not
+    /// drained. Each address in --endpoint is checked. The exit code is 0 only if all of these
+    /// nodes are ready.
     Health(health::Health),
     /// Run a command that is killed when its parent process ends
     #[command(hide = true)]

@@ -350,7 +350,7 @@ pub(super) fn print_next(grid: &mut Table) -> Result<(), CommandError> {
 
 /// Waits for the watch's next change or bookmark (a progress message, sent at least every 10 s).
 /// Returning at bookmarks makes the caller read again, and so notice changes that have no event,
-/// such as a new session or the end of a cool-down.
+/// such as a new session or the end of a shard set's wait before scaling down.
 async fn change(watch: &mut Watch) -> Result<(), CommandError> {
     loop {
         match watch.next().await? {

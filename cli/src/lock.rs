@@ -43,33 +43,37 @@ enum LockCommand {
     /// `roster lock release` takes it.
     #[command(after_help = "Example: roster lock acquire backup/db1 --ttl 10m --wait 30s")]
     Acquire(Acquire),
-    /// Release a lock
+    /// Release a lock that you hold
+    ///
+    /// Requires --fencing-token or --session. To take a lock away from somebody else, use
+    /// `roster lock break`.
     #[command(after_help = "Example: roster lock release backup/db1 --fencing-token 813")]
     Release(Release),
-    /// Force the release of a lock, even though its holder may still be working; the next waiter
-    /// gets the lock
+    /// Take a lock away from its holder, who may still be working; the next waiter gets the lock
+    ///
+    /// Without --fencing-token, all holders of a shared lock lose it.
     #[command(
         name = "break",
         after_help = "Example: roster lock break backup/db1 --fencing-token 813 --reason 'hangs'"
     )]
     Break(Break),
-    /// Run a command while holding a lock, and exit with its exit code
+    /// Run a command while holding a lock
     ///
     /// The command gets the environment variables ROSTER_LOCK_NAME and ROSTER_FENCING_TOKEN (a
-    /// number that is higher for each new holder). If no node can be reached for 80 % of the TTL,
-    /// or an operator breaks the lock, the lock counts as lost: the command and the processes it
-    /// started get SIGTERM. Any that remain get SIGKILL a tenth of the TTL later, or as soon as the
-    /// command exits.
+    /// number that is higher for each new holder). Signals are passed on to the command.
     ///
-    /// The exit code is 4 if the lock was lost or did not become free within --wait, 5 if the
-    /// cluster became unavailable while waiting, and 3 if this process's session was ended while
-    /// waiting. Signals are passed on to the command. Unless standard input is a terminal, the
-    /// command runs in its own process group, and signals go to the whole group.
+    /// The lock is lost if no node can be reached for 80 % of --ttl, or if an operator breaks it.
+    /// The command and its child processes then get SIGTERM, and SIGKILL after another 10 % of
+    /// --ttl. Children that remain when the command has exited are killed at once.
     ///
-    /// If this process itself is killed (SIGKILL, out of memory), the command and its process group
-    /// get SIGKILL immediately. At a terminal, the command has no group of its own, so only the
-    /// command is killed. Detached daemons and programs that change their user (sudo) are not
-    /// killed. If only this process is suspended (SIGSTOP), the command keeps running.
+    /// If roster itself is killed, the command and its children are killed too, except daemons and
+    /// programs that change their user (sudo). If roster is only suspended (SIGSTOP), the command
+    /// keeps running. If standard input is a terminal, signals reach only the command, not its
+    /// children.
+    ///
+    /// The exit code is that of the command, or: 3 if the waiting request was cancelled, 4 if the
+    /// lock was lost or did not become free within --wait, 5 if the cluster became unavailable
+    /// during the wait.
     #[command(
         after_help = "Example: roster lock run backup/db1 --wait 30s -- pg_dump -f db1.sql db1"
     )]
@@ -91,17 +95,16 @@ struct Acquire {
     /// Name of the lock
     name: String,
     /// Existing session that will hold the lock; keep it alive separately, for example with
-    /// `roster session keep`
+    /// `roster session keep-alive`
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// Name that tells holders in the same session apart; acquiring again with the same session and
-    /// owner returns the same fencing token
+    /// Name of the holder, needed only if several holders share one session
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     owner: String,
-    /// Time after which the lock is released automatically
+    /// Time after which the lock is released automatically; not allowed with --session
     #[arg(long, default_value = "15s", value_name = "DURATION", conflicts_with = "session")]
     ttl: Span,
-    /// Maximum time to wait for the lock, at most 10m
+    /// Maximum time to wait for the lock, at most 10m. If it is still held then, the exit code is 4
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     wait: Span,
     /// Acquire the lock in shared mode, together with other shared holders
@@ -115,8 +118,8 @@ struct Acquire {
 struct Release {
     /// Name of the lock
     name: String,
-    /// Fencing token printed by `acquire`
-    #[arg(long, value_name = "REVISION", required_unless_present = "session")]
+    /// Number that `roster lock acquire` printed
+    #[arg(long, value_name = "NUMBER", required_unless_present = "session")]
     fencing_token: Option<Revision>,
     /// Session of the holder. Without --fencing-token, this also cancels the session's request if
     /// it is still waiting for the lock
@@ -133,9 +136,9 @@ struct Release {
 struct Break {
     /// Name of the lock
     name: String,
-    /// Fail unless the lock is held with this fencing token, so that a newer holder is not removed
-    /// by mistake
-    #[arg(long, value_name = "REVISION")]
+    /// Fail unless the holder has this fencing token (the number in `roster lock show`), so that a
+    /// newer holder is not removed by mistake
+    #[arg(long, value_name = "NUMBER")]
     fencing_token: Option<Revision>,
     /// Reason, shown to other operators
     #[arg(long, value_name = "TEXT")]

@@ -18,7 +18,7 @@ use crate::token::Caller;
 #[command(after_help = "Example: roster login https://a.example:7400 --ca-file ca.crt")]
 pub struct LoginCommand {
     /// API addresses of the nodes, https://HOST:PORT,…
-    #[arg(value_name = "LIST")]
+    #[arg(value_name = "ADDRESSES")]
     endpoint: String,
     #[command(flatten)]
     ca: CaOptions,

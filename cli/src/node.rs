@@ -16,26 +16,29 @@ pub struct Node {
 
 #[derive(Debug, clap::Subcommand)]
 enum NodeCommand {
-    /// List the nodes, and for each whether the cluster keeps working if that node stops
+    /// List the nodes, and whether each one can be stopped without losing the quorum
     List(Target),
-    /// Set how many nodes vote; the others are standbys
+    /// Set how many nodes vote; the others are standbys (non-voting members)
     ///
     /// A majority of the voters elects the leader and stores each write. Standbys also have all
-    /// data and serve requests. If a voter is unreachable for a long time, a standby takes its
-    /// place.
+    /// data and serve requests. The leader promotes standbys or demotes voters to reach COUNT. It
+    /// also replaces a voter that has been unreachable for 10 minutes
+    /// (`roster serve --replace-voter-after`).
     #[command(after_help = "Example: roster node voters 5")]
     Voters(Voters),
-    /// Remove a node from the cluster permanently
+    /// Remove a running or dead node from the cluster permanently
     ///
     /// If the node is a voter, a standby (a non-voting node) takes its place, if there is one. The
-    /// removed node shuts down, and can rejoin only with an empty data directory.
+    /// removed node shuts down. To add it again, start it with an empty data folder and
+    /// `roster serve --replace-disk`.
     #[command(after_help = "Example: roster node remove 3 --yes")]
     Remove(Remove),
     /// Transfer the leadership of the cluster to a node
     Lead(One),
-    /// Prepare a node for maintenance: it gives up leadership and reports that it is not ready
+    /// Prepare a node for maintenance: it gives up the leadership, and load balancers avoid it
     ///
-    /// The node still votes and stores all data. It stays drained until it restarts or you run
+    /// The node's readiness check (/readyz, `roster health`) fails. The node still votes, stores
+    /// all data and answers requests. It stays drained until it restarts or you run
     /// `roster node resume`.
     Drain(Drain),
     /// Return a node to service after `drain`

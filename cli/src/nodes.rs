@@ -32,7 +32,8 @@ pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
 }
 
 /// Returns a connection to all nodes at the addresses that the cluster reports, with followers and
-/// standbys first and the leader last. A connection through an admin socket is returned unchanged.
+/// standbys (non-voting nodes) first and the leader last. A connection through an admin socket is
+/// returned unchanged.
 pub async fn find_followers(connection: &Connection) -> Result<Connection, Error> {
     let mut cluster: Cluster = read_cluster(connection).await?.json()?;
     cluster.nodes.sort_by_key(expensive_work_order);

@@ -322,8 +322,8 @@ pub fn note(text: &str) {
     let _ = writeln!(io::stderr(), "roster: {}", escaped(text));
 }
 
-/// Returns true if the reader of standard output has closed it. Commands that rarely print poll
-/// this function, since they would otherwise notice only at their next write.
+/// Returns true if the reader of standard output has closed it. A command that prints rarely calls
+/// this function periodically, since it would otherwise notice only at its next write.
 pub(crate) fn output_closed() -> bool {
     let out = io::stdout();
     let mut fds = [PollFd::new(&out, PollFlags::empty())];

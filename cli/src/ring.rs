@@ -39,15 +39,19 @@ enum RingCommand {
     /// Delete a ring; the app and its instances stay
     #[command(after_help = "Example: roster ring delete fetchers")]
     Delete(App),
-    /// Speed up lookups on a ring that has lost many workers, by removing the slots they left
-    /// vacant; many keys get a new owner
+    /// Rebuild a ring that has lost many workers, to speed up lookups; many keys change their owner
+    ///
+    /// Workers that leave a consistent-hash ring leave vacant slots behind, which
+    /// `roster ring show` counts. This command removes them. If a tenth of the slots is vacant,
+    /// about a fifth of the keys moves. Use it only after a ring has shrunk for good.
     #[command(after_help = "Example: roster ring compact fetchers")]
     Compact(App),
 }
 
 #[derive(Debug, clap::Args)]
 struct App {
-    /// App whose live instances are the workers
+    /// App that has the consistent-hash ring; its instances are the workers, except those that are
+    /// drained or in maintenance
     app: String,
     #[command(flatten)]
     target: Target,
@@ -63,7 +67,8 @@ struct Get {
 
 #[derive(Debug, clap::Args)]
 struct Lookup {
-    /// App whose live instances are the workers
+    /// App that has the consistent-hash ring; its instances are the workers, except those that are
+    /// drained or in maintenance
     app: String,
     /// Keys to look up
     #[arg(required = true, value_name = "KEY")]
@@ -80,12 +85,13 @@ struct Lookup {
 
 #[derive(Debug, clap::Args)]
 struct Simulate {
-    /// App whose live instances are the workers
+    /// App that has the consistent-hash ring; its instances are the workers, except those that are
+    /// drained or in maintenance
     app: String,
-    /// Simulate that this worker leaves; can be repeated
+    /// Id of a worker that would leave; can be repeated
     #[arg(long, value_name = "ID")]
     leave: Vec<String>,
-    /// Simulate that this worker joins or changes its weight; can be repeated
+    /// Id of a worker that would join, or change its weight (default 1); can be repeated
     #[arg(long, value_name = "ID[=WEIGHT]")]
     join: Vec<Joiner>,
     /// Key to check; can be repeated [default: a sample of 10,000 generated keys]
@@ -97,7 +103,8 @@ struct Simulate {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// App whose live instances are the workers
+    /// App that has the consistent-hash ring; its instances are the workers, except those that are
+    /// drained or in maintenance
     app: String,
     /// Seed of the hash function; cannot be changed later [default: 0]
     #[arg(long, value_name = "NUMBER")]

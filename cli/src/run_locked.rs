@@ -17,8 +17,8 @@ use crate::output::{CONFLICT, CommandError, note};
 use crate::program::NOT_RUN;
 use crate::shutdown::{SIGNAL_OFFSET, Signals};
 
-/// Divisor for the grace period: when the lock may be lost, the command gets SIGTERM, and SIGKILL a
-/// tenth of the TTL later. A disconnected client reports the loss a fifth of the TTL before its
+/// The TTL divided by this number is the time between SIGTERM and SIGKILL, which the command gets
+/// when the lock may be lost. A disconnected client reports the loss a fifth of the TTL before its
 /// session can expire, so the command is dead before another process can get the lock.
 const TTL_FRACTION_TO_END: u32 = 10;
 
@@ -26,7 +26,8 @@ const TTL_FRACTION_TO_END: u32 = 10;
 pub(super) struct LockedCommand<'a> {
     /// Description for messages, such as `lock "db"`.
     pub what: String,
-    /// An environment variable for the command, as `(variable, name of the lock or election)`.
+    /// The environment variable that tells the command the name of its lock or election, and its
+    /// value, such as `("ROSTER_LOCK_NAME", "db")`.
     pub name: (&'a str, &'a str),
     pub command: &'a [OsString],
     /// The session's TTL.
@@ -88,8 +89,8 @@ impl LockedCommand<'_> {
     }
 
     async fn start(&self, held: &HeldLock) -> io::Result<Process> {
-        // Only processes in the terminal's foreground group can read from it, so at a terminal the
-        // command gets no group of its own.
+        // Only the foreground process group can read from a terminal. So at a terminal, the command
+        // gets no process group of its own.
         let guard = match io::stdin().is_terminal() {
             true => None,
             false => Some(Guard::start().await?),

@@ -32,7 +32,7 @@ enum ServiceCommand {
 
 #[derive(Debug, clap::Args)]
 struct List {
-    /// Only services whose app name begins with this text
+    /// Only services whose app name, such as nova.compute, begins with this text
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     prefix: String,
     #[command(flatten)]

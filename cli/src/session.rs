@@ -23,7 +23,9 @@ pub struct Session {
 
 #[derive(Debug, clap::Subcommand)]
 enum SessionCommand {
-    /// Open a session and print its id; it expires after its TTL unless it is renewed
+    /// Open a session (a lease for instances and locks) and print its id
+    ///
+    /// The session expires after its TTL, unless you renew it with `roster session keep-alive ID`.
     #[command(after_help = "Example: id=$(roster session create --ttl 1m -o name)")]
     Create(Create),
     /// List sessions, except those created automatically for a single instance
@@ -32,14 +34,11 @@ enum SessionCommand {
     /// Show a session and the instances, locks and elections that depend on it
     #[command(visible_alias = "get", after_help = "Example: roster session show 17")]
     Show(Show),
-    /// Send heartbeats for a session until Ctrl-C; without an id, open a new session and close it
+    /// Renew a session with heartbeats until Ctrl-C; without an id, open a new session and close it
     /// on exit
-    #[command(
-        visible_alias = "keep-alive",
-        after_help = "Example: roster session keep --ttl 10s --name worker-1"
-    )]
-    Keep(Keep),
-    /// Close a session; its instances are deregistered and its locks released
+    #[command(after_help = "Example: roster session keep-alive --ttl 10s --name worker-1")]
+    KeepAlive(KeepAlive),
+    /// Close a session: deregister its instances, release its locks and end its leaderships
     #[command(visible_alias = "revoke", after_help = "Example: roster session destroy 17")]
     Destroy(Destroy),
 }
@@ -54,10 +53,10 @@ struct Create {
 
 #[derive(Debug, clap::Args)]
 struct SessionOptions {
-    /// Time without heartbeats after which the session expires, 1s to 24h
+    /// Time without heartbeats after which the new session expires, 1s to 24h
     #[arg(long, default_value = "15s", value_name = "DURATION")]
     ttl: Span,
-    /// Name of the session, shown to operators
+    /// Name of the new session, shown to operators
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     name: String,
 }
@@ -80,11 +79,11 @@ struct Show {
 }
 
 #[derive(Debug, clap::Args)]
-struct Keep {
+struct KeepAlive {
     /// Id of an existing session, which stays open when this command ends
     #[arg(conflicts_with_all = ["ttl", "name"])]
     session: Option<String>,
-    /// Send a single heartbeat and exit
+    /// Send a single heartbeat and exit; requires SESSION
     #[arg(long, requires = "session")]
     once: bool,
     #[command(flatten)]
@@ -107,7 +106,7 @@ impl Session {
             SessionCommand::Create(create) => create.run().await,
             SessionCommand::List(list) => list_sessions(list).await,
             SessionCommand::Show(show) => show.run().await,
-            SessionCommand::Keep(keep) => keep.run().await,
+            SessionCommand::KeepAlive(keep) => keep.run().await,
             SessionCommand::Destroy(destroy) => destroy.run().await,
         }
     }
@@ -223,7 +222,7 @@ struct Renewed {
     heartbeat_interval: String,
 }
 
-impl Keep {
+impl KeepAlive {
     async fn run(self) -> Result<(), CommandError> {
         match self.session.clone() {
             Some(session) => self.keep_known(&session).await,
@@ -300,7 +299,7 @@ pub(super) fn report_heartbeats(session: &str, hearing: HeartbeatStatus) {
     });
 }
 
-/// Delay after a failed heartbeat.
+/// Time between a failed heartbeat and the next attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Destroy {

@@ -25,7 +25,7 @@ enum ShardsCommand {
     /// Show the shards of a set, and the worker that holds (is assigned) each one
     #[command(after_help = "Example: roster shards list polling --worker f1")]
     List(List),
-    /// Show the workers of a set and their load
+    /// Show the workers of a set and how many shards each one holds
     #[command(after_help = "Example: roster shards workers polling")]
     Workers(Workers),
     /// Show all shard sets and how many of their shards are assigned
@@ -34,12 +34,10 @@ enum ShardsCommand {
     /// Show which shards would move if workers joined or left, without changing anything
     #[command(after_help = "Example: roster shards plan polling --leave f1")]
     Plan(Plan),
-    /// Take shards away from the workers that hold them, which may still be working, and reassign
-    /// them
+    /// Force shards to be reassigned, although their worker may still be processing them
     ///
-    /// A worker that is still in service may get the same shards back. If a worker hangs, first run
-    /// `roster instance drain` on it, which asks it to hand its shards over. If it does not, use
-    /// this command to force the handover.
+    /// Use this for a worker that hangs. First run `roster instance drain` on the worker; otherwise
+    /// it may get the same shards back.
     #[command(after_help = "Example: roster shards release polling pay/10.0.0.1:8719")]
     Release(Release),
     /// Show a shard set and how many of its shards are assigned
@@ -49,11 +47,12 @@ enum ShardsCommand {
         after_help = "Example: roster shards show polling"
     )]
     Get(Shown),
-    /// Create or change a shard set, which divides the instances of some apps among workers
+    /// Create a shard set, or replace all its settings
     ///
-    /// Each instance of --apps is a shard. Each shard is assigned to one instance of --workers, and
-    /// is reassigned when that worker leaves. For an existing set, omitted options are reset to
-    /// their defaults.
+    /// A shard set divides the instances of --apps among the instances of --workers, for example to
+    /// poll them. Each instance of --apps is a shard. Each shard is assigned to one worker, and is
+    /// reassigned when that worker leaves. Workers get their shards through a client library or the
+    /// HTTP API. For an existing set, omitted options are reset to their defaults.
     #[command(
         after_help = "Example: roster shards create polling --workers fetchers --apps pay,cart"
     )]
@@ -62,13 +61,16 @@ enum ShardsCommand {
     #[command(after_help = "Example: roster shards delete polling")]
     Delete(Set),
     /// Show the recommended number of workers for a set, and the reason
+    ///
+    /// This is only advice, for example for an autoscaler. The set must have been created with
+    /// --shards-per-worker and --max.
     #[command(after_help = "Example: roster shards scaling polling")]
     Scaling(Shown),
 }
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// Name of the shard set
+    /// Name of the shard set, which divides instances (its shards) among workers
     set: String,
     #[command(flatten)]
     target: Target,
@@ -84,7 +86,7 @@ struct Shown {
 
 #[derive(Debug, clap::Args)]
 struct Workers {
-    /// Name of the shard set
+    /// Name of the shard set, which divides instances (its shards) among workers
     set: String,
     #[command(flatten)]
     paging: Paging,
@@ -94,7 +96,7 @@ struct Workers {
 
 #[derive(Debug, clap::Args)]
 struct List {
-    /// Name of the shard set
+    /// Name of the shard set, which divides instances (its shards) among workers
     set: String,
     /// Only shards held by this worker
     #[arg(long, value_name = "ID")]
@@ -104,7 +106,7 @@ struct List {
     app: Option<String>,
     /// Include shards whose instance is gone, but which their worker has not released yet
     #[arg(long)]
-    deleted: bool,
+    include_deleted: bool,
     #[command(flatten)]
     paging: Paging,
     #[command(flatten)]
@@ -113,12 +115,12 @@ struct List {
 
 #[derive(Debug, clap::Args)]
 struct Plan {
-    /// Name of the shard set
+    /// Name of the shard set, which divides instances (its shards) among workers
     set: String,
-    /// Simulate that this worker joins or changes its weight; can be repeated
+    /// Id of a worker that would join, or change its weight (default 1); can be repeated
     #[arg(long, value_name = "ID[=WEIGHT]")]
     join: Vec<Joiner>,
-    /// Simulate that this worker leaves; can be repeated
+    /// Id of a worker that would leave; can be repeated
     #[arg(long, value_name = "ID")]
     leave: Vec<String>,
     #[command(flatten)]
@@ -127,14 +129,14 @@ struct Plan {
 
 #[derive(Debug, clap::Args)]
 struct Release {
-    /// Name of the shard set
+    /// Name of the shard set, which divides instances (its shards) among workers
     set: String,
     /// Names of the shards, as printed by `roster shards list`
     #[arg(required = true, value_name = "SHARD")]
     shards: Vec<String>,
-    /// Release only shards held with this fencing token (column TOKEN of `roster shards list`)
-    /// [default: each shard's current token]
-    #[arg(long, value_name = "REVISION")]
+    /// Fail unless the shards are held with this fencing token: the number in the column TOKEN of
+    /// `roster shards list`, which changes whenever a shard is reassigned
+    #[arg(long, value_name = "NUMBER")]
     fencing_token: Option<Revision>,
     #[command(flatten)]
     target: Target,
@@ -142,7 +144,7 @@ struct Release {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// Name of the shard set
+    /// Name of the shard set, which divides instances (its shards) among workers
     set: String,
     /// App whose instances are the workers
     #[arg(long, value_name = "APP")]
@@ -150,16 +152,16 @@ struct Create {
     /// Apps whose instances are the shards; '*' for all except the workers' app
     #[arg(long, required = true, value_delimiter = ',', value_name = "APP,…")]
     apps: Vec<String>,
-    /// Include only instances that have this metadata key and, if given, this value; can be
+    /// Make shards only of instances with this metadata key and, if given, this value; can be
     /// repeated
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = wanted_metadata)]
     metadata: Vec<(String, Option<String>)>,
-    /// Number of workers per shard: one holds the shard, the rest are standbys for taking over
-    /// [default: 1]
+    /// Number of workers per shard: one holds the shard, the others are next in line to take it
+    /// over [default: 1]
     #[arg(long, value_name = "COUNT")]
     copies: Option<u16>,
-    /// Target load from which `roster shards scaling` recommends a number of workers; it does not
-    /// limit the assignments. Requires --max
+    /// Number of shards that one worker should hold. Not a limit: `roster shards scaling` only uses
+    /// it to recommend a number of workers. Requires --max
     #[arg(long, value_name = "COUNT", requires = "max")]
     shards_per_worker: Option<u32>,
     /// Minimum number of workers to recommend. Requires --shards-per-worker [default: 1]
@@ -216,7 +218,7 @@ impl List {
         if let Some(app) = &self.app {
             call = call.query("app", app);
         }
-        if self.deleted {
+        if self.include_deleted {
             call = call.query("deleted", true);
         }
         let request = changes_of(&["worker", "shard"]);
@@ -354,8 +356,8 @@ impl Shown {
         self.show(&["scaling"], scaling_text).await
     }
 
-    /// Shows an answer about the set. With `--watch`, shows it again when workers, instances or the
-    /// holders of shards change.
+    /// Reads the API path `what` below the shard set's path, and prints the answer. With `--watch`,
+    /// shows it again when workers, instances or the holders of shards change.
     async fn show(
         &self,
         what: &[&str],

@@ -16,9 +16,9 @@ use crate::output::CommandError;
 /// signal's number.
 pub(crate) const SIGNAL_OFFSET: u8 = 128;
 
-/// Time within which repeated signals count as one. A single stop request often arrives twice:
-/// `timeout` signals both the process and its group, a closing terminal and its shell both send
-/// SIGHUP, and keys may bounce.
+/// Time within which repeated signals count as one. A single stop request often arrives twice. The
+/// `timeout` command signals both the process and its group. A closing terminal and its shell both
+/// send SIGHUP. Ctrl-C may be pressed twice by accident.
 const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Returns a token that the first signal cancels. Another signal more than a second later ends the

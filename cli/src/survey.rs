@@ -23,7 +23,8 @@ pub(crate) struct Cluster {
     pub nodes: Vec<Member>,
     pub alarms: Vec<Alarm>,
     pub heartbeats_per_second: Option<u64>,
-    /// Missing in the answers of older versions.
+    /// The version of commands and records that the cluster may write; an operator raises it after
+    /// an upgrade. 0 if the node is too old to report it.
     #[serde(default)]
     pub level: u32,
     #[serde(default)]
@@ -38,7 +39,8 @@ pub(crate) struct Member {
     pub api: String,
     pub peer: String,
     pub role: Option<String>,
-    /// This field and the next one are missing in the answers of older versions.
+    /// True while an operator has drained the node for maintenance. Older versions of Roster omit
+    /// this field and the next one.
     #[serde(default)]
     pub drained: bool,
     #[serde(default)]
@@ -47,7 +49,7 @@ pub(crate) struct Member {
     pub lag: Option<u64>,
     pub state_hash: Option<String>,
     pub version: Option<String>,
-    /// Missing in the answers of older versions.
+    /// Time at which the node last sent a complete backup. Older versions of Roster omit it.
     #[serde(default)]
     pub last_backup: Option<String>,
 }
@@ -207,7 +209,8 @@ impl Survey {
         self.0.iter().find(|report| report.id() == Some(&member.id))
     }
 
-    /// Describes a node that does not answer this machine.
+    /// Describes why the machine that runs this command got no answer from `member`. Returns `None`
+    /// if there is no fault to report.
     fn silent(&self, member: &Member) -> Option<String> {
         if self.report(member).is_some() {
             return None;

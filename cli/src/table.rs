@@ -60,7 +60,7 @@ impl Table {
         Self { columns, rows: Vec::new(), style, begun: false, widths }
     }
 
-    /// Adds a row with a cell for each column, including the wide ones.
+    /// Adds a row. `cells` has a cell for every column, including those that only `-o wide` shows.
     pub fn row(&mut self, cells: &[&dyn std::fmt::Display]) {
         self.rows.push(cells.iter().map(|cell| escaped(&cell.to_string())).collect());
     }

@@ -30,17 +30,20 @@ pub struct TokenCommands {
 
 #[derive(Debug, clap::Subcommand)]
 enum TokenCommand {
-    /// Create a token and print it
+    /// Create an access token and print it
     ///
-    /// A grant is a permission such as 'join pay-*': an access level, then the names of the apps,
-    /// shard sets, locks and elections that it covers. Give one name, a prefix (`pay-*`), or `*`
-    /// for all. The levels are `read`, `join` (register instances, take locks), `operate`
-    /// (configure, and change what others registered) and `admin` (manage tokens and nodes; only
-    /// with `*`); each includes those before it. The token is shown only once, since the cluster
-    /// stores only its hash.
+    /// The token is shown only once, since the cluster stores only its hash. To use it, run
+    /// `roster login`, or set ROSTER_TOKEN. Creating a token needs the grant `admin *`. For the
+    /// first token, run this command on a node, as root, with ROSTER_DATA_DIR set to the node's
+    /// data folder.
     ///
-    /// The name `anonymous` is special: that token has no secret, and its grants apply to requests
-    /// without a token.
+    /// A grant is a permission, written as 'LEVEL PATTERN'. The pattern is a name, a prefix
+    /// (`pay-*`) or `*`; it matches apps, shard sets, locks and elections alike. Each level
+    /// includes those before it: `read` (list and watch), `join` (register instances, take locks),
+    /// `operate` (configure, and change what others registered), `admin` (manage tokens and nodes;
+    /// only with `*`).
+    ///
+    /// To allow requests without a token, create a token named `anonymous`: they get its grants.
     #[command(
         after_help = "Example: roster token create ci --grant 'join pay-*' --grant 'read *' --expires 90d"
     )]
@@ -54,11 +57,10 @@ enum TokenCommand {
     Update(Update),
     /// Give a token a new secret and print the new token
     ///
-    /// The new secret gets the same lifetime as the previous one, unless --expires is given. If the
-    /// previous secret has expired, --expires is required.
+    /// The old secret stops working at once, unless you give --overlap.
     #[command(after_help = "Example: roster token rotate ci --overlap 1h --out /etc/roster/token")]
     Rotate(Rotate),
-    /// Revoke a token, with immediate effect
+    /// Revoke a token; its open watches end, and further requests are refused
     Revoke(Named),
 }
 
@@ -71,7 +73,7 @@ struct Create {
     #[arg(long = "grant", value_name = "GRANT")]
     grants: Vec<Grant>,
     /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the token expires [default: never]
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
     /// Free-form description, shown by `roster token list`
     #[arg(long, value_name = "TEXT")]
@@ -106,11 +108,13 @@ struct Update {
 struct Rotate {
     /// Name of the token
     name: TokenName,
-    /// Time for which the previous secret stays valid, so that clients can switch over
+    /// Keep the old secret valid for this long, so that clients can switch over; never beyond its
+    /// own expiry
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     overlap: Span,
-    /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the new secret expires
-    #[arg(long, value_name = "DURATION")]
+    /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the new secret expires. Required
+    /// if the old one has expired [default: as long a duration as the old one had]
+    #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
     /// Write the token to this file instead of printing it. A new file is readable only by its
     /// owner; an existing file is replaced and keeps its owner, group and mode

@@ -20,12 +20,14 @@ pub struct Watch {
     /// Only changes of this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Only changes of this kind of object: app, instance, shard, document, ring, worker (shard
-    /// assignments), lock, election or alarm; can be repeated
+    /// Only changes of this kind: app, instance, document, ring, lock, election, shard (created or
+    /// deleted), worker (a shard was assigned or taken away) or alarm (a slowdown of mass removals
+    /// began or ended); can be repeated
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
     /// Only instances that match this CEL (Common Expression Language) expression, such as 'zone ==
-    /// "a"'
+    /// "a"'. Fields: app, id, ip, port, hostname, version, zone, weight, metadata and state. An
+    /// instance that stops matching is shown as deleted. Implies --kind instance
     #[arg(long, value_name = "EXPRESSION")]
     filter: Option<String>,
     /// Skip the current state and show every change after this revision (the number in the REVISION

@@ -126,7 +126,8 @@ class Browser:
         return [f"{entry['level']} {entry['source']}: {entry['message']}" for entry in self.driver.get_log("browser")]
 
     def errors(self) -> list[str]:
-        """Returns the console errors since the last call, except the allowed ones. Afterwards, none are allowed."""
+        """Returns the console errors since the last call, except those that match `ALWAYS_ALLOWED` or a pattern
+        passed to `allow`. Then forgets those patterns."""
         allowed = [ALWAYS_ALLOWED, *self._allowed]
         self._allowed = []
         severe = [line for line in self.console() if line.startswith("SEVERE") or "Content Security Policy" in line]

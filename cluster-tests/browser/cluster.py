@@ -93,7 +93,7 @@ class Cluster:
             )  # fmt: skip
 
     def join(self, node: str) -> None:
-        """Adds a node to the running cluster, as a standby."""
+        """Adds a node to the running cluster, as a non-voting member (a standby)."""
         self.api[node], self._peers[node] = free_ports(2)
         self.start_node(node)
         self.wait_until_ready(node)
@@ -190,7 +190,7 @@ class Cluster:
 
 
 class SecuredCluster(Cluster):
-    """Nodes that require TLS and tokens. The tests send their own requests over the admin sockets."""
+    """Nodes that require TLS and tokens. The tests' own requests use each node's Unix socket, which needs neither."""
 
     def start(self) -> None:
         nodes = [f"{node}=127.0.0.1" for node in NODES]

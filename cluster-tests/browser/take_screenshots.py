@@ -22,7 +22,7 @@ CHANCE = random.Random(7)
 ZONES = ("eu-1a", "eu-1b", "eu-1c")
 TTL = "15s"
 
-# Number of instances and versions of each app.
+# For each app: its number of instances, and the versions that they run.
 APPS: dict[str, tuple[int, tuple[str, ...]]] = {
     "accounts": (12, ("5.2.0",)),
     "assets": (8, ("1.9.3",)),

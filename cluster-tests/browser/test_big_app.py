@@ -11,7 +11,7 @@ from cluster import Cluster, to, wait_until
 
 INSTANCES = int(os.environ.get("BIG_APP_INSTANCES", "100000"))
 
-# Limit for the number of elements of a page with a hundred rows, however many instances there are.
+# Maximum number of DOM elements on a page with a hundred rows, however many instances the app has.
 ELEMENTS_MAX = 5_000
 
 

@@ -86,7 +86,7 @@ def company(cluster: Cluster) -> None:
     cluster.call("PUT", to("apps", "pay", "documents", "flow"), {"rules": [{"resource": "POST /pay", "count": 200}]})
     follower = next(node for node in NODES if node != cluster.leader())
     cluster.call("POST", to("cluster", "nodes", follower, "drain"))
-    # No process works for these workers, so nothing releases the revoked shards, and they stay in this state.
+    # The workers are only registrations without a process, so nobody releases their shards, which stay "being revoked".
     wait_until("some shards are being revoked", lambda: cluster.get(counts)["counts"]["pending"] > 0)
 
 
@@ -117,7 +117,7 @@ def test_the_arcs_of_a_ring_with_many_workers_are_wider_than_the_gaps(cluster: C
     browser.open(cluster.base("1"), "ring", "large")
     gaps = browser.run("return [...document.querySelectorAll('.arc')].map(arc => parseFloat(getComputedStyle(arc).strokeWidth))")
     assert len(gaps) >= 500
-    # The inner circle has a radius of 96.
+    # The gaps must take less than half of the ring's inner circumference, whose radius is 96.
     assert sum(gaps) < math.pi * 96
 
 

@@ -7,7 +7,8 @@ import re
 from browser import Browser
 from cluster import NODES, Cluster, to
 
-# Returns the reads that waited for a leader until the node refused them, which takes about five seconds.
+# JavaScript that returns the URLs of the page's requests that failed with 503 or 504. A read fails like this after it
+# has waited about five seconds for a leader.
 REFUSED = "return performance.getEntriesByType('resource').filter(each => [503, 504].includes(each.responseStatus)).map(each => each.name)"
 
 

@@ -1,4 +1,5 @@
-"""Maintenance, removal and choice of the voters, in a cluster of three voters and a standby."""
+"""The dashboard's actions on nodes: maintenance, removal, and changing the number of voters. The
+cluster has three voters and one node without a vote, the standby."""
 
 from __future__ import annotations
 

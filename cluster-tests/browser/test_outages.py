@@ -22,7 +22,7 @@ def test_without_disk_space_on_a_majority_the_cluster_is_read_only(cluster: Clus
     others = [node for node in NODES if node != leader]
     for node in others:
         cluster.kill(node)
-        # No disk has this much free space.
+        # Require more free space than any disk has, so that the node treats its disk as full.
         cluster.start_node(node, "--disk-reserve-mib", str(10**9))
     browser.until("the cluster is read-only", lambda: health(browser) == "Read-only")
     assert "health-bad" in browser.find("#health a").get_attribute("class")

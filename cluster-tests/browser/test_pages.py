@@ -1,4 +1,4 @@
-"""Each page shows the data of the API."""
+"""Browser tests that check that each page of the dashboard shows the data that the API returns."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from cluster import LONG, NODES, Cluster, to, wait_until
 
 @pytest.fixture(scope="module", autouse=True)
 def company(cluster: Cluster) -> None:
-    """Creates an app with a ring of 12 instances, and 20 shards on 3 workers."""
+    """Creates the data for all tests here: the app ``pay`` with a ring of 12 instances, and the shard set ``poll``, in
+    which 3 workers share 20 shards."""
     for number in range(12):
         cluster.register(
             "pay", f"pay-{number:02}", ip=f"10.1.0.{number + 1}", zone=f"z{number % 3}", version="2.1.0",
@@ -152,7 +153,7 @@ def test_the_ring_page_of_an_app_without_a_ring_suggests_one_and_updates_when_it
     assert "This app has no ring." in text
     assert "roster ring create cart" in text
     assert "The ring has no workers" not in text
-    # The page has no search field of its own, so the key focuses the global one.
+    # The page has no search field of its own, so pressing "/" focuses the global one.
     browser.press("/")
     assert browser.focused() == "search"
     cluster.call("PUT", to("apps", "cart", "ring"), {"seed": 1, "replicas": 1})

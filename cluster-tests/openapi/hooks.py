@@ -1,4 +1,5 @@
-"""Hooks for schemathesis: existing names, short waits and MessagePack."""
+"""Hooks for schemathesis, which generates requests from the OpenAPI document. They make the requests name existing
+objects, shorten their ``wait`` parameters, and add support for MessagePack."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ THERE = {
     "session": tuple(os.environ["SESSIONS"].split(",")),
 }
 
-# Replaces the wait in generated requests.
+# Value that replaces the `wait` parameter of generated requests, so that they do not block for long.
 SHORT = "20ms"
 
 DURATION = re.compile(r"\s*([0-9]+\s*[a-z]+\s*)+")
@@ -25,7 +26,7 @@ DURATION = re.compile(r"\s*([0-9]+\s*[a-z]+\s*)+")
 
 @schemathesis.hook
 def map_path_parameters(context: schemathesis.HookContext, path_parameters: dict[str, Any]) -> dict[str, Any]:
-    """Replaces two thirds of the generated names by existing ones."""
+    """Replaces about two thirds of the randomly generated path parameters by the names of existing objects."""
     for name, there in THERE.items():
         value = (path_parameters or {}).get(name)
         if isinstance(value, str) and len(value) % 3 != 2 and value not in (".", ".."):

@@ -51,7 +51,7 @@ impl Churn {
         Self { stop, tasks }
     }
 
-    /// Waits until each client has completed its current request.
+    /// Stops the clients, and waits until each has completed its current request.
     pub async fn stop(mut self) {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {

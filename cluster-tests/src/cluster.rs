@@ -1,5 +1,5 @@
-//! Clusters of node processes on this machine. Each signal goes to the pid of one node, so it
-//! cannot hit other processes.
+//! Starts test clusters as processes on this machine. Nodes are stopped, killed and paused by their
+//! pid, so that a signal cannot hit other processes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -26,7 +26,8 @@ const CONNECTIONS: usize = 2_500;
 /// of sessions that are open already.
 const OPENED_AT_ONCE: usize = 64;
 
-/// Request timeout of a heartbeat. It is longer than a node waits before it refuses a heartbeat.
+/// Request timeout of a heartbeat. A node that cannot process a heartbeat answers with an error
+/// before this timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 /// Length of the time slots in which requests are counted.
@@ -45,7 +46,7 @@ struct Shared {
     client: Client,
     connections: Semaphore,
     begun: Instant,
-    /// Number of heartbeats sent in each slot.
+    /// Number of heartbeats sent in each time slot of length [`SLOT`] since `begun`.
     calls: Vec<AtomicU64>,
     acknowledged: AtomicU64,
     /// TTL and interval from the latest answer.
@@ -114,12 +115,13 @@ impl Fleet {
         self.shared.lost.lock().expect("no panic meanwhile").clone()
     }
 
-    /// Returns the current time slot.
+    /// Returns the index of the current time slot. Slots are [`SLOT`] long and count from the
+    /// fleet's start.
     pub fn slot(&self) -> usize {
         self.shared.slot()
     }
 
-    /// Returns the number of heartbeats sent in each of these slots.
+    /// Returns the number of heartbeats sent in each of these time slots, each [`SLOT`] long.
     pub fn calls(&self, slots: std::ops::Range<usize>) -> Vec<u64> {
         self.shared.calls[slots].iter().map(|calls| calls.load(Ordering::Relaxed)).collect()
     }
@@ -220,8 +222,9 @@ fn any_node(client: &Client, seed: &mut Seed) -> u64 {
     ids[seed.below(ids.len())]
 }
 
-/// Returns the cluster's TTL scaling factors in percent, from an answer of `GET /v1/cluster`: the
-/// factor advertised to clients, and the factor that the leader enforces.
+/// Returns the factors, in percent, by which the cluster lengthens all TTLs while it gets too many
+/// heartbeats: the factor advertised to clients, and the factor that the leader enforces. `cluster`
+/// is an answer of `GET /v1/cluster`.
 pub fn ttl_scale(cluster: &Value) -> (u64, u64) {
     let percent = |name: &str| cluster["ttl_scale"][name].as_u64().expect("a percentage");
     (percent("advertised"), percent("enforced"))

@@ -1,7 +1,7 @@
 //! Checks that the cluster keeps acknowledged registrations, and that a lock has one holder at a
-//! time. The checks are named after the invariants: S1 linearizable reads, S2 revisions never go
-//! back, S4 no premature eviction, S6 evicted exactly once, S7 durable, S9 same state, S14 one
-//! leader per term.
+//! time. The checks are named after the invariants in ARCHITECTURE.md: S1 linearizable reads, S2
+//! revisions never go back, S4 no premature eviction, S6 evicted exactly once, S7 durable, S9 same
+//! state, S14 one leader per term.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,7 +14,8 @@ use crate::client::{CallError, Client, Listed, NodeStatus, Registered, instance}
 use crate::cluster::{Cluster, READY_WITHIN};
 use crate::wait::until;
 
-/// One incarnation of an instance, as an item in a heartbeat batch.
+/// One registration of an instance id, from its start to its end. Serializes as an item of a
+/// heartbeat batch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Incarnation {
     pub app: String,
@@ -50,7 +51,7 @@ struct Inner {
     reads: Vec<Read>,
     /// Times during which clients held locks, by lock and fencing token.
     held: BTreeMap<(String, u64), Range<Instant>>,
-    /// First state hash reported for each index, with the node that reported it.
+    /// By log index: the first hash of the replicated state that any node reported, and that node.
     hashes: BTreeMap<u64, (String, String)>,
 }
 
@@ -110,8 +111,9 @@ impl History {
         let ttl = humantime::parse_duration(&registered.ttl).expect("a TTL");
         let mut inner = self.lock();
         inner.writes.push(Instant::now());
-        // The two revisions differ if an earlier attempt created the incarnation but got no answer.
-        // The acknowledged attempt was then an update, so record both writes.
+        // `incarnation` is the revision that created the instance, and `revision` is that of the
+        // acknowledged attempt. They differ if an earlier attempt took effect but got no answer, so
+        // record both writes.
         for revision in [registered.incarnation, registered.revision] {
             inner.written.insert(revision, life.clone());
         }
@@ -178,7 +180,8 @@ impl History {
         moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
-    /// S9: compares a node's state hashes with those of other nodes at the same index.
+    /// Checks that a node's hashes of its state equal those of other nodes at the same log index
+    /// (invariant S9).
     pub fn saw_state(&self, status: &NodeStatus) {
         let now = (status.applied, status.state_hash.clone());
         let mut inner = self.lock();
@@ -223,18 +226,20 @@ impl History {
         }
     }
 
-    /// S1: every read, even if it found nothing, shows the result of all writes up to its revision.
-    /// S2: this revision is at least as high as any that was acknowledged before the read.
+    /// Checks that every read, even if it found nothing, shows the result of all writes up to its
+    /// revision (invariant S1). Also checks that this revision is at least as high as any that was
+    /// acknowledged before the read (invariant S2).
     fn check_reads(&self, departures: &[Departure]) {
         let inner = self.lock();
-        // For each instance, the revisions at which it changed, each with the incarnation that
-        // exists from then on, or `None` after a removal.
+        // For each instance, the revisions at which it changed, each with the incarnation (the
+        // number of the registration) that exists from then on, or `None` after a removal.
         let mut changes: BTreeMap<(&str, &str), BTreeMap<u64, Option<u64>>> = BTreeMap::new();
         for Departure { revision, life, .. } in departures {
             changes.entry((&life.app, &life.id)).or_default().insert(*revision, None);
         }
-        // A takeover removes the old incarnation and registers the new one in the same revision.
-        // Registrations are inserted last, so that they overwrite such a removal.
+        // When a process takes over an instance id, one revision both removes the old registration
+        // and creates the new one. Registrations are inserted last, so that they overwrite such a
+        // removal.
         for (revision, life) in &inner.written {
             let known = changes.entry((&life.app, &life.id)).or_default();
             known.insert(*revision, Some(life.incarnation));
@@ -246,8 +251,8 @@ impl History {
             let last = known.and_then(|known| known.range(..=read.revision).next_back());
             let expected = last.and_then(|(_, incarnation)| *incarnation);
             let found = read.found.as_ref().map(|found| found.incarnation);
-            // A registration can take effect although its client never got an answer. The history
-            // does not know that incarnation, so a read that finds it cannot be checked.
+            // A registration can take effect although its client never got an answer. Such a
+            // registration is not in `written`, so a read that finds it cannot be checked.
             let is_known = found.is_none_or(|found| inner.written.contains_key(&found));
             assert!(
                 found == expected || !is_known,
@@ -258,7 +263,8 @@ impl History {
         println!("{} reads fit the writes, {missed} of them found nothing", inner.reads.len());
     }
 
-    /// S4: no instance expired within its TTL after an acknowledged heartbeat.
+    /// Checks that no instance expired within its TTL after an acknowledged heartbeat (invariant
+    /// S4).
     fn check_not_early(&self, departures: &[Departure]) {
         let inner = self.lock();
         for departure in departures.iter().filter(|d| d.reason == "expired") {
@@ -273,7 +279,8 @@ impl History {
         }
     }
 
-    /// S7: every acknowledged instance is listed, unless it was evicted or deregistered.
+    /// Checks that a node lists every instance whose registration was acknowledged, unless it was
+    /// evicted or deregistered (invariant S7).
     fn check_kept(&self, node: u64, listed: &[Listed], departures: &[Departure]) {
         let there: BTreeSet<_> = listed
             .iter()
@@ -291,7 +298,7 @@ impl History {
         }
     }
 
-    /// Returns the acknowledged instances that are not listed.
+    /// Returns the instances whose registration was acknowledged, but that are not in `listed`.
     pub fn missing(&self, listed: &[Listed]) -> Vec<Incarnation> {
         let there: BTreeSet<_> =
             listed.iter().map(|i| (i.app.as_str(), i.id.as_str(), i.incarnation)).collect();
@@ -302,7 +309,8 @@ impl History {
     }
 }
 
-/// S6: each node process removes an incarnation once, and all nodes remove it at the same revision.
+/// Checks that all nodes remove a registered instance at the same revision, and that no node
+/// removes it twice without a restart in between (invariant S6).
 fn check_once(departures: &[Departure]) {
     let mut told = BTreeSet::new();
     let mut revisions = BTreeMap::new();
@@ -318,7 +326,7 @@ fn check_once(departures: &[Departure]) {
     }
 }
 
-/// S14: checks in the logs of all nodes that no term had two leaders.
+/// Checks in the log files of all nodes that no term had two leaders (invariant S14).
 pub fn check_leaders(cluster: &Cluster) {
     #[derive(Deserialize)]
     struct Line {

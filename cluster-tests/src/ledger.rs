@@ -100,8 +100,9 @@ pub fn check(lives: &[ProcessLog]) -> Checked {
     checked
 }
 
-/// Returns true if a successor started on the shard before this span ended. Panics on such an
-/// overlap, unless the span's worker had been frozen and stopped working when it resumed.
+/// Returns true if another worker began work on the shard before `span` ended. Such an overlap is
+/// legal only if the worker of `span` was frozen (paused by the test) and stopped working when it
+/// resumed. Panics on any other overlap.
 fn overlaps_after_freeze(lives: &[ProcessLog], shard: &str, span: &Span, later: &[Span]) -> bool {
     let who = &lives[span.life].who;
     for next in later.iter().filter(|next| next.fencing_token == span.fencing_token) {

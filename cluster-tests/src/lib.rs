@@ -6,7 +6,7 @@
 //! - [`client`] sends single requests to one node; [`load`], [`churn`] and [`fleet`] generate
 //!   continuous traffic; [`locks`] and [`sets`] cover locks, elections and shard sets.
 //! - [`history`] checks that acknowledged registrations are kept, [`watch`] that all watch streams
-//!   tell one history, [`rings`] that every ring epoch has one assignment.
+//!   tell one history, [`rings`] that each version (epoch) of a ring has one assignment.
 //! - [`workers`] starts the processes `bin/shard-worker.rs` and `bin/lock-holder.rs`;
 //!   [`exclusive_work`] and [`ledger`] detect if two of these processes work on one shard at the
 //!   same time.

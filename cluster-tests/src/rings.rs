@@ -1,4 +1,5 @@
-//! Checks that every epoch of a ring has exactly one assignment, on all nodes and at all times.
+//! Checks that all nodes always report the same owners for the same epoch of a ring. The epoch is
+//! the ring's version: the revision of its last change.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,9 +29,11 @@ pub struct RingHistory(Arc<Mutex<Seen>>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// First ring description seen for each app and epoch, with the name of the client that saw it.
+    /// First ring description seen for each app and epoch (the ring's version), with the name of
+    /// the client that saw it.
     rings: BTreeMap<(String, u64), (Value, String)>,
-    /// First owners seen for each app, epoch and key, with the name of the client that saw them.
+    /// First owners seen for each app, epoch (the ring's version) and key, with the name of the
+    /// client that saw them.
     owners: BTreeMap<(String, u64, String), (Value, String)>,
     /// Number of compared answers.
     answers: usize,
@@ -45,7 +48,7 @@ impl RingHistory {
         self.0.lock().expect("no test task panicked meanwhile")
     }
 
-    /// Compares a ring description with earlier ones of the same epoch.
+    /// Checks that a ring description equals earlier ones with the same epoch (the ring's version).
     pub fn described(&self, who: &str, app: &str, description: &Value) {
         let epoch = epoch_of(description);
         let told = (computed_from(description), who.to_owned());
@@ -59,7 +62,8 @@ impl RingHistory {
         );
     }
 
-    /// Compares the owners of keys with earlier answers of the same epoch.
+    /// Checks that the owners of keys equal those in earlier answers with the same epoch (the
+    /// ring's version).
     fn owned(&self, who: &str, app: &str, keys: &[String], answer: &Value) {
         let epoch = epoch_of(answer);
         let results = answer["results"].as_array().expect("results");
@@ -78,8 +82,8 @@ impl RingHistory {
         }
     }
 
-    /// Compares the ring descriptions that a watch delivered with earlier ones of the same epoch.
-    /// Also checks that each epoch equals the revision of its event.
+    /// Checks that the ring descriptions from a watch equal earlier ones with the same epoch (the
+    /// ring's version). Also checks that each epoch equals the revision of its event.
     pub fn told(&self, run: &EventRun) {
         for (revision, events) in &run.revisions {
             for event in events.iter().filter(|event| event["event"] == "put") {
@@ -90,7 +94,7 @@ impl RingHistory {
         }
     }
 
-    /// Returns all epochs seen for an app's ring, in ascending order.
+    /// Returns all epochs (versions) seen of an app's ring, in ascending order.
     pub fn epochs(&self, app: &str) -> Vec<u64> {
         self.lock().rings.keys().filter(|(of, _)| of == app).map(|(_, epoch)| *epoch).collect()
     }
@@ -116,12 +120,13 @@ impl RingHistory {
     }
 }
 
-/// Returns the epoch of a ring description or of an answer about owners.
+/// Returns the ring's epoch (the revision of its last change) from a ring description or from an
+/// answer about owners.
 pub fn epoch_of(answer: &Value) -> u64 {
     answer["epoch"].as_u64().unwrap_or_else(|| panic!("there is no epoch in {answer}"))
 }
 
-/// Returns the fields of a description that determine the owners.
+/// Returns the fields of a ring description that determine the owners of keys.
 pub fn computed_from(description: &Value) -> Value {
     let names = ["v", "kind", "group", "epoch", "seed", "replicas", "workers", "slots"];
     let fields = names.iter().map(|name| ((*name).to_owned(), description[*name].clone()));
@@ -133,7 +138,8 @@ pub async fn ring(at: &NodeClient<'_>, app: &str) -> Result<Value, CallError> {
     Ok(at.get(&format!("/v1/apps/{app}/ring")).await?.json())
 }
 
-/// Requests the owners of keys; `replicas` overrides the number set for the ring.
+/// Requests the owners of keys. `replicas` is the number of owners per key; `None` uses the ring's
+/// setting.
 pub async fn owners(
     at: &NodeClient<'_>,
     app: &str,
@@ -197,7 +203,7 @@ struct Reader {
     client: Client,
     ring_history: RingHistory,
     apps: Vec<&'static str>,
-    /// Highest epoch seen for each app, over all nodes.
+    /// Highest epoch (version) of each app's ring that this reader has seen on any node.
     newest: BTreeMap<&'static str, u64>,
     seed: Seed,
 }
@@ -235,7 +241,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Checks that the epoch did not go back. Reads are linearizable, whichever node answers them.
+    /// Checks that the ring's epoch (its version) is not lower than one that this reader saw
+    /// before. That must hold across nodes, since reads are linearizable.
     fn check_epoch(&mut self, who: &str, app: &'static str, epoch: u64) {
         let newest = self.newest.entry(app).or_default();
         assert!(epoch >= *newest, "{who}: the ring of {app} went back from {newest} to {epoch}");

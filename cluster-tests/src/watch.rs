@@ -1,8 +1,8 @@
 //! Watches over plain HTTP.
 //!
-//! [`Stream`] reads the lines of one watch, [`Listener`] checks that they are in order and complete
-//! (S10), and [`Chronicle`] checks that all listeners, lists and writers of a test saw the same
-//! history.
+//! [`Stream`] reads the lines of one watch. [`Listener`] checks that they are in order and complete
+//! (invariant S10 in ARCHITECTURE.md). [`Chronicle`] checks that all listeners, lists and writers
+//! of a test saw the same history.
 
 mod chronicle;
 mod listener;
@@ -47,7 +47,7 @@ pub enum Line {
     Bye(u64),
 }
 
-/// A `put` or `delete` event. The JSON field `more` is moved from `object` into `more`.
+/// A `put` or `delete` event. `object` is the event's JSON without its field `more`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
     pub revision: u64,

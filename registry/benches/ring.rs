@@ -48,14 +48,15 @@ fn owner(bencher: Bencher, workers: usize) {
     bench_keys(bencher, |key| ring.owner(key).map_or(0, |id| id.as_str().len()));
 }
 
-/// Target: at most 110, 200 and 600 ns with 10, 50 and 90 % of the slots vacant.
+/// Target: at most 110, 200 and 600 ns after 10, 50 and 90 % of the workers have left the ring.
 #[divan::bench(args = [10, 50, 90])]
 fn owner_among_1000_with_percent_vacant(bencher: Bencher, percent: usize) {
     let ring = vacant(percent);
     bench_keys(bencher, |key| ring.owner(key).map_or(0, |id| id.as_str().len()));
 }
 
-/// Target: at most 0.6 us for 100 workers, and 4 us for 1,000.
+/// Target for looking up three owners of a key: at most 0.6 us with 100 workers, and 4 us with
+/// 1,000.
 #[divan::bench(args = [100, 1_000])]
 fn three_copies(bencher: Bencher, workers: usize) {
     let ring = ring(workers, &[1]);
@@ -75,7 +76,8 @@ fn copy_of_1000(bencher: Bencher) {
     bencher.bench_local(|| black_box(&ring).clone());
 }
 
-/// Target: at most 50 us, including the copy, since readers keep the old ring.
+/// Target: at most 50 us, including the clone of the ring. A change needs that clone because
+/// readers keep using the old ring.
 #[divan::bench]
 fn join_to_1000_and_copy(bencher: Bencher) {
     let ring = ring(1_000, &[1]);
@@ -87,7 +89,7 @@ fn join_to_1000_and_copy(bencher: Bencher) {
     });
 }
 
-/// Target: at most 50 us, including the copy.
+/// Target: at most 50 us, including the clone of the ring that precedes the change.
 #[divan::bench]
 fn leave_from_1000_and_copy(bencher: Bencher) {
     let ring = ring(1_000, &[1]);
@@ -99,7 +101,7 @@ fn leave_from_1000_and_copy(bencher: Bencher) {
     });
 }
 
-/// Target: at most 50 us, including the copy.
+/// Target: at most 50 us, including the clone of the ring that precedes the change.
 #[divan::bench]
 fn leave_from_1000_with_weights_1_2_4_half_vacant_and_copy(bencher: Bencher) {
     let mut ring = ring(2_000, &[1, 2, 4]);

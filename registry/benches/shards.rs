@@ -1,5 +1,7 @@
-//! The cost of planning shard sets, and their memory use, which is the `max alloc` of the benchmark
-//! `memory`. `cargo bench -p roster-registry --bench shards`
+//! Benchmarks of shard sets: the time to assign shards to workers, and the memory use. For the
+//! memory use, read `max alloc` in the output of the benchmark `memory`.
+//!
+//! Run them with `cargo bench -p roster-registry --bench shards`.
 
 use divan::{AllocProfiler, Bencher};
 use roster_registry::names::{InstanceId, Revision, ShardId};
@@ -31,7 +33,7 @@ fn properties() -> Worker {
     Worker { weight: 1, zone: "zone-a".into(), available: true }
 }
 
-/// A shard set that was never planned.
+/// Returns a shard set with workers and shards, but with no shard assigned yet.
 fn unplanned(shards: usize, workers: usize, copies: u8) -> ShardTable {
     let mut table = ShardTable::new(0, copies);
     for n in 0..workers {
@@ -64,8 +66,9 @@ fn rebalance(table: &mut ShardTable) -> Vec<Changed> {
     table.finish(AT)
 }
 
-/// Measures an operation on clones of a table. Applying a log entry changes a clone, too, since
-/// readers use the published version. The result is dropped outside the measured time.
+/// Measures `act` on a fresh clone of `table` each time. This matches a real node, which applies
+/// log entries to a clone while readers use the original. The result is dropped outside the
+/// measured time.
 fn on_copies<T>(
     bencher: Bencher<'_, '_>,
     table: &ShardTable,
@@ -77,13 +80,15 @@ fn on_copies<T>(
     });
 }
 
-/// The first assignment of all shards, including the records and indexes.
+/// The first assignment of all shards to workers, including the updates of the table's shard
+/// records and indexes.
 #[divan::bench(args = SIZES, sample_count = 20, sample_size = 1)]
 fn first_plan(bencher: Bencher<'_, '_>, (shards, workers): (usize, usize)) {
     on_copies(bencher, &unplanned(shards, workers, 1), rebalance);
 }
 
-/// The first assignment with a standby, for which each shard ranks the workers.
+/// The first assignment if each shard also has a standby, a second worker that is ready to take it
+/// over. This adds the cost of ranking the workers for a shard.
 #[divan::bench(args = SIZES, sample_count = 3, sample_size = 1)]
 fn first_plan_with_a_standby(bencher: Bencher<'_, '_>, (shards, workers): (usize, usize)) {
     on_copies(bencher, &unplanned(shards, workers, 2), rebalance);

@@ -26,7 +26,7 @@ pub enum Level {
     Join,
     /// Change settings, and act on the instances, shards and locks of other clients.
     Operate,
-    /// Manage tokens and nodes. Can only be granted for all names.
+    /// Manage tokens and nodes. Can only be granted for everything, as `admin *`.
     Admin,
 }
 
@@ -44,7 +44,8 @@ impl Level {
     }
 }
 
-/// A level of access to one name or to all names with a prefix, written as `join pay-*`.
+/// A level of access to the apps, shard sets, locks and elections that have a given name or name
+/// prefix. Written as `join pay` or `join pay-*`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr", into = "SmolStr")]
 pub struct Grant {
@@ -151,7 +152,7 @@ pub enum Missing {
     ForName { level: Level, name: SmolStr },
     #[error("it needs the grant \"{} *\"", .0.as_str())]
     ForAll(Level),
-    /// A grant of this level for any name is enough.
+    /// The caller needs a grant of this level, no matter for which name.
     #[error("it needs a grant of the level \"{}\"", .0.as_str())]
     ForSome(Level),
     #[error("only the leader may propose this command")]
@@ -164,7 +165,7 @@ impl Grants {
         Self(vec![Grant::of_everything()])
     }
 
-    /// Requires a grant of at least this level for a name.
+    /// Requires a grant of at least this level for the app, shard set, lock or election `name`.
     pub fn require(&self, level: Level, name: &str) -> Result<(), Missing> {
         match self.0.iter().any(|grant| grant.level >= level && grant.covers(name)) {
             true => Ok(()),
@@ -172,7 +173,7 @@ impl Grants {
         }
     }
 
-    /// Requires a grant of at least this level for all names.
+    /// Requires a grant of at least this level for `*`, which covers all names.
     pub fn require_for_all(&self, level: Level) -> Result<(), Missing> {
         match self.0.iter().any(|grant| grant.level >= level && grant.covers_all()) {
             true => Ok(()),
@@ -180,7 +181,7 @@ impl Grants {
         }
     }
 
-    /// Requires a grant of at least this level for any name.
+    /// Requires a grant of at least this level, no matter for which name.
     pub fn require_for_some(&self, level: Level) -> Result<(), Missing> {
         match self.0.iter().any(|grant| grant.level >= level) {
             true => Ok(()),
@@ -289,26 +290,31 @@ pub struct Token {
 /// The token of the client that sent a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Author {
-    /// `local` for callers through the admin socket, who need no token.
+    /// The token's name, or `local` for callers that use a node's admin socket and so need no
+    /// token.
     pub name: TokenName,
-    /// The token's revision on the node that authorized the command. If the token was restricted
-    /// after this revision, the command is refused when it is applied.
+    /// The token's revision as known to the node that authorized the command. The command is
+    /// refused when it is applied if the token's grants were replaced, or a secret was invalidated,
+    /// after this revision ([`Token::restricted_at`]).
     pub known_at: Revision,
 }
 
 /// The author name for callers that use a node's admin socket. No token can have this name.
 pub const LOCAL: &str = "local";
 
-/// A secret of a token.
+/// A secret with which a client authenticates as a token. A token has several while its secret is
+/// being rotated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub digest: Digest,
     /// The leader's wall clock when the secret was created, milliseconds since 1970, for display.
     pub created_at_ms: u64,
-    /// Cluster time at which the secret expires, in milliseconds; `None` if it never does.
+    /// The time at which the secret expires, in milliseconds of cluster time (a replicated clock
+    /// that advances only while there is a leader). `None` if it never expires.
     pub expires_at_ms: Option<u64>,
-    /// The expiry on the leader's wall clock. Nodes also refuse the secret once their own wall
-    /// clock has passed this time, since cluster time stands still in an outage and in a backup.
+    /// The expiry time on the leader's wall clock. A node also refuses the secret once its own wall
+    /// clock has passed this time. `expires_at_ms` alone is not enough, because its clock stands
+    /// still during an outage and in a backup.
     pub expires_wall_ms: Option<u64>,
 }
 
@@ -323,8 +329,11 @@ impl fmt::Debug for Digest {
 }
 
 impl Token {
-    /// Adds a secret. Earlier secrets stay valid for at most `overlap_ms`. `now` is (cluster time,
-    /// wall clock). Returns whether an earlier secret became invalid immediately.
+    /// Adds a secret. Earlier secrets stay valid for at most `overlap_ms`. Returns whether an
+    /// earlier secret became invalid immediately.
+    ///
+    /// `now` is the current time on two clocks: cluster time, which advances only while there is a
+    /// leader, and the wall clock.
     pub(crate) fn rotate(&mut self, secret: Secret, now: (u64, u64), overlap_ms: u64) -> bool {
         let ((cluster_ms, wall_ms), count) = (now, self.secrets.len());
         if overlap_ms == 0 {
@@ -343,15 +352,17 @@ impl Token {
         self.secrets.len() <= count
     }
 
-    /// Returns the cluster time at which the token's next secret expires.
+    /// Returns the earliest [`Secret::expires_at_ms`] of the token's secrets; `None` if none
+    /// expires.
     pub(crate) fn due_ms(&self) -> Option<u64> {
         self.secrets.iter().filter_map(|secret| secret.expires_at_ms).min()
     }
 }
 
 impl Access {
-    /// Refuses a command if its author's token was revoked or restricted after
-    /// [`Author::known_at`]. The node that checked the command did not know of that change yet.
+    /// Refuses a command if its author's token was revoked, or was restricted (see
+    /// [`Token::restricted_at`]) after [`Author::known_at`]. The node that authorized the command
+    /// did not know of that change yet.
     pub(crate) fn confirm(&self, author: &Author) -> Result<(), Refusal> {
         let is_unchanged = |token: &Arc<Token>| token.restricted_at <= author.known_at;
         match author.name.as_str() == LOCAL
@@ -368,7 +379,8 @@ impl Access {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub tokens: BTreeMap<TokenName, Arc<Token>>,
-    /// The key that signs session ids. `None` in a cluster of level 0, which does not sign them.
+    /// The key that signs session ids. `None` while the cluster level (the version of the commands
+    /// that all nodes can read) is 0: such a cluster does not sign session ids.
     pub session_key: Option<SessionKey>,
 }
 

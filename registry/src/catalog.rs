@@ -1,6 +1,6 @@
 //! The replicated state: apps, instances, sessions and all else that commands change. Its maps are
-//! persistent data structures, so a clone is cheap, and readers and snapshots can use one without
-//! blocking writers.
+//! persistent data structures (clones share memory), so a clone is cheap, and readers and snapshots
+//! can use one without blocking writers.
 //!
 //! [`Catalog::apply`] is the only way to change the state. It is a pure function of the state, the
 //! entry's position and the command: no clock, no randomness, no map whose order differs between
@@ -59,7 +59,8 @@ pub struct Catalog {
     cached_responses: OrdMap<(IdempotencyKey, u32), Arc<CachedResponse>>,
     preserved_scopes: OrdMap<Scope, SelfPreservation>,
     eviction_overrides: OrdMap<Scope, Override<EvictionMode>>,
-    /// Every change replaces the whole value, so readers notice a change by comparing pointers.
+    /// The clients' tokens, and the key that signs session ids. Every change replaces the whole
+    /// value, so readers notice a change by comparing pointers.
     access: Arc<Access>,
     /// Hash of the records in the maps above. `clock` changes with every command, so it is left out
     /// here and added by [`Self::state_hash`].
@@ -71,38 +72,40 @@ pub struct Catalog {
     /// Instances attached to each shared session. Private sessions are not listed: each has a
     /// single instance, which is stored in its [`Session`].
     held: CompactMap<(SessionId, InstanceKey), ()>,
-    /// Sessions that are suspect.
+    /// Sessions that are suspect: their TTL has passed without a heartbeat, but they are not
+    /// evicted yet.
     suspects: OrdSet<SessionId>,
-    /// Index of the lock queues: maps an owner and a lock or election to the revision at which the
-    /// owner joined that queue, which is the request's key in the queue.
+    /// Index of the lock queues: maps (owner, lock or election) to the revision at which the owner
+    /// joined the queue. The queue stores the owner's request under that revision.
     lock_requests: OrdMap<(LockOwner, LockKey), Revision>,
-    /// Timers, sorted by the cluster time at which they fire.
+    /// Timers, sorted by the time at which they fire. That time is in milliseconds of cluster time,
+    /// a clock that advances only while there is a leader.
     due: OrdSet<(u64, Timer)>,
     /// Total size of the responses kept for idempotency keys, limited by `IDEMPOTENCY_BYTES_MAX`.
     cached_response_bytes: u64,
     /// Number of live instances of all apps.
     instances: u64,
-    /// Changes of the log entry being applied whose events are still to be emitted. Empty between
-    /// entries.
+    /// Objects that the log entry being applied has changed. Their events are emitted at the end of
+    /// the entry, so this is empty between entries.
     touched: PendingChanges,
 }
 
-/// Rings, shard sets and locks that the current entry has changed. One entry may change them
-/// several times, but emits a single event for each, at its end.
+/// Rings, shard sets and locks that the log entry being applied has changed. One entry may change
+/// them several times, but emits a single event for each, at its end.
 #[derive(Clone, Debug, Default)]
 struct PendingChanges {
     /// Changed rings, each with its hash from before the entry. The state hash still contains that
     /// old hash, which is replaced at the end of the entry.
     rings: BTreeMap<AppName, store::RingHash>,
-    /// Apps whose rings were nearly full and have more room now. Instances that did not fit before
-    /// are added at the end of the entry.
+    /// Apps whose ring was near its size limit (`RING_SLOTS_MAX`) when this log entry freed room on
+    /// it. Instances that did not fit on the ring are added at the end of the entry.
     rings_with_room: BTreeSet<AppName>,
     shard_sets: BTreeSet<ShardSetName>,
     /// Workers that left a shard set in this log entry, even if they then registered again. Their
     /// assignments end with the reason `WorkerLeft`.
     ended: BTreeSet<(ShardSetName, InstanceId)>,
-    /// The addresses that removed or changed instances had before this log entry, kept to find out
-    /// which shards have a new address.
+    /// The previous address of each instance that this log entry removed or changed. Used to find
+    /// the shards whose address has changed.
     addresses: BTreeMap<InstanceKey, Address>,
     /// Locks and elections that lost a holder or a waiter, and may now be granted to the next one.
     locks: BTreeSet<LockKey>,
@@ -119,7 +122,8 @@ enum Timer {
     EmptyApp(AppName),
     Scaling(ShardSetName),
     EvictionOverride(Scope),
-    /// A lowered TTL scale takes effect on lease deadlines, see [`TtlScale`].
+    /// Ends the grace period after the [`TtlScale`], the factor that lengthens all TTLs, was
+    /// lowered. From then on, sessions expire by the shorter TTLs.
     TtlScale,
     /// A secret of the token expires.
     Token(TokenName),
@@ -137,8 +141,9 @@ type ApplyResult = Result<Reply, Refusal>;
 
 impl Catalog {
     /// Returns the state of a new cluster whose first entry follows the revision `began_after`.
-    /// `level` is the highest level that the binaries of all members support, at most `LEVEL`. A
-    /// cluster of level 0 does not sign session ids and ignores `session_key`.
+    /// `level` is the version of the commands and records that the cluster uses. Pass the highest
+    /// one that the binaries of all members support, at most `LEVEL`. A cluster of level 0 does not
+    /// sign session ids and ignores `session_key`.
     pub fn of_new_cluster(began_after: Revision, level: u32, session_key: SessionKey) -> Self {
         debug_assert!(level <= LEVEL, "a binary creates only clusters that it can join");
         let clock = Clock { last_session: began_after.0, began_after, level, ..Clock::default() };
@@ -149,7 +154,8 @@ impl Catalog {
         catalog
     }
 
-    /// Sets the number of nodes that should vote. Clusters of level 0 do not have this setting.
+    /// Sets the number of nodes that should vote. Does nothing if the cluster's level (the version
+    /// of its commands and records) is 0, which lacks this setting.
     pub fn set_voters(&mut self, count: u32) {
         if self.clock.level > 0 {
             self.clock.voters = count;
@@ -182,8 +188,9 @@ impl Catalog {
             }),
             Err(refusal) => Outcome { revision: at.revision, result: Err(refusal) },
         };
-        // Scale the TTLs last, so that a response that is replayed for an idempotency key also uses
-        // the current TTL scale, not the one of the first request.
+        // A busy cluster lengthens the TTLs in its responses by a factor. Apply that factor last,
+        // so that a response that is replayed for an idempotency key gets the current factor, not
+        // that of the first request.
         outcome.scale_ttls(self.clock.ttl_scale);
         self.settle_locks(at, &mut events);
         self.settle_rings(at, &mut events);
@@ -245,7 +252,8 @@ impl Catalog {
         }
     }
 
-    /// Advances cluster time, which never goes back, and fires the timers that are due.
+    /// Advances cluster time to the log entry's time, and fires the timers that are due. Cluster
+    /// time is a clock that runs only while there is a leader, and never goes back.
     ///
     /// `with_events` is false if the entry's command came from a client with a token. The history
     /// attributes all events of an entry to that token, so a timer's events would seem to come from
@@ -275,7 +283,7 @@ impl Catalog {
 
     // Methods that only read.
 
-    /// Returns the times and counters as of the last command.
+    /// Returns the cluster-wide times, counters and settings as of the last applied command.
     pub fn clock(&self) -> Clock {
         self.clock
     }
@@ -291,7 +299,7 @@ impl Catalog {
         self.hash_marks.iter().copied()
     }
 
-    /// Returns the cluster time at which the next timer fires.
+    /// Returns the time at which the next timer fires, in cluster time ([`Clock::cluster_ms`]).
     pub fn next_due_ms(&self) -> Option<u64> {
         self.due.get_min().map(|(when, _)| *when)
     }
@@ -334,7 +342,8 @@ impl Catalog {
         self.sessions.get(&session)
     }
 
-    /// Returns all sessions in the order in which they were opened, including private ones.
+    /// Returns all sessions in the order in which they were opened. Includes private sessions,
+    /// which are created for instances that register without a session.
     pub fn sessions(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.sessions.iter().map(|(id, s)| (*id, s))
     }
@@ -391,7 +400,8 @@ impl Catalog {
         self.suspects.iter().copied()
     }
 
-    /// Returns the suspect sessions after `session` without iterating over the earlier ones.
+    /// Returns the suspect sessions (expired, but not evicted yet) whose ids follow `session`. Does
+    /// not iterate over the earlier ones.
     pub fn suspects_after(
         &self,
         session: Option<SessionId>,
@@ -409,7 +419,8 @@ impl Catalog {
         self.preserved_scopes.iter()
     }
 
-    /// Returns the scopes after `scope` in which self-preservation is active.
+    /// Returns the scopes (all instances, one app or one node) in which self-preservation is
+    /// active, starting after `scope` in sort order.
     pub fn preserved_scopes_after<'a>(
         &'a self,
         scope: Option<&Scope>,
@@ -432,12 +443,14 @@ impl Catalog {
         &self.access
     }
 
-    /// Returns the present TTL scale.
+    /// Returns the factor by which the cluster lengthens all TTLs while it gets too many
+    /// heartbeats.
     pub fn ttl_scale(&self) -> TtlScale {
         self.clock.ttl_scale
     }
 
-    /// Returns the override of an instance id, whether the instance is live or not.
+    /// Returns the override (`draining` or `maintenance`) that an operator has set for an instance
+    /// id. An override can exist while no instance has that id.
     pub fn override_of(&self, key: &InstanceKey) -> Option<&Override> {
         self.overrides.get(key)
     }
@@ -446,7 +459,8 @@ impl Catalog {
         self.overrides.len()
     }
 
-    /// Returns the overrides of one app in id order, whether the instances are live or not.
+    /// Returns the overrides (`draining` or `maintenance`) of one app's instances, in id order.
+    /// Includes those of instances that are not registered.
     pub fn overrides_of<'a>(
         &'a self,
         app: &'a AppName,
@@ -526,7 +540,8 @@ mod tests {
     use crate::access::LOCAL;
     use crate::command::{AppPolicy, Condition, PutApp, Stamp};
 
-    /// The history attributes all events of an entry to its author, so timers must not add theirs.
+    /// The event history attributes all events of a log entry to its author, the token of the
+    /// client that sent the command. So timers must not emit events in such an entry.
     #[test]
     fn an_entry_with_an_author_has_no_events_of_timers() {
         let at = |index| At {

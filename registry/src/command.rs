@@ -38,13 +38,15 @@ pub enum Command {
     PutApp(PutApp),
     /// Deletes an app; with `cascade`, its instances and documents too.
     DeleteApp(DeleteApp),
-    /// Registers an instance, updates it in place, or replaces it by a new incarnation.
+    /// Registers an instance. If its id is registered already, either updates that instance in
+    /// place, or ends it and begins a new registration (a new incarnation).
     Register(Register),
     /// Changes metadata, weight or payload of a live instance. Does not renew its lease.
     Patch(Patch),
     /// Removes an instance and its shard.
     Deregister(Deregister),
-    /// Overrides the state of an instance. The override stays when the instance restarts.
+    /// An operator sets an instance to draining or maintenance. This override of its state stays
+    /// when the instance restarts.
     PutOverride(PutOverride),
     ClearOverride(ClearOverride),
     /// Replaces a document of an app as a whole.
@@ -56,7 +58,8 @@ pub enum Command {
     /// Removes the gaps (vacant slots) that departed instances left in a ring. This moves many keys
     /// to other owners, so it happens only at an operator's request.
     CompactRing(CompactRing),
-    /// Creates a shard set, or replaces the apps that it covers and its workers.
+    /// Creates a shard set, or replaces its configuration, such as the apps that supply its shards
+    /// and its workers.
     PutShardSet(PutShardSet),
     DeleteShardSet(DeleteShardSet),
     /// A worker gives up shards, or an operator revokes them.
@@ -80,7 +83,8 @@ pub enum Command {
     Batch(Batch),
     /// The leader ends sessions whose deadline has passed (invariants S4 to S6).
     Evict(Evict),
-    /// Advances cluster time and does nothing else, so that timers fire while there are no writes.
+    /// Advances the replicated clock ([`Stamp::cluster_ms`]) and does nothing else. Only log
+    /// entries move that clock, so timers need this command to fire while there are no writes.
     Tick,
     /// The leader marks sessions that miss heartbeats and are not evicted yet as suspect, or clears
     /// the mark of those that send heartbeats again.
@@ -90,22 +94,23 @@ pub enum Command {
     /// An operator overrides self-preservation for all apps or for one.
     PutEvictionOverride(PutEvictionOverride),
     ClearEvictionOverride(ClearEvictionOverride),
-    /// The leader scales all TTLs and heartbeat intervals.
+    /// The leader sets the factor that lengthens all TTLs and heartbeat intervals, so that a busy
+    /// cluster receives fewer heartbeats.
     SetTtlScale(SetTtlScale),
     /// Creates a token, changes its grants, or gives it a new secret.
     PutToken(PutToken),
     /// Revokes a token.
     DeleteToken(DeleteToken),
-    /// Raises the cluster's level, see [`LEVEL`]. Proposed only if all members have binaries of
-    /// that level.
+    /// Raises the cluster's level: the version of the commands and records that it uses, see
+    /// [`LEVEL`]. Proposed only if the binaries of all nodes support the new level.
     RaiseLevel(RaiseLevel),
     /// Sets the number of nodes that vote. The leader then changes the membership.
     SetVoters(SetVoters),
 }
 
 impl Command {
-    /// Returns the lowest level of a cluster at which the command may be proposed. All binaries in
-    /// such a cluster can read it.
+    /// Returns the lowest cluster level (format version, see [`LEVEL`]) at which the command may be
+    /// proposed. All nodes of a cluster at that level can read the command.
     pub fn level(&self) -> u32 {
         match self {
             Self::PutApp(c) => u32::from(c.policy.metrics),
@@ -138,9 +143,9 @@ impl Command {
             | Self::PutEvictionOverride(_)
             | Self::ClearEvictionOverride(_)
             | Self::SetTtlScale(_)
-            // `RaiseLevel` is allowed at any level, since it is only proposed once all nodes run
-            // binaries of the new level. A node that is later started with an older binary stops
-            // with an error that asks for a newer version.
+            // `RaiseLevel`, which raises the cluster's format version, is allowed at any level: it
+            // is only proposed once the binaries of all nodes support the new level. A node that is
+            // later started with an older binary stops with an error that asks for a newer version.
             | Self::RaiseLevel(_) => 0,
             Self::PutToken(_) | Self::DeleteToken(_) | Self::SetVoters(_) => 1,
         }
@@ -186,7 +191,8 @@ pub struct AppPolicy {
     /// Bounds of the TTLs that instances may request, in milliseconds.
     pub ttl_min_ms: Option<u64>,
     pub ttl_max_ms: Option<u64>,
-    /// The app is deleted after this time without instances, in milliseconds of cluster time.
+    /// The app is deleted after it has had no instances for this many milliseconds. Time in which
+    /// the cluster has no leader does not count.
     pub remove_when_empty_after_ms: Option<u64>,
     /// Every node exports the number of this app's instances as the metric `roster_app_instances`.
     #[serde(default, skip_serializing_if = "is_false")]
@@ -213,15 +219,16 @@ pub struct DeleteApp {
 pub struct Register {
     pub key: InstanceKey,
     pub profile: PackedProfile,
-    /// The session to attach to. Without one, a live instance keeps its session and a new one gets
-    /// a private session.
+    /// The session to attach the instance to. With `None`, an instance that is registered already
+    /// keeps its session, and a new instance gets a session of its own (a private session).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<SessionId>,
-    /// TTL of a private session, in milliseconds; `None`: the app's default.
+    /// TTL in milliseconds, for an instance that has a session of its own instead of a shared one;
+    /// `None`: the app's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// True if the process has restarted: the registration then begins a new incarnation, even if
-    /// the live instance has the same session.
+    /// True if the process has restarted. The registration then replaces the live instance by a new
+    /// incarnation instead of updating it in place, even if both have the same session.
     #[serde(default, skip_serializing_if = "is_false")]
     pub takeover: bool,
     /// If set, a missing app is created with this [`AppPolicy::kind`]. Otherwise the app must
@@ -239,7 +246,8 @@ fn is_false(flag: &bool) -> bool {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Patch {
     pub key: InstanceKey,
-    /// The command is refused if the live instance has another incarnation.
+    /// The incarnation (one registration of the instance id) to change. If set, the command is
+    /// refused if the id has been registered anew since.
     pub incarnation: Option<Incarnation>,
     pub metadata: MetadataPatch,
     pub weight: Option<u16>,
@@ -252,15 +260,15 @@ pub struct Patch {
 pub struct MetadataPatch {
     /// Removes all existing entries first (`"metadata": null`).
     pub clear: bool,
-    /// `None` removes the key.
+    /// The metadata keys to set, with their new values. A value of `None` removes the key.
     pub entries: BTreeMap<SmolStr, Option<SmolStr>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Deregister {
     pub key: InstanceKey,
-    /// The incarnation to remove. If another one is live, the command is refused, so that a late
-    /// retry cannot remove a newer registration of the same id.
+    /// The incarnation (one registration of the instance id) to remove. If another one is live, the
+    /// command is refused, so that a late retry cannot remove a newer registration of the same id.
     pub incarnation: Option<Incarnation>,
     /// True if an operator removes the instance, false if the instance deregisters itself.
     pub by_operator: bool,
@@ -282,7 +290,8 @@ pub struct PutOverride {
     pub key: InstanceKey,
     pub state: OverrideState,
     pub reason: SmolStr,
-    /// Time until the override ends, in milliseconds of cluster time; `None`: it does not expire.
+    /// Milliseconds until this override of the instance's state ends, not counting time in which
+    /// the cluster has no leader; `None`: it does not expire.
     pub expires_in_ms: Option<u64>,
 }
 
@@ -356,7 +365,7 @@ pub struct ShardSetConfig {
     pub metadata: BTreeMap<SmolStr, Option<SmolStr>>,
 }
 
-/// The apps of a shard set.
+/// The apps whose instances are the shards of a shard set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CoveredApps {
     /// All apps except the app of the workers.
@@ -467,8 +476,8 @@ pub struct LeaveQueue {
     /// The [`AcquireLock::request_id`] of the request to withdraw. If the owner has sent a newer
     /// request for the lock, the owner stays in the queue. `None`: the owner leaves regardless.
     pub last_request: Option<u64>,
-    /// The action if the owner has acquired the lock in the meantime: true releases the lock, false
-    /// lets the owner keep it.
+    /// Decides what happens if the request has been granted in the meantime: true releases the
+    /// lock, false lets the owner keep it.
     pub if_acquired: bool,
     pub request: Option<Request>,
 }
@@ -509,9 +518,10 @@ pub enum BatchItem {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Displace {
     pub key: InstanceKey,
-    /// The item is refused if another incarnation is live.
+    /// The incarnation (one registration of the instance id) to remove. The item is refused if the
+    /// id has been registered anew since.
     pub incarnation: Incarnation,
-    /// The instance that has the address now.
+    /// The instance of another app that has taken over the IP address and port of `key`.
     pub by: InstanceKey,
 }
 
@@ -533,8 +543,8 @@ impl BatchItem {
 /// Ends the sessions that the leader of `term` found to be expired.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Evict {
-    /// The leader's term. If the log entry has another term, the command has no effect (invariant
-    /// S5).
+    /// The term of the leader that proposed this command. If the command ends up in a log entry of
+    /// another term, it has no effect (invariant S5).
     pub term: u64,
     pub sessions: Vec<Eviction>,
 }
@@ -542,8 +552,9 @@ pub struct Evict {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Eviction {
     pub session: SessionId,
-    /// The session's [`crate::catalog::Session::touched`] as the leader saw it. If a registration
-    /// or lock request has renewed the session since, the session is not evicted.
+    /// The revision at which the session was opened or last renewed by a registration or lock
+    /// request, as the leader saw it ([`crate::catalog::Session::touched`]). If another such
+    /// renewal has happened since, the session is not evicted.
     pub touched: Revision,
     /// Time between the last heartbeat and the proposal, in milliseconds; recorded in the history.
     pub silent_ms: u64,
@@ -553,8 +564,8 @@ pub struct Eviction {
 /// and self-preservation delays its eviction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Suspect {
-    /// The leader's term. If the log entry has another term, the command has no effect (invariant
-    /// S5).
+    /// The term of the leader that proposed this command. If the command ends up in a log entry of
+    /// another term, it has no effect (invariant S5).
     pub term: u64,
     /// The sessions to mark or unmark, at most `SUSPECT_CHANGES_MAX`.
     pub sessions: Vec<SuspectChange>,
@@ -563,8 +574,9 @@ pub struct Suspect {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SuspectChange {
     pub session: SessionId,
-    /// The session's [`crate::catalog::Session::touched`] as the leader saw it. If a registration
-    /// or lock request has renewed the session since, this change is ignored.
+    /// The revision at which the session was opened or last renewed by a registration or lock
+    /// request, as the leader saw it ([`crate::catalog::Session::touched`]). If another such
+    /// renewal has happened since, this change is ignored.
     pub touched: Revision,
     /// True if the session is suspect from now on.
     pub suspect: bool,
@@ -572,7 +584,8 @@ pub struct SuspectChange {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SetSelfPreservation {
-    /// The leader's term. If the log entry has another term, the command has no effect.
+    /// The term of the leader that proposed this command. If the command ends up in a log entry of
+    /// another term, it has no effect.
     pub term: u64,
     pub scope: Scope,
     pub change: SelfPreservationChange,
@@ -580,8 +593,8 @@ pub struct SetSelfPreservation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelfPreservationChange {
-    /// Self-preservation begins, or its numbers are updated: `missing` instances have expired, out
-    /// of the `of` instances that the scope had before.
+    /// Self-preservation begins, or its counts are updated: `missing` of `of` instances have
+    /// expired. Both count only the affected group of instances (the [`Scope`]), such as one app.
     On {
         missing: u64,
         of: u64,
@@ -607,7 +620,8 @@ pub struct PutEvictionOverride {
     pub scope: Scope,
     pub mode: EvictionMode,
     pub reason: SmolStr,
-    /// Time until the override ends, in milliseconds of cluster time; `None`: it does not expire.
+    /// Milliseconds until this override of self-preservation ends, not counting time in which the
+    /// cluster has no leader; `None`: it does not expire.
     pub expires_in_ms: Option<u64>,
 }
 
@@ -618,9 +632,11 @@ pub struct ClearEvictionOverride {
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SetTtlScale {
-    /// The leader's term. If the log entry has another term, the command has no effect.
+    /// The term of the leader that proposed this command. If the command ends up in a log entry of
+    /// another term, it has no effect.
     pub term: u64,
-    /// TTL scale in percent, 100 to `SCALE_PERCENT_MAX`.
+    /// New length of all TTLs and heartbeat intervals, in percent of their normal length: 100 to
+    /// `SCALE_PERCENT_MAX`.
     pub percent: u32,
 }
 
@@ -632,10 +648,10 @@ pub struct PutToken {
     pub note: SmolStr,
     /// The SHA-256 of the new secret; `None` keeps the current secrets.
     pub secret: Option<Digest>,
-    /// Time until the new secret expires, in milliseconds of cluster time; `None`: never.
+    /// Milliseconds until the new secret expires; `None`: never.
     pub expires_in_ms: Option<u64>,
-    /// Grace period of a rotation, in milliseconds of cluster time: the earlier secrets stay valid
-    /// for at most this long after the new one is added.
+    /// Grace period of a rotation, in milliseconds: the token's earlier secrets stay valid for at
+    /// most this long after the new one is added.
     pub overlap_ms: u64,
     pub condition: Condition,
 }
@@ -668,7 +684,8 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Multiplies the TTLs in the reply by the present TTL scale.
+    /// Multiplies the TTLs in the reply by `ttl_scale`, the factor by which a busy cluster
+    /// lengthens all TTLs to receive fewer heartbeats.
     pub(crate) fn scale_ttls(&mut self, ttl_scale: TtlScale) {
         if let Ok(reply) = &mut self.result {
             reply.scale_ttls(ttl_scale);
@@ -742,8 +759,9 @@ pub enum Reply {
         ended: u64,
         dropped: u64,
     },
-    /// `changed` sessions were marked or unmarked. `dropped` sessions were skipped, because the
-    /// session was renewed or had ended since the proposal, or the leader had changed.
+    /// `changed` sessions were marked as suspect (expired but not evicted yet), or had that mark
+    /// cleared. `dropped` sessions were skipped, because the session was renewed or had ended since
+    /// the proposal, or the leader had changed.
     Suspected {
         changed: u64,
         dropped: u64,
@@ -757,7 +775,8 @@ pub enum Reply {
         created: bool,
     },
     TokenDeleted,
-    /// The cluster's level after the command, whether or not the command changed it.
+    /// The cluster's format version ([`LEVEL`]) after the command, whether or not the command
+    /// changed it.
     LevelRaised {
         level: u32,
     },
@@ -783,7 +802,8 @@ impl Reply {
 pub enum QueueExit {
     /// The waiter or holder was removed.
     Left,
-    /// The owner has acquired the lock, perhaps by another request, and keeps it.
+    /// Nothing was withdrawn: the requester has acquired the lock, perhaps by another request, and
+    /// keeps it.
     Holds { fencing_token: Revision },
     /// The owner was not in the queue.
     NotQueued,
@@ -793,7 +813,8 @@ pub enum QueueExit {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registered {
-    /// True for a new incarnation: a first registration or a takeover.
+    /// True if the registration began a new incarnation: the id was not registered, or the
+    /// registration replaced the live instance. False if it updated the live instance in place.
     pub created: bool,
     pub incarnation: Incarnation,
     pub session: SessionId,
@@ -828,7 +849,8 @@ pub enum Refusal {
          {DOCUMENT_BYTES_COUNTED_MIN}; the limit is {limit}; delete some first"
     )]
     DocumentsTooLarge { bytes: u64, limit: u64 },
-    /// `current` is 0 if the object does not exist.
+    /// The object's last change is not at the revision that [`Condition::Unchanged`] requires.
+    /// `current` is the revision of that change, or 0 if the object does not exist.
     #[error("{}", failed_precondition(*current))]
     PreconditionFailed { current: Revision },
     #[error(
@@ -868,7 +890,8 @@ pub enum Refusal {
     /// the current fencing token and holder; `holder` is `None` if the shard is free or unknown.
     #[error("{}", stale_token(*current, holder.as_ref()))]
     StaleToken { current: Revision, holder: Option<InstanceId> },
-    /// `holder` and `fencing_token` are those of the first holder.
+    /// The lock is not free. If several holders share it, `holder` and `fencing_token` are those of
+    /// the first one in its queue.
     #[error("{}", lock_held(lock, holder.as_ref(), *fencing_token, *waiting))]
     LockHeld { lock: LockKey, holder: Option<LockOwner>, fencing_token: Revision, waiting: u64 },
     #[error("nobody holds {lock} and nobody waits for it")]
@@ -958,7 +981,7 @@ const FORMAT: u8 = 1;
 
 /// Format number in the first byte of a command that is encoded with an [`Author`] (the client's
 /// token). The byte is followed by the length of the token's name, the name, and
-/// [`Author::known_at`]. Only used in clusters of level 1 or higher.
+/// [`Author::known_at`]. Only used if the cluster's format version ([`LEVEL`]) is 1 or higher.
 const FORMAT_WITH_AUTHOR: u8 = 2;
 
 impl EncodedCommand {
@@ -966,8 +989,8 @@ impl EncodedCommand {
         Self::with_head(command, &[FORMAT])
     }
 
-    /// Encodes a command with its author: the token of the client that sent it. Only for clusters
-    /// of level 1 or higher.
+    /// Encodes a command with its author: the token of the client that sent it. The caller must
+    /// ensure that the cluster's format version ([`LEVEL`]) is 1 or higher.
     pub fn by(command: &Command, author: &Author) -> Result<Self, TooLarge> {
         let name = author.name.as_str().as_bytes();
         let length = u8::try_from(name.len()).expect("names of tokens are short");
@@ -1055,7 +1078,8 @@ impl EncodedCommand {
     }
 }
 
-/// Explains that this binary is too old for a cluster of this level.
+/// Returns the message that this binary is too old for a cluster whose format version is `level`,
+/// see [`LEVEL`].
 pub(crate) fn newer_level(level: u32) -> impl fmt::Display {
     fmt::from_fn(move |f| {
         write!(
@@ -1098,8 +1122,8 @@ impl<'de> Deserialize<'de> for EncodedCommand {
 pub struct Stamp {
     /// Cluster time: milliseconds during which the cluster had a leader. All timeouts use this one.
     pub cluster_ms: u64,
-    /// The leader's wall clock, in milliseconds since 1970. Used for display, and as a second
-    /// expiry time of token secrets. Never goes back.
+    /// The leader's wall clock, in milliseconds since 1970. Never goes back. Used for display, and
+    /// to make token secrets expire even if `cluster_ms` stands still, as in an outage.
     pub wall_ms: u64,
 }
 

@@ -112,7 +112,7 @@ impl<K, V> CompactMap<K, V> {
         self.get_key_value(key).map(|(_, value)| value)
     }
 
-    /// Returns the entry with the key as stored in the map.
+    /// Looks up `key`, and returns the map's own copy of the key together with the value.
     pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
     where
         K: Borrow<Q>,
@@ -214,7 +214,7 @@ impl<K, V> Node<K, V> {
         }
     }
 
-    /// Returns a lower bound of the keys.
+    /// Returns a key that is at most the lowest key in this subtree; `None` if the node is empty.
     fn low(&self) -> Option<&K> {
         match self {
             Self::Leaf(entries) => entries.first().map(|(key, _)| key),
@@ -293,7 +293,8 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
     }
 }
 
-/// Groups items into full nodes, each with its lowest key.
+/// Builds one level of the B-tree: packs sorted `items` into nodes that are full, except perhaps
+/// the last. Returns each node with its lowest key.
 fn nodes_of<K: Clone, T, V>(
     items: Vec<(K, T)>,
     node: impl Fn(Arc<Vec<(K, T)>>) -> Node<K, V>,
@@ -317,8 +318,9 @@ fn child_of<K: Borrow<Q>, V, Q: Ord + ?Sized>(nodes: &[(K, V)], key: &Q) -> usiz
     nodes.partition_point(|(low, _)| low.borrow() <= key).saturating_sub(1)
 }
 
-/// Inserts an item. If the node is full, splits it and returns the upper half. If the new item
-/// comes last, returns only that item instead, so that ascending insertions leave full nodes.
+/// Inserts an item into a node. If the node is full, splits it and returns the items for its new
+/// right sibling, normally the upper half. If the new item comes last, the sibling gets only that
+/// item, so that ascending insertions leave full nodes.
 fn insert_or_split<T: Clone>(items: &mut Arc<Vec<T>>, at: usize, item: T) -> Option<Vec<T>> {
     if items.len() < NODE_ENTRIES_MAX {
         insert_exactly(items, at, item);
@@ -508,7 +510,7 @@ mod tests {
         /// Inserts many keys in ascending order, like new session ids.
         Append(u16),
         Remove(u16),
-        /// Removes many consecutive keys, as the end of a session does.
+        /// Removes many consecutive keys, like the removal of a session's instances.
         RemoveFrom(u16),
         /// Keeps a clone, to be checked at the end.
         Hold,
@@ -603,14 +605,14 @@ mod tests {
         heights
     }
 
-    /// Returns the least number of nodes per level for this number of entries.
+    /// Returns the minimum number of B-tree nodes on each level, leaves first, for `len` entries.
     fn nodes_needed(len: usize) -> Vec<usize> {
         let height = |below: &usize| (*below > 1).then(|| below.div_ceil(NODE_ENTRIES_MAX));
         std::iter::successors(Some(len.div_ceil(NODE_ENTRIES_MAX).max(1)), height).collect()
     }
 
     proptest! {
-        /// The result must equal a map built by insertions, and support the same changes.
+        /// A map built by `from_sorted` must equal one built by insertions, also after changes.
         #[test]
         fn building_from_sorted_entries_equals_inserting_each(
             keys in proptest::collection::btree_set(0..2_200_u16, 0..1_500),

@@ -35,7 +35,7 @@ pub enum Reason {
     Expired {
         silent_ms: u64,
     },
-    /// Another incarnation registered.
+    /// A new registration with the same instance id replaced the instance.
     Replaced {
         by: Incarnation,
     },
@@ -48,7 +48,7 @@ pub enum Reason {
     Released,
     /// The worker that held the shard left.
     WorkerLeft,
-    /// The holder released the lock, or the leader stepped down.
+    /// The holder released the lock, or the leader of a client election stepped down.
     LockReleased,
     /// The waiter left the queue of the lock or election.
     LeftQueue,
@@ -148,17 +148,20 @@ pub enum Event {
         app: AppName,
         reason: Reason,
     },
-    /// An instance was registered or changed, or an override changed its state. Clients that watch
-    /// shards get an event for its shard, too, see [`Self::puts_shard`].
+    /// An instance was registered or changed, or an operator's override (such as `draining`)
+    /// changed its state. Clients that watch shards may get an event for its shard, too, see
+    /// [`Self::puts_shard`].
     InstancePut {
         key: InstanceKey,
         now: InstanceState,
         /// The TTL of the instance's session in milliseconds.
         ttl_ms: u64,
-        /// The instance before the change; `None` for a new incarnation. If the old state matched a
-        /// watch's filter and the new one does not, the watch reports that the instance left.
+        /// The instance before the change; `None` if the instance is new or replaces an earlier one
+        /// with the same id. Watches need it: if only the old state matches a watch's filter, the
+        /// watch reports that the instance left.
         before: Option<InstanceState>,
-        /// The operator's reason for the override that changed the state, or empty.
+        /// The reason that an operator gave for overriding the instance's state (for example to
+        /// `draining`), if that caused this event; otherwise empty.
         override_reason: SmolStr,
     },
     InstanceDeleted {
@@ -166,7 +169,8 @@ pub enum Event {
         last: InstanceState,
         reason: Reason,
     },
-    /// A shard was deleted, always at the same revision as its instance (invariant S6).
+    /// A shard was deleted, always at the same revision as its instance (invariant S6 in
+    /// ARCHITECTURE.md).
     ShardDeleted {
         key: InstanceKey,
         incarnation: Incarnation,
@@ -201,7 +205,8 @@ pub enum Event {
         /// The client that deleted the document; empty if the whole app was deleted.
         by: SmolStr,
     },
-    /// The ring was switched on or changed. One event per log entry, however many changes it made.
+    /// An app's ring was created or changed. A log entry emits one such event per ring, however
+    /// many changes it made to the ring.
     RingPut {
         app: AppName,
         ring: Arc<Ring>,
@@ -210,8 +215,8 @@ pub enum Event {
         app: AppName,
         reason: Reason,
     },
-    /// A worker's assignment began or changed: the worker got the shard (or got it again with a new
-    /// fencing token), a revocation began or was cancelled, or the address of the shard's instance
+    /// A worker's assignment of a shard began or changed. The worker got the shard, or got it again
+    /// with a new fencing token; or `revoking` changed; or the address of the shard's instance
     /// changed.
     AssignmentPut {
         set: ShardSetName,
@@ -236,7 +241,8 @@ pub enum Event {
         fencing_token: Revision,
         reason: Reason,
     },
-    /// A lock request was queued, got the lock, or changed its value. The same for elections.
+    /// A request for a lock or an election joined the queue or became the holder, or a candidate
+    /// changed the value that it publishes.
     LockRequestPut {
         lock: LockKey,
         lock_request: Arc<LockRequest>,
@@ -248,7 +254,8 @@ pub enum Event {
         lock_request: Arc<LockRequest>,
         reason: Reason,
     },
-    /// Self-preservation began for a scope, or its counts of instances changed.
+    /// Self-preservation began for a group of instances (`scope`), or the counts of expired and of
+    /// all instances in that group changed.
     AlarmPut {
         scope: Scope,
         self_preservation: SelfPreservation,
@@ -565,9 +572,9 @@ impl Event {
         const FIXED: usize = 512;
         /// Estimated size in bytes of the serialized notification about an instance's shard.
         const SHARD: usize = 256;
-        /// Estimated size in bytes of an event about a shard assignment. Lower than for other
-        /// events, since one log entry may have such an event for every shard, and few of them are
-        /// serialized for clients.
+        /// Estimated size in bytes of an event about a shard assignment. Lower than `FIXED`, since
+        /// few of these events are serialized for clients. The difference matters, because one log
+        /// entry may have such an event for every shard.
         const WORK: u64 = 256;
         let seen = |seen: &InstanceState| seen.instance.profile.memory_bytes();
         let own = match self {
@@ -719,7 +726,7 @@ impl fmt::Debug for SerializedEvents {
 /// A filter for events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
-    /// `None`: all apps.
+    /// The apps whose events to include; `None`: all apps.
     pub apps: Option<BTreeSet<AppName>>,
     pub kinds: Kinds,
     /// The locks and elections to include; `None`: all. Independent of `apps`, since locks belong

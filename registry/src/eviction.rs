@@ -1,5 +1,6 @@
-//! The replicated part of self-preservation and TTL scaling: the state that the next leader and
-//! watchers must know. The leader controls both, based on the heartbeats that it receives; that
+//! The replicated state of two mechanisms: self-preservation, which slows evictions, and TTL
+//! scaling, which lengthens TTLs while there are too many heartbeats. The next leader and watchers
+//! must know this state. The leader controls both, based on the heartbeats that it receives; that
 //! code is in `src/leases/eviction_policy.rs` and `src/leader/ttl_scaling.rs`.
 //!
 //! When many heartbeats stop at the same time, a failure of the network or of this cluster is more
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::limits::SCALED_TTL_MS_MAX;
 use crate::names::{AppName, NodeId, Revision};
 
-/// A group of instances whose evictions are slowed down or overridden together.
+/// A group of instances whose evictions are controlled together: self-preservation slows them down,
+/// or an operator allows or suspends them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Scope {
     /// All instances.
@@ -47,22 +49,24 @@ impl Scope {
     }
 }
 
-/// Active self-preservation of one scope.
+/// The record of an ongoing self-preservation (slowed evictions) for one [`Scope`]: all instances,
+/// one app or one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfPreservation {
     /// The revision at which self-preservation began.
     pub since: Revision,
-    /// The leader's wall clock at that moment, milliseconds since 1970, for display.
+    /// The leader's wall clock when self-preservation began, in milliseconds since 1970. Only for
+    /// display.
     pub since_ms: u64,
-    /// The peak number of instances in the scope that had expired, including those already evicted,
-    /// as of the leader's last update. `of` is the number of instances that the scope had before
-    /// they began to expire.
+    /// The size of the loss, as in "`missing` of `of` instances", at the leader's last update.
+    /// `missing` is the peak number of expired instances in the scope, including those already
+    /// evicted. `of` is the number of instances that the scope had before the loss.
     pub missing: u64,
     pub of: u64,
 }
 
-/// An operator's decision about the evictions of all apps or of one. It overrides the leader's
-/// decision.
+/// An operator's order to allow or suspend the evictions of all apps or of one. It takes precedence
+/// over the leader's automatic self-preservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionMode {
     /// Evictions proceed at their normal rate.
@@ -87,11 +91,12 @@ impl EvictionMode {
 pub struct TtlScale {
     /// The scale of the TTLs in responses, in percent; at least 100.
     pub advertised_percent: u32,
-    /// The scale that the leader applies to lease deadlines, in percent. After the scale is
-    /// lowered, it stays at the old value for as long as clients may rely on the longer TTLs.
+    /// The scale by which the leader lengthens TTLs when it computes expiry, in percent. When
+    /// `advertised_percent` is lowered, this field keeps the old value for as long as clients may
+    /// rely on the longer TTLs.
     pub enforced_percent: u32,
-    /// Cluster time in milliseconds at which `enforced_percent` falls to `advertised_percent`; 0
-    /// while they are equal.
+    /// The time at which `enforced_percent` falls to `advertised_percent`; 0 while they are equal.
+    /// In milliseconds of cluster time, a clock that advances only while there is a leader.
     pub enforced_until_ms: u64,
 }
 

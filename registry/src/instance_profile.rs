@@ -409,8 +409,8 @@ mod tests {
             prop_assert_eq!(read, packed);
         }
 
-        /// Checksums detect a damaged log. Malformed profiles with a valid checksum, such as those
-        /// sent by a faulty peer, must not cause a panic.
+        /// Checksums catch a damaged log, but a malformed profile can have a valid checksum, for
+        /// example if a faulty peer sent it. Decoding such a profile must not panic.
         #[test]
         fn any_input_decodes_to_a_valid_profile_or_an_error(
             shape in "[\\x00\\x01\\x02@abü]{0,8}", own in "[\\x00\\x01\\x02@abü]{0,10}"
@@ -458,7 +458,8 @@ mod tests {
     fn instances_and_sessions_stay_small_in_memory() {
         use crate::catalog::{Instance, Session};
         assert!(size_of::<Instance>() <= 64, "{} bytes", size_of::<Instance>());
-        // A private session also stores its instance's app and id, which saves a separate index.
+        // The 48 bytes include the app and id of the instance if the session belongs to just one.
+        // Storing them here saves a separate index.
         assert!(size_of::<Session>() <= 48, "{} bytes", size_of::<Session>());
     }
 }

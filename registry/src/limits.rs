@@ -2,39 +2,39 @@
 //! exceeds a limit gets a 4xx response that names the field. The comments give the error code of
 //! that response.
 
-/// Length of instance ids, idempotency keys, and the names of apps, documents, shard sets, locks
-/// and elections. Error if exceeded: `invalid-<field>`.
+/// Maximum length of instance ids, idempotency keys, and the names of apps, documents, shard sets,
+/// locks and elections. Error if exceeded: `invalid-<field>`.
 pub const ID_BYTES_MAX: usize = 1024;
 
-/// Length of `ip`, `hostname`, `version`, `zone`, a session's `name` and a document's author. For
-/// comparison, Sentinel's dashboard allows 256.
+/// Maximum length of `ip`, `hostname`, `version`, `zone`, a session's `name` and a document's
+/// author. For comparison, Sentinel's dashboard allows 256.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
-/// Total size of the keys and values in an instance's metadata, so that a list of 10,000 instances
-/// stays readable.
+/// Maximum total size of the keys and values in an instance's metadata. It keeps a list of 10,000
+/// instances small enough for a client to read.
 pub const METADATA_BYTES_MAX: usize = 16 * 1024;
 
-/// Size of an instance's payload after base64 decoding.
+/// Maximum size of an instance's payload after base64 decoding.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
-/// Size of a document as sent by its writer. It is below `COMMAND_BYTES_MAX`, so that a document
-/// always fits into a log entry. Error if exceeded: `too-large`.
+/// Maximum size of a document as sent by its writer. The limit is below `COMMAND_BYTES_MAX`, so
+/// that a document always fits into a log entry. Error if exceeded: `too-large`.
 pub const DOCUMENT_BYTES_MAX: usize = 128 * 1024;
 
-/// Total size of an app's documents, so that a list of them fits into one response. Error if
-/// exceeded: `too-large`.
+/// Maximum total size of an app's documents, so that a list of them fits into one response. Error
+/// if exceeded: `too-large`.
 pub const DOCUMENTS_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The minimum size that each document counts against `DOCUMENTS_BYTES_MAX`, which limits an app to
-/// 8,192 documents. Their number must be bounded, because deleting the app emits an event for each
-/// of them in a single log entry.
+/// A document counts as at least this many bytes towards `DOCUMENTS_BYTES_MAX`, even if it is
+/// smaller. This limits an app to 8,192 documents. Their number must be bounded, because deleting
+/// the app emits an event for each of them in a single log entry.
 pub const DOCUMENT_BYTES_COUNTED_MIN: u64 = 128;
 
-/// Nesting depth of arrays and objects in a document: common JSON parsers stop at 128, and
+/// Maximum nesting depth of arrays and objects in a document: common JSON parsers stop at 128, and
 /// responses wrap the document in a few more levels. Error if exceeded: `invalid-value`.
 pub const DOCUMENT_DEPTH_MAX: usize = 100;
 
-/// Length of the reason that an operator gives, such as for an override.
+/// Maximum length of the reason that an operator gives for an action, such as draining an instance.
 pub const REASON_BYTES_MAX: usize = 1024;
 
 /// The shortest TTL. With less, instances could expire during a single Raft election.
@@ -46,11 +46,13 @@ pub const TTL_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// TTL of instances and sessions that request none.
 pub const TTL_MS_DEFAULT: u64 = 15_000;
 
-/// The longest TTL that TTL scaling may produce. Every client with a scaled TTL sends a heartbeat
-/// within this time, and so learns from the response when the scale was lowered.
+/// The longest TTL that TTL scaling may produce. TTL scaling lengthens the TTLs while the cluster
+/// gets too many heartbeats. Every client with a lengthened TTL sends a heartbeat within this time,
+/// and so learns from the response if its TTL has become shorter again.
 pub const SCALED_TTL_MS_MAX: u64 = 120_000;
 
-/// The largest TTL scale, in percent.
+/// The largest factor, in percent, by which the cluster lengthens TTLs while it gets too many
+/// heartbeats.
 pub const SCALE_PERCENT_MAX: u32 = 800;
 
 /// Number of heartbeats that a client is asked to send within one TTL.
@@ -63,46 +65,52 @@ pub const SENTINEL_TTL_MS: u64 = 60_000;
 /// The largest weight of an instance; the smallest is 1.
 pub const WEIGHT_MAX: u16 = 1024;
 
-/// Number of instances and lock requests attached to one session. Ending the session removes all of
-/// them in one log entry, whose work must stay bounded. Error if exceeded: 429 `rate-limited`.
+/// Maximum number of instances and lock requests attached to one session. Ending the session
+/// removes all of them in one log entry, whose work must stay bounded. Error if exceeded: 429
+/// `rate-limited`.
 pub const SESSION_ATTACHMENTS_MAX: usize = 10_000;
 
-/// Number of sessions that one `Evict` command ends; the rest go into the next command.
+/// Maximum number of sessions that one `Evict` command ends; the rest go into the next command.
 pub const EVICTION_SESSIONS_MAX: usize = 1_000;
 
-/// Number of instances that one `Evict` command removes; the rest go into the next command.
+/// Maximum number of instances that one `Evict` command removes; the rest go into the next command.
 pub const EVICTION_INSTANCES_MAX: usize = 10_000;
 
-/// Number of sessions that one `Suspect` command marks or unmarks; the rest go into the next
-/// command.
+/// Maximum number of sessions that one `Suspect` command marks or unmarks as suspect (expired, but
+/// not evicted yet); the rest go into the next command.
 pub const SUSPECT_CHANGES_MAX: usize = 1_000;
 
-/// Size of an encoded command. Larger batches are split; any other larger command is refused as
-/// `too-large`.
+/// Maximum size of an encoded command. Larger batches are split; any other larger command is
+/// refused as `too-large`.
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
-/// Number of items in one `POST /v1/instances:batch`.
+/// Maximum number of items in one `POST /v1/instances:batch`.
 pub const BATCH_ITEMS_MAX: usize = 5_000;
 
-/// Number of sessions and instances in one `POST /v1/heartbeats`.
+/// Maximum number of sessions and instances in one `POST /v1/heartbeats`.
 pub const HEARTBEATS_MAX: usize = 10_000;
 
-/// Responses are kept this long for their idempotency key, in cluster time.
+/// Time for which the response to a request with an idempotency key is kept for retries. Time in
+/// which the cluster has no leader does not count.
 pub const IDEMPOTENCY_MS: u64 = 10 * 60 * 1000;
 
-/// Number of responses kept for idempotency keys; a batch has one per log entry. Error if exceeded:
-/// 429 `rate-limited`.
+/// Maximum number of responses kept for retries of requests with an idempotency key. A batch
+/// request that is split into several log entries counts once per entry. Error if exceeded: 429
+/// `rate-limited`.
 pub const IDEMPOTENCY_ENTRIES_MAX: usize = 262_144;
 
-/// Total size of the responses kept for idempotency keys, including the keys. Limited as well as
-/// their number, since responses to batches are large. Error if exceeded: 429 `rate-limited`.
+/// Maximum total size of the responses kept for idempotency keys, including the keys. A limit on
+/// their number is not enough, since responses to batches are large. Error if exceeded: 429
+/// `rate-limited`.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Number of timers that fire in one log entry, such as the expiry of a cached response or an
-/// override. The rest wait for the next entry, so that no entry takes long to apply.
+/// Maximum number of timers that fire while one log entry is applied. A timer ends, for example, a
+/// cached response or an instance's override (`draining` or `maintenance`). Further due timers wait
+/// for the next entry, so that no entry takes long to apply.
 pub const TIMERS_PER_ENTRY_MAX: usize = 1_000;
 
-/// The state hash is published at log indexes divisible by this, so that nodes can be compared.
+/// Number of log entries between two recorded checksums of the state. All nodes record theirs at
+/// the log indexes divisible by this number, so that the checksums can be compared.
 pub const STATE_HASH_EVERY: u64 = 1_024;
 
 /// Number of recent state hashes that a node keeps for comparison with other nodes.
@@ -110,57 +118,58 @@ pub const STATE_HASHES_KEPT: usize = 64;
 
 // Limits of rings.
 
-/// Length of a key whose owner a client looks up, as raw bytes. Keys are hashed, not stored, so
-/// this limit only bounds the request. Error if exceeded: `invalid-key`.
+/// Maximum length of a key whose owner a client looks up, as raw bytes. Keys are hashed, not
+/// stored, so this limit only bounds the request. Error if exceeded: `invalid-key`.
 pub const RING_KEY_BYTES_MAX: usize = 64 * 1024;
 
-/// Number of keys whose owners one request may look up on a ring, so that the response stays
-/// bounded. Error if exceeded: `too-large`.
+/// Maximum number of keys whose owners one request may look up on a ring, so that the response
+/// stays bounded. Error if exceeded: `too-large`.
 pub const RING_KEYS_MAX: usize = 10_000;
 
 /// The largest number of owners of a key; the smallest is 1. Error if exceeded: `invalid-replicas`.
 pub const RING_REPLICAS_MAX: u8 = 16;
 
-/// Total weight of the instances on a ring. Each unit of weight takes one slot in the ring's table,
-/// and this many slots take 4 MiB on every node and in every client. An instance that would exceed
-/// the limit does not join the ring.
+/// Maximum total weight of the instances on a ring. Each unit of weight takes one slot in the
+/// ring's table, and this many slots take 4 MiB on every node and in every client. An instance that
+/// would exceed the limit does not join the ring.
 pub const RING_SLOTS_MAX: usize = 1 << 20;
 
 /// The largest seed of a ring: the largest integer that all JSON parsers read exactly. Error if
 /// exceeded: `invalid-seed`.
 pub const RING_SEED_MAX: u64 = (1 << 53) - 1;
 
-/// Number of rings for which one heartbeat can acknowledge an epoch. Error if exceeded:
-/// `invalid-acked_epochs`.
+/// Maximum number of rings for which one heartbeat can report the epoch (version of the ring) that
+/// its sender has applied. Error if exceeded: `invalid-acked_epochs`.
 pub const ACKED_EPOCHS_MAX: usize = 100;
 
-/// Number of apps with per-app metrics enabled, each of which adds time series to `/metrics`. Error
-/// if exceeded: 429 `rate-limited`.
+/// Maximum number of apps with per-app metrics enabled, each of which adds time series to
+/// `/metrics`. Error if exceeded: 429 `rate-limited`.
 pub const APPS_WITH_METRICS_MAX: usize = 200;
 
 // Limits of shard sets.
 
-/// Length of a shard id: an app name with every byte escaped to three, a `/`, and an instance id.
+/// Maximum length of a shard id, `<app>/<instance id>`. Escaping can turn each byte of the app name
+/// into three, such as `%2F`.
 pub const SHARD_ID_BYTES_MAX: usize = 3 * ID_BYTES_MAX + 1 + ID_BYTES_MAX;
 
-/// Number of workers per shard: its holder, plus those that stand by to take it over. Error if
-/// exceeded: `invalid-value`.
+/// Maximum number of workers per shard: its holder, plus those that stand by to take it over. Error
+/// if exceeded: `invalid-value`.
 pub const SHARD_COPIES_MAX: u8 = 16;
 
-/// Number of shard sets per cluster. The limit is low because every change of an instance checks
-/// all sets. Error if exceeded: 429 `rate-limited`.
+/// Maximum number of shard sets per cluster. The limit is low because every change of an instance
+/// checks all sets. Error if exceeded: 429 `rate-limited`.
 pub const SHARD_SETS_MAX: usize = 64;
 
-/// Number of apps that a shard set may list. Error if exceeded: `invalid-apps`.
+/// Maximum number of apps that a shard set may list. Error if exceeded: `invalid-apps`.
 pub const SHARD_SET_APPS_MAX: usize = 1_000;
 
-/// Number of shards that one request may release. Error if exceeded: `too-large`.
+/// Maximum number of shards that one request may release. Error if exceeded: `too-large`.
 pub const RELEASES_MAX: usize = 10_000;
 
-/// Number of steps that one rebalance may spend on finding the standby workers of the shards that
-/// it moves. Standbys have prepared to take a shard over, so they are preferred as new holders. A
-/// rebalance runs inside `Catalog::apply` and must not take long, so beyond this limit shards go to
-/// any worker that has less than its share.
+/// Maximum number of steps that one rebalance may spend on finding the standby workers of the
+/// shards that it moves. Standbys have prepared to take a shard over, so they are preferred as new
+/// holders. A rebalance runs inside `Catalog::apply` and must not take long, so beyond this limit
+/// shards go to any worker that has less than its share.
 ///
 /// Each shard costs `sum of weights + workers * standbys^2` steps, so the limit is enough to move
 /// 500 shards among 10,000 workers. All nodes must use the same value, or their states diverge.
@@ -168,25 +177,26 @@ pub const STANDBY_SEARCH_STEPS_MAX: u64 = 10_000_000;
 
 // Limits of locks and elections.
 
-/// Length of `owner`, which distinguishes lock requests of one session. Error if exceeded:
-/// `invalid-owner`.
+/// Maximum length of a lock request's `owner`, a name that distinguishes the requests of one
+/// session. Error if exceeded: `invalid-owner`.
 pub const OWNER_BYTES_MAX: usize = 1024;
 
-/// Size of the value that a candidate publishes, such as its address. Error if exceeded:
-/// `invalid-value`.
+/// Maximum size of the value that a candidate in an election publishes, such as its address. Error
+/// if exceeded: `invalid-value`.
 pub const CAMPAIGN_VALUE_BYTES_MAX: usize = 4 * 1024;
 
-/// Number of holders and waiters of one lock or election. Error if exceeded: 429 `rate-limited`.
+/// Maximum number of holders and waiters of one lock or election. Error if exceeded: 429
+/// `rate-limited`.
 pub const LOCK_REQUESTS_MAX: usize = 10_000;
 
-/// Length of a token's name.
+/// Maximum length of a token's name.
 pub const TOKEN_NAME_BYTES_MAX: usize = 40;
 
-/// Number of tokens in a cluster. Error if exceeded: 429 `rate-limited`.
+/// Maximum number of tokens in a cluster. Error if exceeded: 429 `rate-limited`.
 pub const TOKENS_MAX: usize = 1_000;
 
-/// Number of grants of one token. Error if exceeded: `invalid-grants`.
+/// Maximum number of grants of one token. Error if exceeded: `invalid-grants`.
 pub const GRANTS_MAX: usize = 64;
 
-/// Number of secrets of one token that are valid at the same time, as during a rotation.
+/// Maximum number of secrets of one token that are valid at the same time, as during a rotation.
 pub const TOKEN_SECRETS_MAX: usize = 2;

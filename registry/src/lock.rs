@@ -33,11 +33,12 @@ impl Mode {
     }
 }
 
-/// The owner of a lock request: a session and a name that is unique within it and may be empty.
+/// The owner of a lock request: a session, plus a name that distinguishes several owners within
+/// that session. The name may be empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockOwner {
     pub session: SessionId,
-    /// At most `OWNER_BYTES_MAX` bytes, checked by the API.
+    /// The owner's name within the session. At most `OWNER_BYTES_MAX` bytes, checked by the API.
     pub owner: SmolStr,
 }
 
@@ -54,12 +55,13 @@ pub struct LockRequest {
     /// The fencing token: the revision at which the request acquired the lock; `None` while the
     /// request waits.
     pub fencing_token: Option<Revision>,
-    /// The `request_id` of the owner's latest request for the lock. A request that times out
-    /// removes the owner from the queue only if its id matches, so a retry keeps the owner's place.
+    /// The `request_id` of the owner's latest API call for this lock. A call that times out removes
+    /// the owner from the queue only if the call's id is still stored here. So if the owner has
+    /// retried meanwhile, it keeps its place.
     ///
-    /// The id is set to 0, which matches no request, when the owner repeats its request while
-    /// holding the lock. The response tells the owner that it holds the lock, so no timeout may
-    /// release the lock afterwards.
+    /// The id is set to 0, which matches no call, when the owner repeats its call while holding the
+    /// lock. The response tells the owner that it holds the lock, so no timeout may release the
+    /// lock afterwards.
     pub last_request: u64,
 }
 
@@ -123,7 +125,8 @@ impl LockQueue {
         self.lock_requests.get(&since)
     }
 
-    /// Returns the holders with this fencing token: shared requests may have been granted together.
+    /// Returns the holders with this fencing token. There can be several, because shared requests
+    /// that are granted together get the same token.
     pub fn held_under(&self, fencing_token: Revision) -> impl Iterator<Item = &Arc<LockRequest>> {
         self.holders().filter(move |lock_request| lock_request.fencing_token == Some(fencing_token))
     }
@@ -141,8 +144,8 @@ impl LockQueue {
         }
     }
 
-    /// Inserts a request, or replaces the one with the same `since`. Holders must stay in front of
-    /// all waiters.
+    /// Inserts a request, or replaces the one with the same `since`. The caller must ensure that
+    /// all holders stay in front of all waiters.
     pub(crate) fn insert(&mut self, lock_request: Arc<LockRequest>) {
         let (since, holds) = (lock_request.since, lock_request.fencing_token.is_some());
         let old = self.lock_requests.insert(since, lock_request);

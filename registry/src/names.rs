@@ -294,7 +294,8 @@ number! {
 }
 
 number! {
-    /// A session, numbered by the replicated state. Numbers are never reused.
+    /// The number that identifies a session. The state machine assigns it from a counter, and never
+    /// reuses it.
     SessionId
 }
 
@@ -373,7 +374,7 @@ impl LockKey {
     }
 }
 
-/// As in messages to clients: `lock "backup"`.
+/// Formats the key for messages to clients, such as `lock "backup"`.
 impl fmt::Display for LockKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {:?}", self.kind, self.name)

@@ -48,12 +48,13 @@ pub struct App {
     pub documents: OrdMap<DocumentName, Arc<Document>>,
     /// Derived: the size of the documents as counted against `DOCUMENTS_BYTES_MAX`.
     pub document_bytes: u64,
-    /// The ring, if enabled. It contains the live instances, except those that an override takes
-    /// out of service.
+    /// The ring, if enabled. It contains the live instances, except those that an operator has set
+    /// to `draining` or `maintenance`.
     pub ring: Option<Arc<Ring>>,
     /// Derived: number of shard sets that use its instances as workers.
     pub worker_sets: u32,
-    /// Derived: number of live instances on suspect sessions.
+    /// Derived: number of instances that are suspect: their session has expired, but
+    /// self-preservation delays the eviction.
     pub suspects: u64,
     /// Derived: the version, zone and metadata keys that the app's instances have in common, stored
     /// once to save memory.
@@ -66,10 +67,11 @@ pub struct AppRecord {
     pub policy: AppPolicy,
     /// The revision at which the app was created or its policy last set, used as its `ETag`.
     pub revision: Revision,
-    /// The revision of the last change to the app's instances or their overrides, used as the
-    /// `ETag` of the list of instances.
+    /// The revision of the last change to the app's instances or to the states that operators set
+    /// for them (overrides), used as the `ETag` of the list of instances.
     pub members_changed: Revision,
-    /// Cluster time since which the app has no instances, in milliseconds; `None` while it has any.
+    /// The time at which the app became empty, in cluster time ([`Clock::cluster_ms`]); `None`
+    /// while it has instances.
     pub empty_since_ms: Option<u64>,
     /// The revision of the last change to the app's documents, including deletions; 0 if the app
     /// never had any. Long polls use [`App::documents_changed`] instead, which is never 0.
@@ -274,7 +276,8 @@ impl From<SmolStr> for SessionName {
 pub struct Override<S = OverrideState> {
     pub state: S,
     pub reason: SmolStr,
-    /// Cluster time at which the override expires, in milliseconds; `None` if it never does.
+    /// The time at which the override expires, in cluster time ([`Clock::cluster_ms`]); `None` if
+    /// it never does.
     pub expires_at_ms: Option<u64>,
     /// The expiry on the leader's wall clock, for display.
     pub expires_wall_ms: Option<u64>,
@@ -316,8 +319,9 @@ pub struct ShardSetRecord {
     pub epoch: Revision,
     /// The recommended number of workers, if the configuration asks for one.
     pub scaling: Option<ScalingState>,
-    /// The time at which the set began to have unassigned shards but no worker in service, which
-    /// raises an alarm. Milliseconds since 1970 on the leader's wall clock; `None` otherwise.
+    /// Set while the shard set has unassigned shards but no worker in service, which raises an
+    /// alarm. The value is the start of that condition, in milliseconds since 1970 on the leader's
+    /// wall clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_workers_since_ms: Option<u64>,
 }
@@ -328,7 +332,7 @@ pub struct CachedResponse {
     /// Digest of the request. A different request with the same key is refused.
     pub digest: (u64, u64),
     pub outcome: Outcome,
-    /// Cluster time at which the response is removed, in milliseconds.
+    /// The time at which the response is removed, in cluster time ([`Clock::cluster_ms`]).
     pub until_ms: u64,
     /// Size of the key and the encoded response, counted against `IDEMPOTENCY_BYTES_MAX`.
     pub bytes: u64,
@@ -405,7 +409,8 @@ pub enum Record {
         app: AppName,
         value: Arc<Ring>,
     },
-    /// Comes after the instances and overrides, from which the workers of the set are derived.
+    /// A shard set. In a snapshot it comes after the instances and their overrides, because the
+    /// loader derives the set's workers from those.
     ShardSet {
         set: ShardSetName,
         value: ShardSetRecord,
@@ -429,27 +434,32 @@ pub enum Record {
         part: u32,
         value: CachedResponse,
     },
-    /// A published state hash: (log index, hash).
+    /// The hash that the state had at a recent log index. Nodes publish these hashes, so that their
+    /// states can be compared.
     HashMark {
         index: u64,
         hash: u64,
     },
-    /// Comes after the apps.
+    /// The status of self-preservation for a group of instances. In a snapshot it comes after the
+    /// apps.
     SelfPreservation {
         scope: Scope,
         value: SelfPreservation,
     },
-    /// Comes after the apps.
+    /// An operator's order to allow or suspend the evictions of a group of instances. In a snapshot
+    /// it comes after the apps.
     EvictionOverride {
         scope: Scope,
         value: Override<EvictionMode>,
     },
-    /// Exists in clusters of level 1 or higher.
+    /// An access token. Exists only if the cluster's format version, [`Clock::level`], is at least
+    /// 1.
     Token {
         name: TokenName,
         value: Arc<Token>,
     },
-    /// Exists in clusters of level 1 or higher.
+    /// The key that signs session ids. Exists only if the cluster's format version,
+    /// [`Clock::level`], is at least 1.
     SessionKey(SessionKey),
 }
 
@@ -462,17 +472,20 @@ pub struct Clock {
     pub wall_ms: u64,
     /// The last session id assigned.
     pub last_session: u64,
-    /// The present TTL scale.
+    /// The factor by which the cluster lengthens all TTLs while it gets too many heartbeats.
     pub ttl_scale: TtlScale,
     /// The revision just before this cluster's first log entry. The cluster's revisions and session
-    /// ids are above it, and those of earlier clusters at the same addresses are not (invariant
-    /// S15). Records restored from a backup have exactly this revision.
+    /// ids are higher than this value. So they cannot be confused with those of an earlier cluster
+    /// at the same addresses, which are at most this value (invariant S15). Records restored from a
+    /// backup have exactly this revision.
     #[serde(default, skip_serializing_if = "is_default")]
     pub began_after: Revision,
-    /// The cluster's level: binaries of a lower [`crate::command::LEVEL`] cannot be members.
+    /// The version of the commands and records that the cluster uses. A node whose binary has a
+    /// lower [`crate::command::LEVEL`] cannot be a member.
     #[serde(default, skip_serializing_if = "is_default")]
     pub level: u32,
-    /// The number of nodes that should vote; the others are standbys. 0: all nodes.
+    /// The number of nodes that should be Raft voters; 0 means all. The other nodes are standbys:
+    /// they have all data, and take the place of lost voters.
     #[serde(default, skip_serializing_if = "is_default")]
     pub voters: u32,
 }
@@ -481,8 +494,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Seed of the state hash. Raised when the encoding of a record changes its meaning, so that nodes
-/// of different versions do not compute equal hashes for different states.
+/// Seed of the state hash. Increase it when the same encoded bytes of a record get another meaning.
+/// Otherwise nodes of different versions could compute equal hashes for different states.
 const HASH_SCHEMA: u64 = 1;
 
 /// The wrapping sum of XXH64(kind, key, bytes) over all records. A change subtracts the old record
@@ -558,8 +571,8 @@ impl StateHash {
         self.0 = self.0.wrapping_sub(hash_of_session(id, value));
     }
 
-    /// Returns the final hash, which includes the clock. The clock changes with every command, so
-    /// it is added when the hash is read instead of being kept in the sum.
+    /// Returns the final hash, which includes the [`Clock`] record. That record changes with every
+    /// command, so it is added when the hash is read instead of being kept in the sum.
     pub(crate) fn with_clock(mut self, clock: &Clock) -> u64 {
         self.add(kind::CLOCK, &(), clock);
         self.0
@@ -568,7 +581,7 @@ impl StateHash {
 
 /// Tags that are hashed with each record to tell the kinds of record apart. The numbers must not
 /// change, or nodes of different versions would compute different state hashes. `Record::HashMark`
-/// has no tag, since earlier hashes are not part of the state hash.
+/// has no tag: it only stores an earlier state hash, and is not hashed itself.
 pub(crate) mod kind {
     pub const CLOCK: u8 = 0;
     pub const SESSION: u8 = 1;
@@ -659,7 +672,8 @@ pub fn recomputed_hash(records: impl Iterator<Item = Record>) -> u64 {
 }
 
 impl StateHash {
-    /// Adds a record, except the clock, which [`Self::with_clock`] adds.
+    /// Adds a record to the hash. Skips the [`Clock`] record, which [`Self::with_clock`] adds, and
+    /// the stored earlier hashes.
     pub(crate) fn add_record(&mut self, record: &Record) {
         match record {
             Record::Session { id, value } => self.add_session(*id, value),

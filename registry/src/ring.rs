@@ -34,10 +34,10 @@ use crate::names::{InstanceId, Revision};
 /// The name of the algorithm. A client that does not know it must not compute owners.
 pub const KIND: &str = "jump-probe-1";
 
-/// A ring: its workers, the holder of each slot, and the order in which slots became vacant.
+/// A hash ring: its workers, the holder of each slot, and the order in which slots became vacant.
 ///
-/// Two rings are equal if these parts, the seed, the number of replicas and the epoch are equal.
-/// Equal rings give every key the same owners.
+/// Two rings are equal if these parts, the seed, the number of replicas and the epoch (the revision
+/// of the last change) are equal. Equal rings give every key the same owners.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(into = "State", try_from = "State")]
 pub struct Ring {
@@ -50,8 +50,7 @@ pub struct Ring {
     /// The workers' handles (indexes into `table.workers`), sorted by worker id.
     by_id: Vec<Handle>,
     holes: VacantSlots,
-    /// The wrapping sum of the hashes of all slots that a worker holds; a part of
-    /// [`Self::fingerprint`].
+    /// The wrapping sum of one hash per occupied slot; a part of [`Self::fingerprint`].
     held_fingerprint: u64,
 }
 
@@ -96,13 +95,14 @@ impl Ring {
         self.epoch
     }
 
-    /// Sets the epoch. To be called at the end of a log entry that changed the ring.
+    /// Sets the epoch: the revision of the ring's last change. The caller must do so after applying
+    /// a log entry that changed the ring.
     pub fn set_epoch(&mut self, epoch: Revision) {
         self.epoch = epoch;
     }
 
-    /// Sets the default number of replicas and returns whether it changed. A number out of range is
-    /// ignored.
+    /// Sets the default number of workers that hold each key, and returns whether it changed. A
+    /// number outside 1 to [`RING_REPLICAS_MAX`] is ignored.
     pub fn set_replicas(&mut self, replicas: u8) -> bool {
         let changes = (1..=RING_REPLICAS_MAX).contains(&replicas) && replicas != self.replicas;
         if changes {
@@ -223,7 +223,8 @@ impl Ring {
         self.table.owners(key, replicas)
     }
 
-    /// The description from which clients compute owners. `group` is the name of the app.
+    /// Returns the ring in the form that clients download to compute the owners of keys themselves.
+    /// `group` is the name of the app.
     pub fn description(&self, group: &str) -> Description {
         Description {
             v: VERSION,
@@ -240,15 +241,17 @@ impl Ring {
         }
     }
 
-    /// A checksum of the whole state except the epoch. Rings with equal state have equal
-    /// fingerprints, whatever their history. Cheap to read: each operation updates it.
+    /// A checksum of the ring's state, without its epoch (the revision of its last change). Rings
+    /// with equal state have equal fingerprints, whatever their history. Cheap to read: each
+    /// operation updates it.
     pub fn fingerprint(&self) -> u64 {
         fingerprint::settings(self.seed(), self.replicas)
             .wrapping_add(self.held_fingerprint)
             .wrapping_add(self.holes.fingerprint())
     }
 
-    /// Computes the fingerprint from the whole state, to check the one that operations update.
+    /// Computes the fingerprint from scratch, to verify the incrementally updated
+    /// [`Self::fingerprint`].
     pub fn recomputed_fingerprint(&self) -> u64 {
         let hash = |id: &InstanceId| self.table.hash(id.as_str().as_bytes());
         let held = (0..).zip(self.holders()).filter_map(|(slot, holder)| Some((slot, holder?)));

@@ -33,8 +33,8 @@ pub use simulate::{LoadChange, Move, Simulation};
 pub struct Worker {
     /// The worker's share of the shards is proportional to its weight. 0 counts as 1.
     pub weight: u16,
-    /// The worker's failure domain. The standby workers of a shard are spread over zones. The empty
-    /// string counts as a zone, too.
+    /// The worker's failure domain. A shard's standbys, the workers that prepare to take it over,
+    /// are spread over zones. The empty string counts as a zone, too.
     pub zone: SmolStr,
     /// False while the worker is draining or in maintenance. Such a worker gets no new shards. A
     /// rebalance starts handing its shards over to other workers, but the worker remains the holder
@@ -145,7 +145,7 @@ impl PartialEq for ShardTable {
     }
 }
 
-/// An empty table with seed 0 and one worker per shard.
+/// An empty table with seed 0 and `copies` 1: each shard gets a holder and no standby workers.
 impl Default for ShardTable {
     fn default() -> Self {
         Self::new(0, 1)
@@ -153,8 +153,9 @@ impl Default for ShardTable {
 }
 
 impl ShardTable {
-    /// Creates an empty table. `seed` is below 2^53. `copies` is the number of workers per shard,
-    /// holder and standbys, from 1 to [`SHARD_COPIES_MAX`](crate::limits::SHARD_COPIES_MAX).
+    /// Creates an empty table. `seed` is the seed for hashing ids, and must be below 2^53. `copies`
+    /// is the number of workers per shard: the holder, plus the standbys that prepare to take the
+    /// shard over. It must be 1 to [`SHARD_COPIES_MAX`](crate::limits::SHARD_COPIES_MAX).
     pub fn new(seed: u64, copies: u8) -> Self {
         Self {
             seed,
@@ -229,8 +230,9 @@ impl ShardTable {
         self.note(RebalanceReason::PlanInputChanged);
     }
 
-    /// Records that the address of a shard's instance changed. If a worker holds the shard, this
-    /// counts as a change and raises the epoch, since the worker must learn the new address.
+    /// Records that the address of a shard's instance changed. If a worker holds the shard, it must
+    /// learn the new address. So this counts as a change of the shard's record, and raises
+    /// [`Self::epoch`].
     pub fn readdress(&mut self, id: &ShardId) {
         let place = self.place(id);
         if let Some(shard) = self.shards.get(&place).filter(|shard| shard.holder.is_some()) {
@@ -279,8 +281,8 @@ impl ShardTable {
         self.journal.len() > touched
     }
 
-    /// Sets the number of workers per shard, holder and standbys, from 1 to
-    /// [`SHARD_COPIES_MAX`](crate::limits::SHARD_COPIES_MAX).
+    /// Sets the number of workers per shard: the holder, plus the standbys that prepare to take the
+    /// shard over. `copies` must be 1 to [`SHARD_COPIES_MAX`](crate::limits::SHARD_COPIES_MAX).
     pub fn set_copies(&mut self, copies: u8) {
         if self.copies != copies {
             self.copies = copies;
@@ -288,8 +290,9 @@ impl ShardTable {
         }
     }
 
-    /// Ends the log entry `at` and returns its net changes, sorted by shard id. The epoch becomes
-    /// `at` if an operation changed a record, even if a later operation changed it back.
+    /// Completes the operations of the log entry `at`, and returns their net changes, sorted by
+    /// shard id. If any operation changed a shard's record, [`Self::epoch`] becomes `at`, even if a
+    /// later operation changed the record back.
     pub fn finish(&mut self, at: Revision) -> Vec<Changed> {
         if self.journal.is_empty() {
             return Vec::new();
@@ -331,7 +334,7 @@ impl ShardTable {
         before
     }
 
-    /// Restores the epoch from a snapshot.
+    /// Restores the epoch (the revision of the last change of a shard record) from a snapshot.
     pub fn set_epoch(&mut self, epoch: Revision) {
         self.epoch = epoch;
         self.note(RebalanceReason::PlanInputChanged);
@@ -347,7 +350,7 @@ impl ShardTable {
         self.copies
     }
 
-    /// The log index of the last entry that changed a record, 0 if none did.
+    /// The log index of the last entry that changed a shard's record, 0 if none did.
     pub fn epoch(&self) -> Revision {
         self.epoch
     }
@@ -363,7 +366,7 @@ impl ShardTable {
         self.shards.iter().map(|(place, shard)| (&place.id, shard))
     }
 
-    /// The deleted shards that are still held, by id.
+    /// The deleted shards that a worker still holds, sorted by id.
     pub fn deleted(&self) -> impl Iterator<Item = &ShardId> {
         self.index.deleted.iter()
     }
@@ -372,12 +375,12 @@ impl ShardTable {
         self.workers.get(id)
     }
 
-    /// All workers, by id.
+    /// All workers, sorted by id.
     pub fn workers(&self) -> impl Iterator<Item = (&InstanceId, &Worker)> {
         self.workers.iter()
     }
 
-    /// The shards that a worker holds, including those that it has to release, by id.
+    /// The shards that a worker holds, including those that it has to release, sorted by id.
     pub fn of_worker(&self, worker: &InstanceId) -> Vec<&ShardId> {
         let mut held: Vec<_> = self.index.held_by(worker).map(|place| &place.id).collect();
         held.sort_unstable();
@@ -436,7 +439,8 @@ impl ShardTable {
         self.standby_ranking().standbys(shard)
     }
 
-    /// A ranking of the current workers, to find the standbys of many shards.
+    /// Returns a ranking of the available workers, with which the standbys of many shards can be
+    /// found quickly. Standbys are the workers that should prepare to take a shard over.
     pub fn standby_ranking(&self) -> StandbyRanking<'_> {
         let ids: Vec<&InstanceId> = self.available_workers().map(|(id, _)| id).collect();
         let ranking = Ranking::new(self.available_workers().map(|(id, worker)| {
@@ -577,7 +581,7 @@ impl ShardTable {
         Freed::HandedOver
     }
 
-    /// Changes a record in place.
+    /// Changes a shard's record in place.
     fn change(&mut self, place: &PlanKey, change: impl FnOnce(&mut Shard)) {
         let Some(shard) = self.shards.get_mut(place) else { return };
         let before = shard.clone();
@@ -590,7 +594,7 @@ impl ShardTable {
         self.journal.push((place.clone(), Some(before)));
     }
 
-    /// Inserts or removes a record.
+    /// Inserts or replaces a shard's record, or removes it if `now` is `None`.
     fn put(&mut self, place: PlanKey, now: Option<Shard>) {
         if let Some(now) = &now {
             self.index.insert(&place, now);
@@ -618,7 +622,8 @@ fn weight(worker: &Worker) -> u64 {
     u64::from(worker.weight.max(1))
 }
 
-/// The workers of a table, ranked to find the standbys of any number of shards.
+/// The available workers of a shard set, ranked to find the standbys of any number of shards.
+/// Standbys are the workers that should prepare to take a shard over.
 pub struct StandbyRanking<'a> {
     table: &'a ShardTable,
     /// The ids of the ranked workers, in ascending order. The ranking refers to workers by their

@@ -1,5 +1,5 @@
-//! Properties of the catalogue after any sequence of commands. The commands use only a few names,
-//! sessions and keys, so that they affect each other; see `properties/acts.rs`.
+//! Properties of the replicated state (`Catalog`) after any sequence of commands. The commands use
+//! only a few names, sessions and keys, so that they affect each other; see `properties/acts.rs`.
 
 #[path = "properties/acts.rs"]
 mod acts;
@@ -228,9 +228,9 @@ proptest! {
         });
     }
 
-    /// `documents_changed`, the revision that watchers of an app's documents follow, moves when the
-    /// documents change or the app is created. Once the app has had a document, nothing else moves
-    /// it.
+    /// Watchers of an app's documents follow the revision `documents_changed`. That revision must
+    /// advance when the documents change or the app is created. Once the app has had a document, it
+    /// must not advance for any other reason.
     #[test]
     fn a_list_of_documents_changes_with_its_documents(acts in acts(120)) {
         let mut world = World::default();
@@ -252,8 +252,8 @@ proptest! {
         }
     }
 
-    /// The state of rings follows from the events alone. A ring has at most one new state per
-    /// entry, each with a higher epoch (invariant S11).
+    /// The state of rings can be rebuilt from the events alone. A ring changes at most once per log
+    /// entry, and its epoch (the revision of its last change) rises each time (invariant S11).
     #[test]
     fn the_rings_follow_from_the_events(acts in acts(120)) {
         let mut rings = Rings::default();
@@ -263,8 +263,9 @@ proptest! {
         });
     }
 
-    /// The assignments of shards follow from the events alone: one holder at a time, rising fencing
-    /// tokens, and epochs that rise and have one assignment each (invariant S11).
+    /// The assignments of shards can be rebuilt from the events alone. A shard has one holder at a
+    /// time, and its fencing tokens rise. A set's epoch (the revision of its last change) never
+    /// goes back, and the assignments never change without it (invariant S11).
     #[test]
     fn the_shard_assignments_follow_from_the_events(acts in acts(120)) {
         let mut work = Work::default();
@@ -314,7 +315,8 @@ proptest! {
             let alone = matches!(step.command, Command::Register(_) | Command::Deregister(_));
             for event in &events {
                 let Event::ShardDeleted { key, held, .. } = event else { continue };
-                // An earlier item of a batch may have created the shard, or changed its sets.
+                // Skip a batch that has several items for this instance. An earlier item may have
+                // created the shard or changed its shard sets, and `before` does not show that.
                 if let Command::Batch(batch) = &step.command
                     && batch.items.iter().filter(|item| key_of(item) == key).count() > 1
                 {
@@ -340,8 +342,8 @@ proptest! {
         }
     }
 
-    /// A release affects exactly the shards that the worker holds with the given fencing tokens, or
-    /// for which an operator gave the current token.
+    /// A `Release` command frees exactly the listed shards whose fencing token is current. If a
+    /// worker sent the command rather than an operator, the worker must also hold the shard.
     #[test]
     fn a_release_frees_only_shards_with_a_current_token(acts in acts(120)) {
         let mut world = World::default();
@@ -481,8 +483,8 @@ proptest! {
         }
     }
 
-    /// Invariant S2: cluster time, wall time and session ids never go back, even if the timestamps
-    /// of the entries do.
+    /// Invariant S2: the state's two clocks (`cluster_ms` and `wall_ms`) and its session ids never
+    /// go back, even if the timestamps of the log entries do.
     #[test]
     fn clocks_never_go_back(acts in acts(60)) {
         let mut world = World::default();

@@ -92,8 +92,8 @@ fn encoded(bytes: Vec<u8>) -> EncodedCommand {
     rmp_serde::from_slice(&wrapped).expect("bytes")
 }
 
-/// Batches are split by this estimate. If it were too low, a batch could exceed the limit and be
-/// rejected.
+/// `BatchItem::encoded_bytes_max` estimates an item's size, and batches are split by this estimate.
+/// If it were too low, a batch could exceed the size limit and be rejected.
 #[test]
 fn estimates_of_item_sizes_are_close_and_never_too_low() {
     let lengths = [0, 1, 31, 32, 63, 64, 255, 256, 4_095, 4_096, 65_535, 65_536, 200_000];
@@ -262,7 +262,8 @@ fn the_bytes_of_ring_and_shard_set_commands() {
     ");
 }
 
-/// A ring with a vacant slot, and a shard set with a shard that is held.
+/// The state has a ring with a slot that a departed instance left vacant, and a shard set with a
+/// shard that a worker holds.
 #[test]
 fn the_bytes_of_rings_and_shard_sets_and_their_hash() {
     let mut catalog = Catalog::default();

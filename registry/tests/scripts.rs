@@ -2,9 +2,9 @@
 //! what it shows. Its blocks contain commands, `---`, and their effects.
 //!
 //! Each command is applied as the next log entry; revisions begin at 1. Only `tick` advances the
-//! cluster time. The commands are described in `scripts/acts.rs`, the effects in
-//! `scripts/effects.rs`. After every entry the catalogue must pass its own `verify`, as it is and as a
-//! node loads it from a snapshot.
+//! time. The commands are described in `scripts/acts.rs`, the effects in `scripts/effects.rs`.
+//! After every entry the catalogue must pass its own `verify`, as it is and as a node loads it from
+//! a snapshot.
 //!
 //! `UPDATE_SCRIPTS=1 cargo test -p roster-registry --test scripts` writes the actual effects to the
 //! files.
@@ -63,7 +63,8 @@ fn updates() -> bool {
     std::env::var("UPDATE_SCRIPTS").is_ok_and(|value| value == "1")
 }
 
-/// The script with its actual effects.
+/// Runs a script. Returns its text, with the expected output after each `---` replaced by the
+/// actual output.
 fn run(script: &str) -> Result<String, String> {
     let mut world = World { term: 1, ..World::default() };
     let mut blocks = Vec::new();

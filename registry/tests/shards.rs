@@ -1,5 +1,5 @@
-//! Tests of shard sets: the test vectors, properties of every plan and every sequence of
-//! operations, and single scenarios.
+//! Tests of shard assignment: test vectors shared with other implementations, property tests of
+//! rebalancing plans and of random sequences of operations, and hand-written scenarios.
 
 #[path = "shards/acts.rs"]
 mod acts;

@@ -36,11 +36,12 @@ pub(super) struct Backup {
 
 #[derive(Debug, clap::Subcommand)]
 enum BackupCommand {
-    /// Load a backup as a restore would, and show its revision, time and content
+    /// Verify that a backup file can be restored, and show its time and content; changes nothing
     #[command(
         after_help = "Example: roster backup check roster-20261222T020000Z-1797904800.backup"
     )]
     Check {
+        /// Backup file
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
@@ -48,8 +49,8 @@ enum BackupCommand {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// Folder for the file, whose name has the time and the revision; it is created if its parent
-    /// exists. Each cluster needs a folder of its own
+    /// Folder in which roster-TIME-REVISION.backup is written; use one folder per cluster. The
+    /// folder is created if its parent exists
     #[arg(value_name = "DIR", required = true)]
     folder: Option<PathBuf>,
     /// Backups to keep in the folder, including the new one; older ones are deleted [default: all]
@@ -176,9 +177,11 @@ fn is_backup(name: &str) -> bool {
     parts.is_some_and(|parts| parts.into_iter().all(is_number))
 }
 
-/// Deletes backups older than the one named `new`, so that `keep` remain including that one, and
-/// the unfinished files of interrupted backups. Names later than `new`, which a wrong clock may
-/// have caused, are neither counted nor deleted.
+/// Deletes the oldest backups until `keep` remain, including the one named `new`. Also deletes the
+/// unfinished files of interrupted backups.
+///
+/// A backup whose name has a later time than `new`, perhaps from a wrong clock, is neither counted
+/// nor deleted.
 fn delete_older(folder: &Path, new: &str, keep: usize) -> Result<(), CommandError> {
     let delete = || {
         let mut backups = Vec::new();

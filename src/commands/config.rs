@@ -22,7 +22,10 @@ enum ConfigCommand {
     /// Check all settings as `roster serve` does, without starting a node
     #[command(after_help = "Example: roster config check --config /etc/roster/roster.toml")]
     Check(Check),
-    /// Show the given settings and where each comes from: flag, variable or file
+    /// Show the settings that `roster serve` would get from these flags, the environment and the
+    /// file
+    ///
+    /// Each setting is shown with its source. No node is contacted.
     #[command(after_help = "Example: roster config show --effective --config roster.toml")]
     Show(Show),
 }

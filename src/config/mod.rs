@@ -57,12 +57,14 @@ pub struct Config {
     pub restore: Option<PathBuf>,
     pub restore_tokens: bool,
     pub election_timeout: Duration,
-    /// Time after which a standby takes the place of a voter that does not answer.
+    /// Time for which a Raft voter may fail to answer before a standby (a non-voting node) takes
+    /// its place.
     pub replace_voter_after: Duration,
     pub rebalance: RebalanceDelays,
     pub self_preservation: SelfPreservationSettings,
     pub lease_reads: bool,
-    /// Heartbeat requests per second, over all nodes, above which all TTLs are scaled up.
+    /// Heartbeat requests per second, over all nodes, above which the cluster lengthens all TTLs
+    /// and heartbeat intervals to reduce the load.
     pub max_heartbeats_per_second: u64,
     pub ttl_scale_down_delay: Duration,
     pub snapshot_every: u64,
@@ -71,7 +73,7 @@ pub struct Config {
     /// Maximum client connections.
     pub connections_max: usize,
     pub watch: WatchLimits,
-    /// `None` if no history is kept.
+    /// Limits of the event history on disk; `None` if the node keeps no history.
     pub history: Option<HistoryLimits>,
     pub snapshot_catchup_entries: u64,
     pub disk_reserve_bytes: u64,
@@ -343,8 +345,8 @@ impl Settings {
         Ok(RebalanceDelays { after_loss: loss.0.min(gain.0), after_gain: gain.0 })
     }
 
-    /// Resolves the settings for Sentinel's dashboard by Sentinel's own rules: 0 means the default,
-    /// and a value below the minimum is raised to the minimum.
+    /// Resolves the settings for Sentinel's dashboard. Treats the values as Sentinel itself does: 0
+    /// means the default, and a value below the minimum is raised to the minimum.
     fn sentinel(&mut self) -> Result<SentinelSettings, ConfigError> {
         let given = |span: Option<Span>| {
             span.map_or(0, |span| i64::try_from(millis(span)).unwrap_or(i64::MAX))
@@ -419,7 +421,7 @@ mod tests {
         "max_connections",
     ];
 
-    /// Settings that are off by default; the example shows sample values.
+    /// Settings that are off by default, so [`EXAMPLE`] shows sample values instead of defaults.
     const OFF_BY_DEFAULT: [&str; 7] = [
         "certs",
         "join",
@@ -497,7 +499,8 @@ mod tests {
         for flag in flags.get_arguments() {
             let help = flag.get_help().expect("a description").to_string();
             let (help, _) = help.split_once(" [default: ").unwrap_or((&help, ""));
-            // The example refers to other settings by their keys, the help by their flags.
+            // The help names other settings as flags (`--node-id`), but the example file names them
+            // as keys (`node_id`). Convert the flags before comparing.
             let words = help.split(' ').map(|word| match word.strip_prefix("--") {
                 Some(flag) => flag.replace('-', "_"),
                 None => word.to_owned(),

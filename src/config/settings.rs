@@ -62,35 +62,37 @@ pub fn variable(key: &str) -> String {
 /// variable `ROSTER_REQUEST_TIMEOUT`. The method `request_timeout` fills in the default, checks the
 /// limits and returns the value. A default that is not constant is written as
 /// `"text for the help" => value`. [`Settings::resolve`] handles settings without a default.
+/// A line such as `["Limits"]` is the heading in `--help` for the entries that follow it.
 macro_rules! settings {
-    ($(
+    ($([$heading:literal] $(
         $(#[doc = $help:literal])+
         $(#[arg $arg:tt])?
         $key:ident: $type:ident as $value_name:literal
         $(= $default:literal $(=> $computed:expr)? $(, $limits:expr)?)?;
-    )+) => {
+    )+)+) => {
         /// Settings as given by one source; `None` if that source does not set them.
         #[derive(Clone, Debug, Default, PartialEq, clap::Args, Serialize, Deserialize)]
         #[serde(deny_unknown_fields, default)]
-        pub struct Settings {$(
+        pub struct Settings {$($(
             #[arg(
                 long,
                 env = &*variable(stringify!($key)).leak(),
                 value_name = $value_name,
+                help_heading = $heading,
                 help = concat!($($help,)+ $(" [default: ", $default, "]")?).trim_start()
             )]
             $(#[arg $arg])?
             pub $key: Option<$type>,
-        )+}
+        )+)+}
 
         impl Settings {
             /// Merges two sources: settings missing here are taken from `below`.
             #[must_use]
             pub fn over(self, below: Self) -> Self {
-                Self { $($key: self.$key.or(below.$key)),+ }
+                Self { $($($key: self.$key.or(below.$key),)+)+ }
             }
 
-            $($(
+            $($($(
                 pub(super) fn $key(&mut self) -> Result<$type, ConfigError> {
                     let given = self.$key.take().map(Ok);
                     let value = given.unwrap_or_else(|| default!($type, $default $(, $computed)?));
@@ -98,7 +100,7 @@ macro_rules! settings {
                     let value = checked.map_err(|e| wrong(&flag(stringify!($key)), e))?;
                     Ok(self.$key.insert(value).clone())
                 }
-            )?)+
+            )?)+)+
         }
     };
 }
@@ -113,7 +115,8 @@ macro_rules! default {
 }
 
 settings! {
-    /// This node's id: a number from the --cluster list
+    ["This node"]
+    /// This node's id: a number that no other node has
     node_id: NodeId as "ID";
     /// Folder for this node's data: Raft log, snapshots, history and identity
     data_dir: PathBuf as "DIR";
@@ -121,74 +124,133 @@ settings! {
     listen: SocketAddr as "ADDR" = "127.0.0.1:7400";
     /// Address on which this node serves the other nodes of the cluster
     peer_listen: SocketAddr as "ADDR" = "127.0.0.1:7500";
-    /// Address at which clients reach this node, HOST:PORT [default: the address of --listen, or
-    /// the host of --advertise-peer if --listen is 0.0.0.0]
+    /// Address at which clients reach this node [default: the address of --listen; if that is
+    /// 0.0.0.0, its port on the host of --advertise-peer]
     advertise_api: String as "HOST:PORT";
     /// Address at which the other nodes reach this one, HOST:PORT [default: its entry on the
     /// --cluster list]
     advertise_peer: String as "HOST:PORT";
+    /// Log level or filter, such as info or roster=debug
+    log: String as "FILTER" = "info";
+    /// Format of the log lines: text or json
+    log_format: LogFormat as "FORMAT" = "text" => LogFormat::Text;
+
+    ["Cluster"]
     /// All nodes of the cluster with their peer addresses, as ID=HOST:PORT,…; the same list on
-    /// every node
+    /// every node. A node uses it to find the others while its data folder is empty
     cluster: String as "LIST";
-    /// Join a running cluster as a standby, by way of these peer addresses of its nodes
-    /// (HOST:PORT,…). Nodes on the --cluster list do not need this, except with --replace-disk
-    /// while all other nodes of that list are down
+    /// Add this node to a running cluster, whose nodes have these peer addresses (HOST:PORT,…). The
+    /// node becomes a standby (non-voting member). Give --advertise-peer instead of --cluster
     join: String as "ADDRESSES";
+    /// Rejoin the cluster under the same id, after a lost disk or at a new address. The data folder
+    /// must be empty; the node gets the data from the others. The cluster refuses the node's old
+    /// data folder from then on. Set this for one start only
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
+    replace_disk: bool as "BOOL";
+    /// Create a new cluster from this backup file. Start all nodes with empty data folders; only
+    /// the one with the lowest id needs this setting. Later starts ignore it
+    restore: PathBuf as "FILE";
+    /// With --restore, keep the access tokens of the backup valid, including those that were
+    /// revoked after it was made
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
+    restore_tokens: bool as "BOOL" = true;
+    /// Time until a new leader is elected after the leader's process has exited. If the leader just
+    /// stops answering (machine down, network failure, overload), it takes four times as long.
+    /// Writes wait meanwhile. Use the same value on every node, no less than three network round
+    /// trips
+    election_timeout: Span as "DURATION" = "250ms", lasts("50ms", Some("1m"));
+    /// Time after which an unreachable voting node is replaced by a standby (non-voting member), if
+    /// there is one
+    replace_voter_after: Span as "DURATION" = "10m", lasts("1s", None);
+    /// With true, the leader relies on its Raft leader lease to answer clients' heartbeats. With
+    /// false, a majority first confirms that it still leads, which is slower but correct even if
+    /// clocks run at different speeds. Other requests are not affected
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
+    lease_reads: bool as "BOOL" = true;
+
+    ["Security"]
     /// Folder with this node's certificates: ca.crt, tls.crt and tls.key, as `roster cert create`
-    /// writes them. Both ports then require TLS, and every call needs a token. Optional api.crt and
-    /// api.key give the client port its own certificate. Changed files are reloaded without a
-    /// restart
+    /// writes them. Both ports then require TLS, and clients need a token (see
+    /// `roster token create`). Optional api.crt and api.key give the client port its own
+    /// certificate. Changed files are reloaded without a restart
     certs: PathBuf as "DIR";
     /// Additional address that serves clients without TLS. These clients need a token, too
     listen_plain: SocketAddr as "ADDR";
-    /// Unix socket that serves the same API to this node's own user and root, who may do everything
-    /// without a token [default: admin.sock in --data-dir]
+    /// Unix socket with full access to the API without a token, for root and the user who runs the
+    /// node [default: admin.sock in --data-dir]
     admin_socket: PathBuf as "PATH";
-    /// Serve calls without a token: anybody who reaches the ports can read and change everything.
-    /// With --certs, both ports also accept connections without TLS, so that an open cluster can be
-    /// secured one node after another
+    /// Serve requests without a token: anybody who reaches the ports can read and change
+    /// everything. With --certs, this also makes TLS optional. To secure a running cluster, restart
+    /// each node with both settings, then with --certs alone
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     allow_unauthenticated: bool as "BOOL";
-    /// Rejoin the cluster with an empty data folder, after a lost disk or at a new address. Old data
-    /// of this node can never be used again; set this for one start only
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
-    replace_disk: bool as "BOOL";
-    /// Backup with which a new cluster begins. The node with the lowest id reads it, once all nodes run
-    /// with empty data folders. Later starts ignore it
-    restore: PathBuf as "FILE";
-    /// Restore the access tokens too (a backup holds only their hashes). Tokens revoked after the
-    /// backup was made become valid again
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
-    restore_tokens: bool as "BOOL" = true;
-    /// Time after which the other nodes replace a leader that has died. A leader that is silent
-    /// although its process runs, as on a busy machine or behind a broken network, is replaced
-    /// after four times as long. Writes wait meanwhile. Set at least three times the longest round
-    /// trip between two nodes, and the same value on every node
-    election_timeout: Span as "DURATION" = "250ms", lasts("50ms", Some("1m"));
-    /// Time without an answer after which a standby, if there is one, takes the place of a node that
-    /// votes
-    replace_voter_after: Span as "DURATION" = "10m", lasts("1s", None);
-    /// With true, the leader answers clients' heartbeats without asking the other nodes, as long as
-    /// its Raft leader lease is valid. With false, a majority first confirms that it still leads,
-    /// which is slower but correct even if clocks run at different speeds. Linearizable reads
-    /// always ask a majority
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
-    lease_reads: bool as "BOOL" = true;
-    /// Heartbeat requests per second, over all nodes, above which all TTLs are scaled up and
-    /// clients are asked to send heartbeats less often
+
+    ["Heartbeats and expiry"]
+    /// Heartbeat requests per second, over all nodes, above which the cluster lengthens TTLs up to
+    /// 8 times and asks clients for fewer heartbeats. Dead instances are then detected later
     max_heartbeats_per_second: u64 as "CALLS" = 100_000, at_least(1);
-    /// Time for which the load must stay lower before scaled-up TTLs are reduced by one step
+    /// Time for which the heartbeat rate must stay low before lengthened TTLs are shortened again
     ttl_scale_down_delay: Span as "DURATION" = "1m", lasts("1s", Some("1h"));
+    /// Percentage of all instances that may expire (miss their heartbeats) in a short time. Beyond
+    /// it, the cluster assumes a network failure and removes them slowly, which is called
+    /// self-preservation
+    self_preservation_threshold: u64 as "PERCENT" = 25, between(1, 100);
+    /// Percentage of one app's instances that may expire in a short time, before self-preservation
+    /// begins for that app
+    self_preservation_app_threshold: u64 as "PERCENT" = 50, between(1, 100);
+    /// Period over which expired instances are counted for the self-preservation thresholds
+    self_preservation_window: Span as "DURATION" = "1m", lasts("1s", Some("24h"));
+    /// Number of an app's instances that may always expire without starting self-preservation. For
+    /// the whole cluster, the number is three times this
+    self_preservation_min_instances: u64 as "INSTANCES" = 10, at_least(0);
+    /// Period over which self-preservation spreads the removal of expired instances
+    self_preservation_evict_within: Span as "DURATION" = "15m", lasts("1s", Some("24h"));
+    /// Maximum number of expired instances removed per second while self-preservation is off
+    eviction_rate: u64 as "INSTANCES" = 10_000, at_least(1);
+
+    ["Shard sets"]
+    /// Delay between a worker leaving a shard set and the reassignment of its shards. Workers that
+    /// leave within it are handled together
+    rebalance_after_loss: Span as "DURATION" = "200ms";
+    /// Delay before a shard set assigns new shards, or gives shards to a new worker. Must not be
+    /// shorter than --rebalance-after-loss
+    rebalance_after_gain: Span as "DURATION" = "1s";
+
+    ["Disk"]
     /// Raft log entries after which a new snapshot of the state is written
     snapshot_every: u64 as "ENTRIES" = 100_000, at_least(10);
-    /// Growth of the Raft log, in MiB, that triggers a snapshot even before --snapshot-every is
-    /// reached. If the last snapshot is larger than this, its size is used instead
+    /// Also write a snapshot when the Raft log has grown by this many MiB or by the size of the
+    /// last snapshot, whichever is larger
     snapshot_every_mib: u64 as "MIB" = 128, at_least(1);
     /// Raft log entries kept after a snapshot that contains them, so that slow nodes can catch up
     /// from the log instead of receiving the whole snapshot
     snapshot_catchup_entries: u64 as "ENTRIES" = 10_000, at_least(0);
-    /// Free disk space, in MiB, below which this node accepts no writes
+    /// Free disk space, in MiB, below which this node accepts no writes. The cluster keeps working
+    /// while a majority of the nodes has space
     disk_reserve_mib: u64 as "MIB" = 256, at_least(0);
+    /// Disk space for the history of all changes, MiB; 0 keeps no history
+    history_mib: u64 as "MIB" = 512, at_least(0);
+    /// Age after which changes are deleted from the history
+    history_retention: Span as "DURATION" = "7d";
+
+    ["Limits"]
+    /// Time after which a request is answered 503 or 504
+    request_timeout: Span as "DURATION" = "5s", lasts("100ms", None);
+    /// Maximum size of a request body, KiB
+    body_limit_kib: u64 as "KIB" = 4096, between(0, BODY_LIMIT_KIB_MAX);
+    /// Maximum open client connections on this node
+    max_connections: u64 as "COUNT" = "50000, or what the limit of open files allows" =>
+        connections_max().min(50_000), connections;
+    /// Maximum open watches and long polls on this node
+    max_watchers: u64 as "COUNT" = 20_000, at_least(1);
+    /// Changes buffered for each watcher. A watcher that falls further behind catches up from the
+    /// watch cache or the history
+    watch_queue: u64 as "CHANGES" = 1_024, at_least(1);
+    /// Size of the watch cache: the number of changes kept in memory so that interrupted watches
+    /// can resume
+    watch_cache_size: u64 as "CHANGES" = "65536, at least 64" => 65_536, at_least(64);
+    /// Maximum size of the watch cache, MiB
+    watch_cache_mib: u64 as "MIB" = 64, at_least(1);
     /// Threads that serve clients
     client_threads: u64 as "COUNT" = "half of the cores" => cores(2), at_least(1);
     /// Threads for Raft and for traffic between nodes; client requests never run on them, and disk
@@ -197,64 +259,25 @@ settings! {
         at_least(1);
     /// Low-priority threads for searches, long lists and reads of the history
     background_threads: u64 as "COUNT" = "a quarter of the cores" => cores(4), at_least(1);
-    /// Maximum open client connections on this node
-    max_connections: u64 as "COUNT" = "50000, or what the limit of open files allows" =>
-        connections_max().min(50_000), connections;
-    /// Maximum open watches and long polls on this node
-    max_watchers: u64 as "COUNT" = 20_000, at_least(1);
-    /// Changes queued for one watcher before it has to read them from the watch cache
-    watch_queue: u64 as "CHANGES" = 1_024, at_least(1);
-    /// Changes kept in memory so that interrupted watches can resume
-    watch_cache_size: u64 as "CHANGES" = "65536, at least 64" => 65_536, at_least(64);
-    /// Maximum size of the watch cache, MiB
-    watch_cache_mib: u64 as "MIB" = 64, at_least(1);
-    /// Disk space for the history of all changes, MiB; 0 keeps no history
-    history_mib: u64 as "MIB" = 512, at_least(0);
-    /// Age after which changes are deleted from the history
-    history_retention: Span as "DURATION" = "7d";
-    /// Delay before the shards of lost workers are reassigned; losses within it are handled
-    /// together
-    rebalance_after_loss: Span as "DURATION" = "200ms";
-    /// Delay before new workers and shards are included in the assignment; at least
-    /// --rebalance-after-loss
-    rebalance_after_gain: Span as "DURATION" = "1s";
-    /// Self-preservation, which slows evictions down and ends by itself, starts when more than
-    /// this percentage of all instances would expire within the window
-    self_preservation_threshold: u64 as "PERCENT" = 25, between(1, 100);
-    /// Percentage of one app's instances that may expire within the window before their evictions
-    /// are slowed down
-    self_preservation_app_threshold: u64 as "PERCENT" = 50, between(1, 100);
-    /// Window within which self-preservation counts expired instances
-    self_preservation_window: Span as "DURATION" = "1m", lasts("1s", Some("24h"));
-    /// An app enters self-preservation only if more than this many of its instances have expired.
-    /// The whole registry enters it only if more than three times as many have
-    self_preservation_min_instances: u64 as "INSTANCES" = 10, at_least(0);
-    /// In self-preservation, all expired instances are evicted within this time
-    self_preservation_evict_within: Span as "DURATION" = "15m", lasts("1s", Some("24h"));
-    /// Maximum evictions per second while self-preservation is off
-    eviction_rate: u64 as "INSTANCES" = 10_000, at_least(1);
-    /// Time after which a request is answered 503 or 504
-    request_timeout: Span as "DURATION" = "5s", lasts("100ms", None);
-    /// Maximum size of a request body, KiB
-    body_limit_kib: u64 as "KIB" = 4096, between(0, BODY_LIMIT_KIB_MAX);
-    /// Log level or filter, such as info or roster=debug
-    log: String as "FILTER" = "info";
-    /// Format of the log lines: text or json
-    log_format: LogFormat as "FORMAT" = "text" => LogFormat::Text;
-    /// Sentinel dashboard: time without a heartbeat after which a machine is removed
+
+    ["Alibaba Sentinel"]
+    /// Time without a heartbeat after which a machine (an instance that Sentinel's agent
+    /// registered) is removed
     sentinel_ttl: Span as "DURATION" = "1m", lasts("1s", Some("24h"));
-    /// Sentinel dashboard: time without a heartbeat after which a machine is shown as unhealthy
-    /// [default: 1m; minimum: 30s]
+    /// Time without a heartbeat after which Sentinel's dashboard shows a machine as unhealthy, if
+    /// --sentinel-ttl has not removed it before [default: 1m; minimum: 30s]
     sentinel_unhealthy: Span as "DURATION";
-    /// Sentinel dashboard: time without a heartbeat after which a machine is shown as dead,
-    /// if --sentinel-ttl has not removed it before [default: never; minimum: 5m]
+    /// Time without a heartbeat after which Sentinel's dashboard shows a machine as dead, if
+    /// --sentinel-ttl has not removed it before [default: never; minimum: 5m]
     sentinel_dead: Span as "DURATION";
-    /// Sentinel dashboard: time without a healthy machine after which an app is hidden [default:
+    /// Time without a healthy machine after which Sentinel's dashboard hides an app [default:
     /// never; minimum: 1m]
     sentinel_hide_app: Span as "DURATION";
-    /// Sentinel dashboard: time without a healthy machine after which an app is shown as dead. The
-    /// name is Sentinel's; the app is not removed [default: never; minimum: 2m]
+    /// Time without a healthy machine after which Sentinel's dashboard shows an app as dead. The
+    /// setting has its name from Sentinel; the app stays registered [default: never; minimum: 2m]
     sentinel_remove_app: Span as "DURATION";
+
+    ["Netflix Eureka"]
     /// Serve the Eureka API at /eureka/, so that Eureka clients can register and discover each
     /// other
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]

@@ -38,12 +38,13 @@ const RENEWAL_CHECKS_PER_TURN: usize = 4_096;
 /// Number of leases checked for missed heartbeats per iteration of the leader's expiry loop.
 const COUNTED_PER_TURN: usize = 100_000;
 
-/// Interval between counts of the sessions that missed a heartbeat. They are counted only while a
-/// member is unreachable, to see how many sessions its outage affects.
+/// Interval between counts of the sessions that missed a heartbeat. They are counted only while
+/// another node is unreachable, to see how many sessions its outage affects.
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 
-/// Number of sessions whose suspect marks one call of [`Evictor::reconcile_suspects`] rechecks. The
-/// limit applies separately to the suspects in the replicated state and to the expired sessions.
+/// Maximum number of sessions that one call of [`Evictor::reconcile_suspects`] takes from each of
+/// its two lists: the sessions that the replicated state marks as suspect (expired, but not evicted
+/// yet), and the sessions that this leader knows to be expired.
 const COMPARED_PER_TURN: usize = 1_024;
 
 /// Interval between updates of the self-preservation status in the state.
@@ -61,13 +62,14 @@ pub struct Evictor {
     intake: ExpiryIntake,
     rng: Rng,
     answers: JoinSet<ProposalOutcome>,
-    /// Numbers of sessions that missed a heartbeat, by node. They come from the last complete
-    /// count, or from the count in progress where that is already higher.
+    /// Numbers of sessions that missed a heartbeat, by the node that received their last one. The
+    /// numbers come from the last complete count, or from the count in progress where that is
+    /// already higher.
     late: LateCount,
     /// Unfinished count of the sessions that missed a heartbeat.
     counting: LateCount,
     counted_at: Instant,
-    /// Members that were unreachable in the last iteration of the expiry loop.
+    /// Nodes that were unreachable in the last iteration of the expiry loop.
     down: BTreeSet<NodeId>,
     /// Cursor of `check_renewals`: the last expired session that it checked.
     renewals_checked_to: Option<SessionId>,
@@ -196,10 +198,10 @@ impl Evictor {
             .set_overrides(overrides.map(|(scope, given)| (scope.clone(), given.state)).collect());
     }
 
-    // Methods for unreachable members.
+    // Methods for unreachable nodes.
 
-    /// Tells the eviction policy which members are unreachable, and how many sessions that use each
-    /// of them have missed a heartbeat.
+    /// Tells the eviction policy which nodes are unreachable. For each of these nodes, also passes
+    /// the number of sessions that sent their last heartbeat through it and have missed one since.
     fn update_unreachable(&mut self, now: u64) {
         let down = self.unreachable_members();
         if !down.is_empty() {
@@ -211,7 +213,8 @@ impl Evictor {
         self.down = down;
     }
 
-    /// Returns the members that have not acknowledged the leader for the duration of its lease.
+    /// Returns the nodes that have not answered this leader's Raft heartbeats for longer than the
+    /// leader lease (one election timeout).
     fn unreachable_members(&self) -> BTreeSet<NodeId> {
         let lease = self.leader.lease;
         let own = *self.leader.raft.node_id();
@@ -308,9 +311,10 @@ impl Evictor {
         }
     }
 
-    /// Queues the next few suspects of the replicated state, and the next few expired sessions, for
-    /// a check of their suspect marks. A `Suspect` command may have been lost. Without this check,
-    /// a live session could stay suspect forever, or an expired one could never be marked.
+    /// Repairs the suspect marks in the replicated state, which flag sessions that are expired but
+    /// not evicted yet. A lost `Suspect` command could leave a live session marked forever, or an
+    /// expired one unmarked. So each call queues the next few marked sessions, and the next few
+    /// expired ones, for a check.
     fn reconcile_suspects(&mut self, catalog: &Catalog) {
         let policy = &mut self.self_preservation;
         if policy.are_suspects_checked() {
@@ -324,7 +328,8 @@ impl Evictor {
         }
     }
 
-    /// Returns the scopes whose self-preservation status in the replicated state is outdated.
+    /// Returns the changes that bring the self-preservation status in the replicated state up to
+    /// date. Each change is for one [`Scope`]: all instances, an app, or a node's clients.
     fn outdated_status(&mut self, catalog: &Catalog) -> Vec<(Scope, SelfPreservationChange)> {
         let mut changes = Vec::new();
         for scope in self.self_preservation.scopes().filter(|scope| scope_exists(catalog, scope)) {
@@ -416,8 +421,9 @@ impl Evictor {
             .for_each(|session| self.self_preservation.on_not_proposed(session));
     }
 
-    /// Proposes one log entry that evicts the sessions `marked`. Gives the sessions back if it is
-    /// known immediately that nothing was appended. Otherwise a task waits for the outcome.
+    /// Proposes one log entry that evicts the sessions `marked`. Returns these sessions if it is
+    /// known immediately that nothing was appended. Otherwise returns `None`, and a task waits for
+    /// the outcome.
     async fn propose(
         &mut self,
         marked: Vec<MarkedSession>,
@@ -442,8 +448,9 @@ impl Evictor {
         marked.silent_ms.saturating_sub(self.table.enforced_ttl(ttl_ms))
     }
 
-    /// Proposes a `Suspect` command that sets or removes suspect marks in the replicated state.
-    /// Only one such command is in flight at a time.
+    /// Proposes a `Suspect` command that marks sessions as suspect (expired, but not evicted yet)
+    /// in the replicated state, or removes such marks. Only one such command is in flight at a
+    /// time.
     async fn update_suspects(&mut self, version: &Version) {
         if self.updating_suspects || !self.leader.may_propose() {
             return;
@@ -521,7 +528,8 @@ fn next_piece_start(piece: &[SessionId]) -> Option<SessionId> {
     piece.last().copied().filter(|_| piece.len() == COMPARED_PER_TURN)
 }
 
-/// Returns whether the scope still exists; the state accepts no status for a deleted app.
+/// Returns false if `scope` is an app that was deleted. The replicated state accepts no
+/// self-preservation status for such an app.
 fn scope_exists(catalog: &Catalog, scope: &Scope) -> bool {
     scope.app().is_none_or(|app| catalog.app(app).is_some())
 }

@@ -1,6 +1,6 @@
 //! Passes expired sessions from the lease table to [`EvictionPolicy`], which decides when they are
-//! evicted. An expired session leaves the timer wheel of the table. If the policy does not accept
-//! the session, it goes back into the wheel; otherwise it would never be evicted.
+//! evicted. The table's timer wheel reports each expiry only once. So a session that the policy
+//! cannot accept yet is put back into the wheel, or it would never be evicted.
 
 use roster_registry::catalog::Catalog;
 use roster_registry::names::{AppName, SessionId};
@@ -36,8 +36,8 @@ pub struct ExpiryIntake {
 impl ExpiryIntake {
     /// Passes up to [`BATCHES_PER_TURN`] batches of expired sessions to the eviction policy. `tick`
     /// returns the current time, and is called before each batch. `describe` collects the details
-    /// of a session, or returns `None` if the session has ended in the published state and the
-    /// table does not know that yet.
+    /// of a session. It returns `None` if the session has already ended in the replicated state,
+    /// which the lease table learns a little later.
     pub fn take_expired(
         &mut self,
         table: &LeaseTable,
@@ -98,8 +98,8 @@ pub fn describe_expired(
     })
 }
 
-/// Describes a session that an earlier leader marked as suspect in the replicated state, and that
-/// this leader has not found expired yet.
+/// Describes a session that an earlier leader marked as suspect (expired but not evicted yet) in
+/// the replicated state, and that this leader has not found expired yet.
 pub fn describe_suspect(
     table: &LeaseTable,
     catalog: &Catalog,
@@ -268,8 +268,8 @@ mod tests {
             (0..ms.div_ceil(SLOT_MS)).for_each(|_| self.turn());
         }
 
-        /// Decides the outcome of the oldest proposed eviction: it is applied, or certainly not
-        /// appended.
+        /// Completes the oldest proposed eviction. If `appended`, the eviction is applied.
+        /// Otherwise it fails without having reached the log.
         fn answer(&mut self, appended: bool) {
             let Some(marked) = self.proposed.pop_front() else { return };
             if !appended {
@@ -367,8 +367,8 @@ mod tests {
         assert!(intake.is_complete(begin + 2 * SLOT_MS));
     }
 
-    /// Returns a lease table and a state with this TTL scale, and the advertised TTL of their
-    /// sessions.
+    /// Returns a lease table and a state with 20 sessions whose TTL is scaled to `percent`, as the
+    /// leader does under heavy load. Also returns the scaled TTL that clients are told, in ms.
     fn paced(percent: u32) -> (LeaseTable, Catalog, u64) {
         let mut catalog = Catalog::default();
         let table = LeaseTable::new(1);

@@ -1,5 +1,6 @@
-//! Maintains the leases of a leader: opens the table when a leadership begins, evicts expired
-//! sessions, and advances cluster time while there are no writes.
+//! The leader's expiry loop. It opens the table of session leases when a leadership begins, and
+//! evicts expired sessions. While there are no writes, it also proposes `Tick` commands, so that
+//! the timers of the replicated state still fire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,9 @@ use crate::leases::{LeaseTable, SLOT_MS};
 const PAUSE_MAX_MS: u64 = 200;
 
 /// Number of milliseconds before a session's deadline at which the expiry loop stops taking long
-/// sleeps and runs every [`SLOT_MS`] again. The loop can miss a stall of this node during a long
-/// sleep. Just before a deadline, such a stall could delay a heartbeat and expire a live session.
+/// sleeps and runs every [`SLOT_MS`] again. The loop detects a stall of this node by waking up
+/// late, so it can miss a stall during a long sleep. An undetected stall just before a deadline
+/// could delay a heartbeat and expire a live session.
 const AWAKE_BEFORE_MS: u64 = 100;
 
 /// Delay between attempts to confirm a new leadership.
@@ -35,8 +37,8 @@ async fn lead(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSetting
     }
 }
 
-/// Opens the lease table, and evicts expired sessions until this leadership ends. The leadership's
-/// first read index must be applied already.
+/// Opens the lease table, and evicts expired sessions until this leadership ends. The caller must
+/// first wait for [`first_read_index_applied`].
 async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSettings) {
     let leases = &leader.leases;
     let mut clock = leases.clock.ticks();
@@ -68,9 +70,9 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
             Err(_) => continue,
         }
         let confirmed_in = asked.elapsed();
+        // While full disks block writes, skip the tick, which pauses the clock of the session TTLs.
         // Nodes without disk space report that they are not ready, so clients may find no node for
-        // their heartbeats. While full disks block writes, the lease clock is therefore not ticked,
-        // which pauses it: sessions get the rest of their TTL once the cluster accepts writes
+        // their heartbeats. Sessions get the rest of their TTL once the cluster accepts writes
         // again.
         if !leader.may_propose() {
             continue;
@@ -78,9 +80,9 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         evictor.turn(&mut clock).await;
         propose_tick(leader, term).await;
         let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());
-        // Confirming the leadership before the next tick takes one or two round trips, which is
-        // long if the other nodes are far away. Allow twice the duration of the last confirmation,
-        // so that the lease clock does not mistake this wait for a stall.
+        // Tell the lease clock when to expect the next tick, because it treats a late tick as a
+        // stall of this node. That tick also waits for a confirmation of the leadership: one or two
+        // round trips, possibly to distant nodes. Allow twice the last confirmation's duration.
         let confirmation_ms = (confirmed_in * 2).min(leader.lease).as_millis() as u64;
         clock.tick_before_pause(pause_ms.unwrap_or(SLOT_MS) + confirmation_ms);
         if let Some(pause_ms) = pause_ms {
@@ -89,8 +91,8 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     }
 }
 
-/// Returns how many milliseconds the loop may sleep unless the state changes, or `None` if a
-/// deadline is near.
+/// Returns how many milliseconds the expiry loop may sleep, or `None` if a session's deadline or a
+/// timer of the replicated state is near. A change of the state ends the sleep early.
 fn pause_ms(leader: &Leader, table: &LeaseTable, now: u64) -> Option<u64> {
     let until_lease = table.next_due().map(|due| due.saturating_sub(now + AWAKE_BEFORE_MS));
     let next_due_ms = leader.published.load().catalog.next_due_ms();
@@ -100,8 +102,8 @@ fn pause_ms(leader: &Leader, table: &LeaseTable, now: u64) -> Option<u64> {
     (pause_ms > SLOT_MS).then_some(pause_ms)
 }
 
-/// Waits until the first read index of this leadership is applied. Returns false if the leadership
-/// ended before that.
+/// Gets a Raft read index in `term` and waits until it is applied, so that the state contains all
+/// writes that earlier leaders committed. Returns false if the leadership ended before that.
 async fn first_read_index_applied(leader: &Leader, term: u64) -> bool {
     while leader.term() == Some(term) {
         if let Ok(linearizer) = leader.first_read_index().await

@@ -69,16 +69,16 @@ const READS: BatchLimits = BatchLimits {
 /// in bytes.
 const HEARTBEAT_BYTES: usize = 96;
 
-/// Size that each acknowledged ring epoch adds to an encoded heartbeat, without the name of its
-/// app, in bytes.
+/// Bytes that an encoded heartbeat needs for each ring version (epoch) that it acknowledges, not
+/// counting the name of the ring's app.
 const ACKED_EPOCHS_BYTES: usize = 16;
 
 /// Delay between attempts to find a leader that accepts a request.
 const RETRY: Duration = Duration::from_millis(10);
 
-/// Minimum time that must remain before a request's deadline for another attempt to reach the
-/// leader. A tenth of the request timeout applies if that is shorter. With less time, the answer
-/// would come too late, and the outcome of a write would be unknown.
+/// Minimum time that must remain before a request's deadline to start another attempt to reach the
+/// leader. With less time, the answer would come too late, and the outcome of a write would be
+/// unknown. If a tenth of the request timeout is shorter than this, that tenth is the minimum.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 
 /// Time for which a node still waits for a leader's answer to a write after another node became
@@ -213,7 +213,7 @@ impl Forward {
         results
     }
 
-    /// Returns the numbers of heartbeat calls to this node.
+    /// Returns the counts of the heartbeat requests that this node has received since its start.
     pub fn heartbeat_calls(&self) -> HeartbeatCalls {
         self.heartbeat_calls.read()
     }
@@ -485,7 +485,7 @@ impl LeaderRouter {
         self.ask_leader(deadline, ask).await.map(|log_id| log_id.index)
     }
 
-    /// Renews heartbeats at the leader. Renewing twice is harmless.
+    /// Sends heartbeats to the leader, which renews their sessions. Sending them twice is harmless.
     async fn renew(
         &self,
         asked: &[ForwardedHeartbeats],

@@ -81,8 +81,8 @@ struct LeaderFinder {
 }
 
 impl LeaderFinder {
-    /// Renews heartbeats at the leader. Renewing twice is harmless, so a failed attempt is
-    /// repeated.
+    /// Sends a batch of heartbeats to the leader, and retries until `deadline`. Retries are safe,
+    /// because renewing a session twice is harmless.
     async fn renew(
         &self,
         question: Bytes,
@@ -137,8 +137,8 @@ impl LeaderFinder {
         found
     }
 
-    /// Returns the leader that the answers name. If they disagree, prefers a node that says that it
-    /// is the leader itself.
+    /// Returns the leader according to the other nodes' answers. If they name different leaders,
+    /// prefers a node that names itself.
     fn leader_of(&self, answers: impl Iterator<Item = ProbeAnswer>) -> Option<(NodeId, PeerNode)> {
         answers
             .filter(|answer| answer.cluster_id == self.cluster)

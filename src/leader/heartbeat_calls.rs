@@ -1,5 +1,5 @@
-//! Counts the heartbeat calls from clients to this node. The leader uses the counts of all nodes
-//! for TTL scaling.
+//! Counts the heartbeat calls from clients to this node. The leader uses the counts of all nodes to
+//! decide whether to lengthen all TTLs, so that clients send fewer heartbeats (TTL scaling).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -58,8 +58,9 @@ impl CallCounter {
     }
 }
 
-/// Heartbeat call in progress. The call ends when this value is dropped, even if the client closed
-/// the connection: such a call counts as late only if it had waited too long by then.
+/// A guard for a heartbeat call in progress. Dropping it counts the call as late if the call was
+/// refused or took longer than `LATE_MS`. The same rule applies if the client closes the connection
+/// before the answer.
 #[derive(Debug)]
 pub struct CallInProgress<'a> {
     calls: &'a CallCounter,

@@ -66,7 +66,8 @@ pub type Submitted =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmed {
     pub term: u64,
-    /// At least as high as the revision of every entry that was committed at that moment.
+    /// At least as high as the revision of every entry that was committed before
+    /// [`Leader::confirm`] was called.
     pub revision: Revision,
 }
 
@@ -159,10 +160,14 @@ impl Leader {
         }
     }
 
-    /// Returns the current term if this node leads. The stored vote alone does not show that: after
-    /// a restart the vote may still name this node, although it starts as a follower. Reads
-    /// openraft's server metrics, because tasks wait on that channel for a change of leadership,
-    /// and its other metrics channels may still be outdated when such a task wakes up.
+    /// Returns the current term if this node leads.
+    ///
+    /// Checks the role as well as the stored vote: after a restart the vote may still name this
+    /// node, although it starts as a follower.
+    ///
+    /// Reads openraft's server metrics, because tasks wait on that channel for a change of
+    /// leadership. openraft's other metrics channels may still be outdated when such a task wakes
+    /// up.
     pub fn term(&self) -> Option<u64> {
         let metrics = self.server.borrow_watched();
         metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
@@ -197,13 +202,15 @@ impl Leader {
         }
     }
 
-    /// Subscribes to changes that may give the leader something to do.
+    /// Subscribes to applied entries and to changes of the leadership, so that the leader's
+    /// background loops can wait for work.
     pub fn changes(&self) -> Changes {
         Changes { applied: self.leases.applied(), server: self.raft.server_metrics() }
     }
 
-    /// Returns the cluster time and the wall-clock time for a command that is proposed now, or
-    /// `None` if this node does not lead.
+    /// Returns the timestamps for a command that is proposed now, or `None` if this node does not
+    /// lead. They are the wall-clock time and the cluster time, which advances only while there is
+    /// a leader.
     pub fn stamp(&self) -> Option<Stamp> {
         let term = self.term()?;
         let applied_ms = self.published.load().catalog.clock().cluster_ms;
@@ -328,13 +335,14 @@ impl Leader {
         Ok(Confirmed { term: read.committed_leader_id().term, revision: Revision(read.index()) })
     }
 
-    /// Returns the first read index of a new leadership. This node must apply it before it opens
-    /// its lease table.
+    /// Returns the first read index of a new leadership. This node must apply the log up to that
+    /// index before it builds its table of session leases, so that the table misses no session.
     pub async fn first_read_index(&self) -> Result<Linearizer<TypeConfig>, String> {
         let transfers = self.transfers.load(Ordering::Acquire);
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let linearizer = linearizer.map_err(|e| not_confirmed(&self.raft, e, self.lease))?;
-        // Raft confirms no leadership during a transfer, so all earlier transfers have ended.
+        // Raft has just confirmed this node as leader, which it never does during a leadership
+        // transfer. So all transfers that this node began before have ended.
         self.transfers_ended.store(transfers, Ordering::Release);
         Ok(linearizer)
     }
@@ -345,9 +353,9 @@ impl Leader {
         self.data.borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
     }
 
-    /// Returns whether a majority acknowledged this node as leader within the last lease. A leader
-    /// without a majority does not step down by itself, but it serves no reads and no heartbeats,
-    /// and nothing that it appends is committed.
+    /// Returns whether a majority acknowledged this node as leader less than one leader lease ago.
+    /// A leader without a majority does not step down by itself, but it serves no reads and no
+    /// heartbeats, and nothing that it appends is committed.
     pub fn has_quorum(&self) -> bool {
         self.acked_ago().is_some_and(|ago| ago < self.lease)
             || QuorumStatus::of(&self.raft, self.lease).is_majority()
@@ -484,7 +492,8 @@ impl Leader {
 struct LeaseStatus {
     /// Current term if this node leads, otherwise `None`.
     leads: Option<u64>,
-    /// False once this node began to transfer its current leadership.
+    /// True if this node may rely on its leader lease. False once it has begun to transfer its
+    /// current leadership to another node.
     has_lease: bool,
     /// Time since a majority last acknowledged this node as leader. The true time may be shorter,
     /// because the metrics lag behind.
@@ -645,9 +654,9 @@ impl Base {
 }
 
 impl ClusterClock {
-    /// Returns the cluster time. A new leader may still have to apply entries of earlier leaders.
-    /// If `applied_ms`, the time of the last applied entry, is ahead of the clock, the clock jumps
-    /// to it.
+    /// Returns the cluster time, which advances only while there is a leader. The clock jumps
+    /// forward to `applied_ms`, the time of the last applied entry, if that is ahead. This happens
+    /// while a new leader still applies entries of earlier leaders.
     fn now(&self, term: u64, applied_ms: u64) -> u64 {
         let mut known = self.0.lock();
         let base = match *known {
@@ -765,7 +774,7 @@ mod tests {
             .expect("it comes true in time");
     }
 
-    /// Starts a cluster of one node, which leads and has its lease table open.
+    /// Starts a cluster of one node, which leads and is ready to accept heartbeats.
     async fn single_node(held: &BlockingObserver, folder: &Path) -> Leader {
         let disk = Disk::open(folder, LogOptions::default(), Arc::new(held.clone()), None);
         let disk = disk.expect("an empty folder");

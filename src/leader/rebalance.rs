@@ -1,9 +1,12 @@
-//! Runs on the leader, and proposes a new plan for a shard set when its workers or shards changed.
-//! The plan assigns the shards to the workers.
+//! Runs on the leader, and proposes a rebalance of a shard set when its workers or shards changed.
+//! A rebalance computes a new assignment of the shards to the workers.
 //!
-//! Changes are batched: a plan follows 200 ms after the first loss (shards without a holder), or
-//! one second after the first gain (a worker, a shard, a release), so that a thousand registrations
-//! cost one plan. Apply computes the plan from the state alone; this module only decides *when*.
+//! Changes are batched, so that a thousand registrations cost one rebalance. By default, the
+//! rebalance follows 200 ms after a worker was removed and left shards without a holder, or one
+//! second after the first other change, such as a new worker, a new shard or a release.
+//!
+//! This module only decides *when* to rebalance. The state machine computes the assignment, from
+//! the replicated state alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -21,15 +21,17 @@ use crate::leases::batch_cache::{CachedBatch, Digest};
 use crate::leases::{LeasePosition, LeaseTable, Leases, NotRenewed, RenewedByName};
 use crate::wall_ms;
 
-/// Renews the sessions of a group of heartbeats. The heartbeats must have arrived before the
-/// confirmation of the leadership that produced this value (invariant S4).
+/// Renews the sessions of a group of heartbeats. The leader creates a `Renewer` after it has
+/// confirmed that it still leads. Use it only for heartbeats that arrived before that confirmation
+/// (invariant S4).
 pub struct Renewer<'a> {
     pub leases: &'a Leases,
     pub table: Arc<LeaseTable>,
     pub version: Arc<Version>,
     /// Node that received the heartbeats.
     pub via: NodeId,
-    /// Time of the lease clock, in milliseconds.
+    /// Current time in milliseconds on the lease clock, the monotonic clock by which sessions
+    /// expire.
     pub now: u64,
 }
 
@@ -74,9 +76,9 @@ impl Renewer<'_> {
         })
     }
 
-    /// Renews the session of a live instance. If `incarnation` is given, it must be the instance's
-    /// current one. Returns the advertised TTL, and the position of the lease if it is known
-    /// already.
+    /// Renews the session of a live instance. Fails if `incarnation` is given and is not that of
+    /// the instance's current registration. Returns the TTL for the response, and the lease's
+    /// position in the lease table if the lookup found that too.
     fn renew_named(
         &self,
         (app, id): (&str, &str),
@@ -84,8 +86,9 @@ impl Renewer<'_> {
         heartbeat_version: Option<i64>,
     ) -> Result<RenewedByName, HeartbeatError> {
         let Self { table, version, via, now, .. } = self;
-        // The lease table may be ahead of `version`. The answer must not name a session that is
-        // newer than `version`, so in that case fall back to the catalogue lookup below.
+        // The lease table may already have sessions that were opened after `version`, the state
+        // from which this heartbeat is answered. The answer must not name such a session, so in
+        // that case fall back to the catalogue lookup below.
         let is_there =
             |found: &RenewedByName| found.session.0 <= version.catalog.clock().last_session;
         if self.is_table_current()
@@ -206,15 +209,17 @@ impl Renewer<'_> {
         }
     }
 
-    /// Returns the position of a session's lease for the batch cache, but only if the session is
-    /// private. An instance can leave a shared session without changing its lease, so a cached
-    /// position could go stale unnoticed.
+    /// Returns the position of a session's lease in the lease table, for the batch cache. Returns
+    /// `None` unless the session is private, which means that it belongs to a single instance. An
+    /// instance can leave a shared session without any change to the lease, so a cached batch would
+    /// keep reporting that instance as renewed.
     fn private_position(&self, session: SessionId) -> Option<LeasePosition> {
         let known = self.version.catalog.session(session)?;
         known.is_private().then(|| self.table.position(session)).flatten()
     }
 
-    /// Records the ring epoch that an instance in a batch acknowledges.
+    /// Records the ring version (epoch) that an instance acknowledges with its heartbeat in a
+    /// batch. Returns the newest epoch that all workers of that ring have acknowledged.
     fn ack_own_epoch(
         &self,
         heartbeat: &InstanceHeartbeat<'_>,
@@ -242,9 +247,10 @@ impl Renewer<'_> {
         match incarnation {
             None => Ok(live.session),
             Some(wanted) if wanted == live.incarnation => Ok(live.session),
-            // Restoring a backup gave the instance a new incarnation, so the mismatch does not mean
-            // that another process took over the id. `StaleIncarnation` would tell the client to
-            // stop for good; `UnknownInstance` tells it to register again.
+            // The client names another registration (incarnation) than the current one. But the
+            // cause is the restore of a backup, which renumbered the instance, not another process
+            // that took over the id. `StaleIncarnation` would tell the client to stop for good;
+            // `UnknownInstance` tells it to register again.
             Some(_) if self.version.catalog.is_restored(live) => {
                 Err(HeartbeatError::UnknownInstance)
             }
@@ -259,7 +265,7 @@ impl Renewer<'_> {
         self.table.has_applied(self.version.revision())
     }
 
-    /// Renews a session. Returns the advertised TTL.
+    /// Renews a session. Returns the TTL for the response, which a busy cluster lengthens.
     fn renew_session(
         &self,
         session: SessionId,
@@ -268,7 +274,8 @@ impl Renewer<'_> {
         self.renew_by(session, || self.table.renew(session, heartbeat_version, self.via, self.now))
     }
 
-    /// Renews a session with `renew`, which calls the lease table. Returns the advertised TTL.
+    /// Renews a session with `renew`, which calls the lease table. Returns the TTL for the
+    /// response, which a busy cluster lengthens.
     fn renew_by(
         &self,
         session: SessionId,
@@ -435,7 +442,8 @@ mod tests {
             self.apply(&deregister(id));
         }
 
-        /// Returns the answer, and whether the batch was parsed for it.
+        /// Sends a batch of heartbeats. Returns the answer, and true if the leader parsed the batch
+        /// instead of renewing it from the batch cache.
         fn heartbeat(&self, body: &HeartbeatBatchBody, now: u64) -> (Value, bool) {
             let batch_cache = &self.table.batch_cache;
             let digest = batch_cache.digest(body, Revision(0)).expect("it is long enough");
@@ -524,8 +532,8 @@ mod tests {
         leader.register("i3", None);
         leader.heartbeat(&body, 300);
         leader.deregister("i3");
-        // Registers one instance for every part of the lease table, so that one of the new leases
-        // takes the position of the ended session.
+        // The lease table is partitioned by session id. Register one instance per partition, so
+        // that one of the new leases reuses the table position of the ended session.
         let others = PARTS as usize;
         (0..others).for_each(|number| leader.register(&format!("other{number}"), None));
         let (answer, _) = leader.heartbeat(&body, 400);
@@ -557,8 +565,8 @@ mod tests {
         let (answer, read) = leader.heartbeat(&body, 200);
         assert_eq!((answer["renewed"].as_u64(), read), (Some(HEARTBEATS as u64), true));
         assert_eq!(leader.heard("i3"), 200);
-        // An instance can leave a session that is not private without changing the lease, so this
-        // batch must not have been cached.
+        // "i3" is on a shared session, whose lease does not change when "i3" leaves. So the batch
+        // must not have been cached: the cache would still report "i3" as renewed.
         leader.deregister("i3");
         let (answer, _) = leader.heartbeat(&body, 300);
         assert_eq!(answer["failed"][0]["id"], "i3", "{answer}");
@@ -602,7 +610,8 @@ mod tests {
         assert_eq!(found(&leader, "a", None), Some(live.session));
         assert_eq!(found(&leader, "a", Some(live.incarnation)), Some(live.session));
         assert_eq!(found(&leader, "b", None), None, "its session may outlive it");
-        // A new leader learns the incarnation from the instance's first heartbeat.
+        // A new leader's lease table lacks the instance's incarnation (the number of its
+        // registration), until a heartbeat names it.
         leader.leases = Leases::new();
         leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
         fill(&leader.table, leader.catalog.sessions());
@@ -614,7 +623,8 @@ mod tests {
         let heartbeat = Heartbeat::of(HeartbeatTarget::Instance { key, incarnation });
         assert!(leader.renewer(10).renew(&heartbeat).is_ok());
         assert_eq!(found(&leader, "a", incarnation), Some(live.session));
-        // After an update, the lease cannot tell the incarnation of the instance any more.
+        // An update of the instance makes its lease forget the incarnation, so a lookup that names
+        // the incarnation finds nothing in the table.
         leader.register("a", None);
         assert!(leader.renewer(20).renew(&heartbeat).is_ok());
         assert_eq!(found(&leader, "a", None), Some(live.session));
@@ -623,20 +633,22 @@ mod tests {
 
     const NAMES: [&str; 3] = ["a", "b", "c"];
 
-    /// Incarnation that a heartbeat names.
+    /// The value that a heartbeat sends as its incarnation, the number that identifies one
+    /// registration of an instance.
     #[derive(Clone, Copy, Debug)]
     enum Life {
         Any,
         Live,
-        /// Revision of the instance's last update. Clients may send it by mistake.
+        /// The revision of the instance's last update, which clients may mistake for the
+        /// incarnation.
         LastUpdate,
         At(u64),
     }
 
     #[derive(Clone, Debug)]
     enum Act {
-        /// Registers an instance on a session of its own, or on the named session that was opened
-        /// last.
+        /// Registers an instance on a session of its own or, with `on_named`, on the shared session
+        /// that `OpenNamed` opened last.
         Register {
             name: usize,
             on_named: bool,
@@ -702,8 +714,8 @@ mod tests {
         }
 
         /// Sends a heartbeat, alone and in a batch, and checks which session it renewed.
-        /// `table_is_current` is false while the lease table does not know of the last change. Then
-        /// a published session may have no lease yet.
+        /// `table_is_current` is false if the last change is in the catalogue but not yet in the
+        /// lease table. A new session may then have no lease yet.
         fn heartbeats_as_expected(
             &self,
             name: usize,

@@ -37,8 +37,9 @@ use crate::config::Config;
 /// Interval between two measurements of the heartbeat load.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
-/// Number of seconds until every client has learned of a new scale from the answer to a heartbeat:
-/// the longest interval between heartbeats of a scaled TTL, plus a tenth for late ones.
+/// Number of seconds until every client knows of a new TTL scale. A client learns it from the
+/// answer to its next heartbeat, so this is the longest heartbeat interval that scaling can
+/// produce, plus a tenth for delays.
 const PROPAGATION_SECONDS: u64 = (SCALED_TTL_MS_MAX / HEARTBEATS_PER_TTL * 11 / 10).div_ceil(1_000);
 
 /// Available TTL scales, in percent of the TTL that a client asked for.
@@ -58,8 +59,8 @@ const LATE_PARTS: u64 = 100;
 /// So little load cannot be their cause, and longer TTLs would not help.
 const IDLE_PARTS: u64 = 100;
 
-/// Minimum number of seconds after a change of the scale before late heartbeats may raise it. The
-/// change needs this time to show its effect.
+/// Minimum number of seconds between a change of the TTL scale and an increase because of late
+/// answers to heartbeats. The change needs this time to show its effect.
 const REACTION_SECONDS: u64 = 10;
 
 /// Number of seconds over which heartbeat calls are averaged to decide on raising the TTL scale.
@@ -68,8 +69,9 @@ const RISING_SECONDS: usize = 3;
 /// Number of seconds over which heartbeat calls are averaged to decide on lowering the TTL scale.
 const FALLING_SECONDS: usize = 10;
 
-/// Percentage of the configured maximum rate that heartbeat calls must stay below at a lower TTL
-/// scale. Otherwise the scale is not lowered.
+/// Threshold for lowering the TTL scale, in percent of the configured maximum rate of heartbeat
+/// calls. A lower scale means more calls, so it is chosen only if they would stay within this
+/// share.
 const HEADROOM_PERCENT: u64 = 80;
 
 /// Percentage of the configured maximum rate that heartbeat calls must exceed to raise the TTL
@@ -77,27 +79,29 @@ const HEADROOM_PERCENT: u64 = 80;
 /// overshoot briefly while clients switch from the old interval to the new one.
 const OVERLAP_PERCENT: u64 = 150;
 
-/// An increase of the scale counts as having no effect if it saves less than `1 / NO_EFFECT_PARTS`
-/// of the calls that it would save if all clients followed it.
+/// Raising the TTL scale should reduce the heartbeat calls, but some clients ignore the scale. An
+/// increase counts as having no effect if the calls drop by less than `1 / NO_EFFECT_PARTS` of the
+/// drop that is expected if all clients follow it.
 const NO_EFFECT_PARTS: u64 = 4;
 
-/// Divisor for the share of the configured heartbeat rate that is reserved for clients that obey
-/// TTL scaling. They may always use `1 / ROOM_PARTS` of the rate, even if clients with a fixed
-/// interval exceed it by themselves.
+/// Clients that follow the TTL scale may always use `1 / ROOM_PARTS` of the configured maximum
+/// heartbeat rate, even if clients with a fixed interval already use up the whole rate.
 const ROOM_PARTS: u64 = 5;
 
 /// Limit of the exponential backoff for lowering the scale. Each time that heartbeats become late
 /// after the scale was lowered, the delay before the next attempt doubles, at most this many times.
 const DOUBLINGS_MAX: u32 = 4;
 
-/// Settings of TTL scaling.
+/// Settings of TTL scaling, which lengthens all TTLs and heartbeat intervals while there are too
+/// many heartbeats. The TTL scale is the factor by which they are lengthened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TtlScalingLimits {
     /// Heartbeat calls per second that the cluster should serve, all nodes together.
     pub calls_per_second: u64,
-    /// Number of seconds of low load after which the scale falls by a step.
+    /// Number of seconds of low load after which the TTL scale falls to the next smaller value.
     pub calm_seconds: u64,
-    /// Maximum number of seconds until every client knows of a new scale.
+    /// Maximum number of seconds until every client has learned of a new TTL scale from the answer
+    /// to a heartbeat.
     pub propagation_seconds: usize,
 }
 
@@ -187,28 +191,31 @@ struct TtlScaling {
     limits: TtlScalingLimits,
     /// Number of heartbeat calls in each of the last seconds, newest last.
     calls: VecDeque<u64>,
-    /// Advertised scale in each of the last seconds, newest last.
+    /// TTL scale that clients were told in each of the last seconds, in percent, newest last.
     advertised: VecDeque<u32>,
     /// Number of consecutive seconds with late heartbeats.
     late_for: u32,
-    /// Number of consecutive seconds in which a smaller scale would have been enough.
+    /// Number of consecutive seconds in which the heartbeat load was low enough for a smaller TTL
+    /// scale.
     calm_for: u64,
-    /// Seconds since the advertised scale changed.
+    /// Seconds since the TTL scale last changed.
     unchanged_for: u64,
     /// Number of times in a row that lowering the scale made heartbeats late again. Each time
     /// doubles the delay before the scale is lowered again.
     relapses: u32,
-    /// True if the last change lowered the scale.
+    /// True if the last change of the TTL scale was a decrease.
     fell: bool,
-    /// Recent increases of the scale whose effect on the call rate has yet to be measured.
+    /// Recent increases of the TTL scale whose effect on the rate of heartbeat calls has yet to be
+    /// measured.
     trial: Option<Trial>,
     /// Estimated heartbeat calls per second from clients that ignore the TTL scale. The estimate
     /// comes from the last increase of the scale that failed to reduce the call rate.
     fixed_calls: u64,
 }
 
-/// One or more consecutive increases of the scale because of too many calls. Comparing the call
-/// rates before and after them shows whether the clients follow the scale.
+/// One or more consecutive increases of the TTL scale because of too many heartbeat calls.
+/// Comparing the call rates before and after them shows whether the clients really send heartbeats
+/// less often.
 #[derive(Clone, Copy, Debug)]
 struct Trial {
     /// Heartbeat calls per second before the first increase, when all clients used the scale
@@ -220,15 +227,15 @@ struct Trial {
 }
 
 impl Trial {
-    /// Returns whether the scale rose by at least half, enough to tell its effect on the call rate
-    /// from normal variation.
+    /// Returns whether the TTL scale rose by at least 50 %. The effect of a smaller increase on the
+    /// heartbeat rate cannot be told from normal variation.
     fn is_large(&self) -> bool {
         self.advertised * 2 >= self.before * 3
     }
 
-    /// Estimates the calls per second from clients that ignore the scale, or returns `None` if the
-    /// increase had an effect. `now` is the call rate measured after all clients learned of the
-    /// increase.
+    /// Estimates the heartbeat calls per second from clients that ignore the TTL scale. Returns
+    /// `None` if raising the scale clearly reduced the calls (see [`NO_EFFECT_PARTS`]). `now` is
+    /// the call rate measured after all clients learned of the increase.
     fn fixed_calls(&self, now: u64) -> Option<u64> {
         let (before, advertised) = (u64::from(self.before), u64::from(self.advertised));
         let hoped_for = self.calls - self.calls * before / advertised;
@@ -242,7 +249,8 @@ impl Trial {
 }
 
 impl TtlScaling {
-    /// Starts a new leadership. `advertised` is the scale at that moment, in percent.
+    /// Creates the state for a node that has just become leader. `advertised` is the TTL scale at
+    /// that moment, in percent.
     fn new(limits: TtlScalingLimits, advertised: u32) -> Self {
         Self {
             limits,
@@ -288,9 +296,10 @@ impl TtlScaling {
             if is_calm || advertised == UNSCALED && !is_late { self.calm_for + 1 } else { 0 };
     }
 
-    /// Checks whether the last increases of the TTL scale reduced the call rate, once all clients
-    /// have learned of them and called once more. Clients that learn of a new scale together keep
-    /// calling in bursts, so the call rate is averaged over a whole heartbeat interval.
+    /// Checks whether the last increases of the TTL scale reduced the rate of heartbeat calls. The
+    /// check is due once all clients have learned of the increases and called once more. Clients
+    /// that learn of a new scale together keep calling in bursts, so the call rate is averaged over
+    /// a whole heartbeat interval.
     fn evaluate_trial(&mut self, advertised: u32) {
         let round = self.limits.propagation_seconds;
         let calls = self.calls_of_a_round();
@@ -304,9 +313,9 @@ impl TtlScaling {
         }
     }
 
-    /// Records an increase of the scale because of too many calls, to check its effect later. No
-    /// new measurement begins while clients are still learning of the last change: they use a mix
-    /// of intervals then, so the call rate is no baseline to compare with.
+    /// Records an increase of the TTL scale because of too many heartbeat calls, to check its
+    /// effect later. No new measurement begins while clients are still learning of the last change:
+    /// they use a mix of intervals then, so the call rate is no baseline to compare with.
     fn begin_trial(&mut self, advertised: u32, needed: u32) {
         let round = self.limits.propagation_seconds;
         let all_heard = self.unchanged_for >= round as u64;
@@ -317,8 +326,8 @@ impl TtlScaling {
     }
 
     /// Returns whether to postpone raising the TTL scale until the effect of the previous increases
-    /// is measured. The scale waits if all clients have learned of those increases, and the call
-    /// rate has not grown since before them.
+    /// is measured. True if all clients have learned of those increases, and the heartbeat rate is
+    /// no higher than it was before them.
     fn awaits_trial(&self) -> bool {
         let all_heard = self.unchanged_for + 1 >= self.limits.propagation_seconds as u64;
         let no_more_came = |trial: &Trial| self.mean_calls(RISING_SECONDS) <= trial.calls;
@@ -342,8 +351,9 @@ impl TtlScaling {
         advertised
     }
 
-    /// Returns the TTL scale that the heartbeat load needs at least. Assumes that all clients still
-    /// use the smallest recent scale, which gives the lowest estimate of the unscaled call rate.
+    /// Returns a low estimate of the TTL scale that the heartbeat load needs, for deciding on an
+    /// increase. Assumes that all clients still use the smallest recent scale, which gives the
+    /// lowest estimate of the unscaled call rate.
     fn needed_to_rise(&self) -> u32 {
         let advertised = self.advertised.iter().min().copied().unwrap_or(UNSCALED);
         let overlaps = self.fell && self.unchanged_for < self.limits.propagation_seconds as u64;
@@ -352,8 +362,9 @@ impl TtlScaling {
         self.needed(self.mean_calls(RISING_SECONDS), advertised, rate)
     }
 
-    /// Returns the TTL scale that the heartbeat load needs at most. Assumes that all clients still
-    /// use the largest recent scale, which gives the highest estimate of the unscaled call rate.
+    /// Returns a high estimate of the TTL scale that the heartbeat load needs, for deciding on a
+    /// decrease. Assumes that all clients still use the largest recent scale, which gives the
+    /// highest estimate of the unscaled call rate.
     fn needed_to_fall(&self) -> u32 {
         let advertised = self.advertised.iter().max().copied().unwrap_or(UNSCALED);
         let rate = self.limits.calls_per_second * HEADROOM_PERCENT / 100;
@@ -368,8 +379,9 @@ impl TtlScaling {
         needed(calls.saturating_sub(self.fixed_calls), advertised, room)
     }
 
-    /// Returns the mean calls per second over the longest heartbeat interval, in which every client
-    /// calls at least once. Uses the time since this node became leader if that is shorter.
+    /// Returns the heartbeat calls per second, averaged over the last `propagation_seconds`. Every
+    /// client calls at least once in that time. A new leader averages over the seconds that it has
+    /// measured so far.
     fn calls_of_a_round(&self) -> u64 {
         self.calls.iter().sum::<u64>() / (self.calls.len() as u64).max(1)
     }
@@ -433,8 +445,8 @@ mod tests {
     impl Fleet {
         fn new(per_second: u64, every_seconds: u64) -> Self {
             let every = every_seconds * PARTS;
-            // The queue must cover the longest delay, which is a tenth more than the longest
-            // interval.
+            // `due` must cover the longest delay of a heartbeat: the interval at the largest TTL
+            // scale, plus a tenth. Twice that interval is enough.
             let steps = every as usize * SCALES[SCALES.len() - 1] as usize / 100 * 2;
             let mut due = VecDeque::from(vec![[0.0; SCALES.len()]; steps]);
             for step in due.range_mut(..every as usize) {
@@ -465,9 +477,10 @@ mod tests {
             calls.round() as u64
         }
 
-        /// Returns the possible delays until the next heartbeat. After the scale fell, each client
-        /// sends it at a random time within the new interval. After the scale rose, each client
-        /// sends it after one or more of the old intervals, up to a tenth early or late.
+        /// Returns the possible delays until the next heartbeat of a client that knew the TTL scale
+        /// `before` and has just learned `advertised`. If the scale fell, the delay is a random
+        /// part of the new interval. Otherwise it is a multiple of the old interval, capped at the
+        /// new one, with 10 % jitter.
         fn pauses(&self, before: u32, advertised: u32) -> Vec<u64> {
             let scaled = self.every * u64::from(advertised) / 100;
             let usual = self.every * u64::from(before) / 100;
@@ -481,7 +494,8 @@ mod tests {
         }
     }
 
-    /// Runs for a range of seconds. Returns the scale after each.
+    /// Simulates `seconds`. `load` gives the heartbeat load for each second and its TTL scale.
+    /// Returns the TTL scale after each second.
     fn run(
         scaling: &mut TtlScaling,
         seconds: std::ops::Range<u64>,
@@ -607,8 +621,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(12))]
 
-        /// For any heartbeat interval the scale settles at the smallest sufficient one, or one step
-        /// above because of hysteresis.
+        /// For any heartbeat interval, the TTL scale settles at the smallest value that keeps the
+        /// calls within the configured rate, or one step above because of hysteresis.
         #[test]
         fn the_scale_settles_under_constant_demand(
             every in 1..=40u64,
@@ -629,8 +643,9 @@ mod tests {
             }
         }
 
-        /// All clients ignore the scale, as Sentinel's transports do. Calls that no scale reduces
-        /// must not keep TTLs long.
+        /// All clients ignore the TTL scale and keep their heartbeat interval, as Sentinel's
+        /// transports do. Longer TTLs do not reduce the load then, so the scale must return to
+        /// 100 %.
         #[test]
         fn clients_that_ignore_the_scale_do_not_keep_ttls_long(
             percent_of_rate in 101..=2_000u64,
@@ -643,8 +658,8 @@ mod tests {
             prop_assert!(advertised.iter().all(|advertised| *advertised == UNSCALED), "{:?}", advertised);
         }
 
-        /// If only some clients ignore the scale, the others are slowed down as far as that helps,
-        /// and the scale settles.
+        /// Some clients ignore the TTL scale. The scale makes the other clients send fewer
+        /// heartbeats, as far as that reduces the total load, and then stops changing.
         #[test]
         fn clients_that_follow_the_scale_make_room_for_those_that_ignore_it(
             every in 1..=40u64,
@@ -666,7 +681,8 @@ mod tests {
             prop_assert!(came <= most * 11 / 10, "{} calls at {}", came, rest[0]);
         }
 
-        /// Load below the rate without late heartbeats never raises the scale.
+        /// The TTL scale never rises while heartbeat calls stay within the configured rate and are
+        /// answered in time.
         #[test]
         fn ttls_are_not_scaled_without_load(
             seconds in proptest::collection::vec((0..=RATE, 0..=RATE / 100), 1..300),

@@ -3,10 +3,10 @@
 //! revision at which it looked them up. When the same batch arrives again, the leader neither
 //! parses it nor looks up its instances.
 //!
-//! A batch is cached only if each of its heartbeats names a session, or an instance with a private
-//! session. Such a heartbeat renews the same lease until the session ends or is changed by a
-//! registration or update. The lease records both events, so an outdated cache entry is always
-//! detected: see [`super::table::LeaseTable::renew_at`].
+//! A batch is cached only if each of its heartbeats names a session, or an instance that has a
+//! session of its own (a private session). Such a heartbeat renews the same lease until the session
+//! ends or is changed by a registration or update. The lease records both events, so an outdated
+//! cache entry is always detected: see [`super::table::LeaseTable::renew_at`].
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
@@ -19,18 +19,19 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use super::table::LeasePosition;
 
-/// Maximum number of lease positions, of 4 bytes each, in each of the two [`Generations`] of the
-/// cache.
+/// Capacity of each of the cache's two [`Generations`]: the total number of leases that its batches
+/// may refer to. Each reference is a [`LeasePosition`] of 4 bytes.
 const POSITIONS_MAX: usize = 1 << 21;
 
 /// Minimum size of a cached batch, in bytes. A shorter batch has at most about ten heartbeats, and
 /// parsing it is as fast as a cache lookup.
 const BYTES_MIN: usize = 512;
 
-/// Cache entry: the positions of the leases that a heartbeat batch renews.
+/// Cache entry for one heartbeat batch: the positions, in the leader's lease table, of the leases
+/// that the batch renews.
 #[derive(Debug)]
 pub struct CachedBatch {
-    /// Revision of the catalogue in which the batch's sessions and instances were looked up.
+    /// Revision of the replicated state in which the batch's sessions and instances were looked up.
     pub revision: Revision,
     pub positions: Box<[LeasePosition]>,
 }
@@ -39,11 +40,11 @@ pub struct CachedBatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Digest(u128);
 
-/// Cached batches of one leadership.
+/// Cache of the heartbeat batches that this node has received since it became the leader.
 #[derive(Debug)]
 pub struct BatchCache {
-    /// A random key, so that clients cannot construct batches with the same digest; nothing else
-    /// depends on it.
+    /// The random key of the hash function that computes a [`Digest`]. Its only purpose is that
+    /// clients cannot construct two batches with the same digest.
     key: [u8; 16],
     generations: Mutex<Generations>,
 }
@@ -55,7 +56,7 @@ pub struct BatchCache {
 struct Generations {
     current: HashMap<Digest, Arc<CachedBatch>>,
     previous: HashMap<Digest, Arc<CachedBatch>>,
-    /// Number of leases in `current`.
+    /// Total number of lease positions in the batches of `current`.
     positions: usize,
 }
 
@@ -163,7 +164,7 @@ mod tests {
         batch_cache.remember(used, found(1));
         batch_cache.remember(unused, found(1));
         for turn in 0..3_u128 {
-            // Fills a whole generation.
+            // This batch is large enough to fill one of the cache's two generations by itself.
             batch_cache.remember(Digest(turn), found(POSITIONS_MAX));
             assert!(batch_cache.find(used).is_some(), "after {turn} turns");
             let generations = batch_cache.generations.lock();

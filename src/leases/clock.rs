@@ -27,8 +27,8 @@ use super::table::SLOT_MS;
 /// session TTLs.
 pub const LATE_MS: u64 = 50;
 
-/// Value of `LeaseClock::ceiling`, the time that the clock cannot pass before its next tick, while
-/// this node does not lead: the clock then runs without a limit.
+/// Means "no limit" in `LeaseClock::ceiling`, and is stored there while this node does not lead. On
+/// the leader, the ceiling is the time at which the clock stops until its next tick.
 const NO_CEILING: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -147,8 +147,8 @@ mod tests {
     fn a_heartbeat_recorded_during_a_long_delay_is_barely_ahead_of_the_clock() {
         let clock = LeaseClock::new();
         let mut ticks = Ticks::new(&clock, 1_000);
-        // The leader had no majority for a long time. The heartbeats that waited meanwhile are
-        // recorded before the tick that detects the stall.
+        // The leader had no majority for a long time, which stalled its clock ticks. A heartbeat
+        // that waited meanwhile gets its timestamp before the next tick detects the stall.
         let heard = clock.at(1_000 + GAP);
         let judged = ticks.tick_at(1_000 + GAP);
         assert_eq!(judged, 1_000 + SLOT_MS);

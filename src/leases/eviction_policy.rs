@@ -1,6 +1,7 @@
 //! Self-preservation slows evictions down while many sessions expire at once, and ends by itself.
-//! This module decides which expired sessions are evicted when. It is pure: `now`, in milliseconds
-//! of the lease clock, and randomness are arguments.
+//! This module decides which expired sessions are evicted when. It is pure: the caller passes the
+//! randomness and the time. `now` is in milliseconds of the lease clock, the leader's monotonic
+//! clock for session deadlines.
 //!
 //! # Dead clients or a fault of our own
 //!
@@ -22,16 +23,16 @@
 //!   knows no other node, or died together with the member. The latter is likely if only a few
 //!   sessions are silent, as when a machine runs the member and a few services, so these few are
 //!   evicted immediately. A new leader does not know through which node the last heartbeats came,
-//!   and the old leader may have been that node. So sessions without a heartbeat since the election
-//!   count for every unreachable member.
+//!   and the old leader may have been that node. So the silence of a session without a heartbeat
+//!   since the election may be blamed on any unreachable member.
 //!
 //! A node that reaches the leader but not its clients cannot be detected here. If it silences many
 //! clients, the percentages show the loss.
 //!
 //! # Effect
 //!
-//! An expired session that is not evicted yet can still be renewed, and everyone sees it as
-//! `suspect`.
+//! An expired session that is not evicted yet can still be renewed. If its eviction is slowed down
+//! or suspended, everyone sees it as `suspect`.
 //!
 //! Self-preservation applies to a [`Scope`]: all instances, those of one app, or those whose last
 //! heartbeat came through one node. The expired sessions of a scope in self-preservation are
@@ -73,11 +74,12 @@ const GROUPS_PER_TURN: usize = 2_000;
 const SESSIONS_PER_TURN: usize = 2_000;
 
 /// Maximum number of sessions that each of these background checks examines per iteration of the
-/// leader's expiry loop: correcting suspect marks, and revisiting the sessions of a node that is
-/// reachable again.
+/// leader's expiry loop: correcting which sessions are marked as suspect (expired, but not evicted
+/// yet), and revisiting the sessions of a node that is reachable again.
 const EXAMINED_PER_TURN: usize = 1_000;
 
-/// Interval in milliseconds between checks whether a scope may leave self-preservation.
+/// Interval in milliseconds between checks whether a [`Scope`] (an app, a node, or the whole
+/// registry) may leave self-preservation.
 const EXIT_CHECK_EVERY_MS: u64 = 500;
 
 /// Burst size of the general limit on evictions per second, as the number of milliseconds that its
@@ -93,12 +95,12 @@ pub trait InstanceCounts {
 /// Source of the last sign of life of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastSignOfLife {
-    /// A heartbeat through this node.
+    /// A heartbeat that the client sent to the node with this id.
     Node(NodeId),
     /// A registration under this leader, without a heartbeat since.
     Registration,
-    /// The session has sent nothing to this leader yet. Other processes may have sent heartbeats on
-    /// its behalf.
+    /// This leader has received nothing from the session's own client yet. Heartbeats that other
+    /// processes send on the session's behalf do not count.
     NoneYet,
 }
 
@@ -106,9 +108,11 @@ pub enum LastSignOfLife {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiredSession {
     pub session: SessionId,
-    /// Revision of the last registration or update that the leader saw.
+    /// Revision of the session's last registration, update or lock request, as the leader saw it.
+    /// The eviction is ignored if another one has renewed the session since.
     pub touched: Revision,
-    /// Enforced TTL, with the current TTL scale.
+    /// TTL that the leader enforces. Longer than the registered TTL while the leader lengthens all
+    /// TTLs because there are too many heartbeats.
     pub ttl_ms: u64,
     pub heard: u64,
     pub by: LastSignOfLife,
@@ -138,7 +142,8 @@ impl ExpiredSession {
     }
 }
 
-/// Size of a scope's loss of instances, as reported in logs and in the replicated state.
+/// Counts of the instances that a [`Scope`] (an app, a node, or the whole registry) has lost
+/// through expiry. Reported in logs and in the replicated state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
     /// Number of expired instances.
@@ -146,18 +151,20 @@ pub struct Loss {
     /// Highest number of instances that were expired or already evicted since self-preservation
     /// began. It determines the eviction rate.
     pub peak: u64,
-    /// Number of instances in the scope before the loss.
+    /// Number of instances that the app had before the evictions began. For a node or the whole
+    /// registry, the number of all instances at that time.
     pub total: u64,
 }
 
-/// Reports that a scope entered or left self-preservation.
+/// Reports that a [`Scope`] (an app, a node, or the whole registry) entered or left
+/// self-preservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transition {
     Entered(Scope, Loss),
     Left(Scope, SelfPreservationEnd),
 }
 
-/// State of a scope in self-preservation.
+/// State of a [`Scope`] (an app, a node, or the whole registry) in self-preservation.
 #[derive(Clone, Debug)]
 struct ScopeInSelfPreservation {
     peak: u64,
@@ -174,7 +181,8 @@ struct ScopeInSelfPreservation {
     is_hidden: bool,
 }
 
-/// Losses of one app, of sessions without instances, or of the whole registry.
+/// Counts of expired and recently evicted instances, for one app or for the whole registry.
+/// Sessions without instances are counted like one more app.
 #[derive(Clone, Debug)]
 struct Losses {
     /// Number of instances of expired sessions, excluding sessions attributed to an unreachable
@@ -182,7 +190,8 @@ struct Losses {
     overdue: u64,
     /// Number of instances whose eviction is proposed and not applied yet.
     under_way: u64,
-    /// Number of instances evicted within the sliding time window of self-preservation.
+    /// Number of instances chosen for eviction within the sliding time window of self-preservation.
+    /// Evictions count here even before they are applied, unless an operator allowed them.
     removed: Window,
 }
 
@@ -195,8 +204,9 @@ impl Losses {
         self.overdue + self.removed.sum()
     }
 
-    /// Returns the number of instances that existed before the evictions of the last window. `live`
-    /// is the number of instances in the replicated state now.
+    /// Returns the total that the lost instances are a percentage of: the `live` instances in the
+    /// replicated state, plus those evicted within the sliding time window. Instances whose
+    /// eviction is not applied yet are in both numbers, so they are subtracted once.
     fn out_of(&self, live: u64) -> u64 {
         (live + self.removed.sum()).saturating_sub(self.under_way)
     }
@@ -211,12 +221,13 @@ impl Losses {
 struct PendingEviction {
     expired: ExpiredSession,
     fault_of: Option<NodeId>,
-    /// True for a session that an earlier leader marked as suspect, and that this leader has not
-    /// found expired yet.
+    /// True for a session that an earlier leader marked as suspect (expired, but not evicted yet),
+    /// and that this leader has not found expired itself yet.
     inherited: bool,
 }
 
-/// Expired sessions of one leadership, and the scopes in self-preservation.
+/// Decides when each expired session is evicted. Tracks the expired sessions, and the [`Scope`]s
+/// (apps, nodes, or the whole registry) in self-preservation. Each new leader creates its own.
 #[derive(Debug)]
 pub struct EvictionPolicy {
     settings: SelfPreservationSettings,
@@ -236,14 +247,16 @@ pub struct EvictionPolicy {
     small_losses: Window,
     overrides: BTreeMap<Scope, EvictionMode>,
     faults: BTreeMap<NodeId, Fault>,
-    /// Expired sessions whose silence is blamed on the outage of a node that is now reachable
-    /// again, by the end of their grace period: one TTL after the node's return. From then on they
-    /// are treated like any other expired session.
+    /// Grace periods as (end time, session). An expired session gets one if its silence is blamed
+    /// on a node's outage, and the node is reachable again. The period ends one TTL after the
+    /// node's return. From then on the session is treated like any other expired session.
     fault_ends: BTreeSet<(u64, SessionId)>,
-    /// Nodes that are reachable again, and whose sessions are still being added to `fault_ends`,
-    /// some in each iteration. The value is the last session examined.
+    /// Nodes that are reachable again, and whose expired sessions are not all in `fault_ends` yet.
+    /// Each iteration of the expiry loop examines some more sessions; the value is the last one
+    /// examined.
     returned_nodes: BTreeMap<NodeId, Option<SessionId>>,
-    /// Sessions whose suspect mark in the state may be outdated.
+    /// Sessions whose `suspect` flag (expired, but not evicted yet) in the replicated state may
+    /// have to be set or cleared.
     suspects_to_check: VecDeque<SessionId>,
     ordinary: Bucket,
     exit_checked_at: u64,
@@ -300,8 +313,9 @@ impl EvictionPolicy {
     // Methods for expired sessions.
 
     /// Adds an expired session. Returns false, and adds nothing, while an earlier eviction of the
-    /// session has no outcome yet. Apply ignores that eviction if the session has registered again
-    /// since, so the caller must add the session again later.
+    /// session has no outcome yet. The caller must then add the session again later, because the
+    /// earlier eviction may have no effect: the state machine ignores it if a registration has
+    /// renewed the session since.
     #[must_use]
     pub fn add_expired(&mut self, expired: ExpiredSession, now: u64) -> bool {
         if self.under_way.contains_key(&expired.session) {
@@ -313,7 +327,8 @@ impl EvictionPolicy {
         }
         let fault_of = match before {
             // An earlier leader already marked the session as suspect, so a node that became
-            // unreachable later cannot have caused its expiry. Keep `fault_of` as it is.
+            // unreachable later cannot have caused its expiry. Keep `fault_of`, the node blamed for
+            // the expiry, as it is.
             Some(before) if before.inherited => before.fault_of,
             Some(_) | None => self.fault_in(&expired, now),
         };
@@ -351,15 +366,15 @@ impl EvictionPolicy {
         self.suspects_to_check.push_back(session);
     }
 
-    /// Cancels an eviction that was certainly not proposed. The lease table will report the session
-    /// as expired again.
+    /// Cancels an eviction that was certainly not proposed. The leader's table of session deadlines
+    /// will report the session as expired again.
     pub fn on_not_proposed(&mut self, session: SessionId) {
         self.revert_eviction(session);
     }
 
     /// Reverts everything that was counted for an eviction. Otherwise a session that is chosen
-    /// repeatedly but never evicted would count many times, and speed up the evictions of its
-    /// scope.
+    /// repeatedly but never evicted would count many times, and raise the eviction rate that
+    /// self-preservation allows.
     fn revert_eviction(&mut self, session: SessionId) {
         let Some(ProposedEviction { expired, gate }) = self.under_way.remove(&session) else {
             return;
@@ -369,8 +384,8 @@ impl EvictionPolicy {
         for (scope, weight) in &gate.scopes {
             if let Some(preserved) = self.preserved_scopes.get_mut(scope) {
                 preserved.bucket.give_back(*weight);
-                // Self-preservation may have begun after the session was chosen. Then `removed`
-                // does not include the session.
+                // Saturates, because self-preservation may have ended and begun again since the
+                // session was chosen. Then `removed` has restarted from 0 without this session.
                 preserved.removed = preserved.removed.saturating_sub(*weight);
             }
         }
@@ -428,7 +443,8 @@ impl EvictionPolicy {
         Some(pending)
     }
 
-    /// Updates the losses of the registry and of each app of a session.
+    /// Calls `count` on the [`Losses`] of the whole registry and of each app of the session, with
+    /// the number of instances that the session has there.
     fn update_losses(&mut self, expired: &ExpiredSession, count: impl Fn(&mut Losses, u64)) {
         count(&mut self.of_all, expired.instances());
         let window_ms = self.settings.window_ms;
@@ -517,8 +533,9 @@ impl EvictionPolicy {
         if !self.preserved_scopes.contains_key(&Scope::All) {
             let mut revealed = Vec::new();
             for (scope, preserved) in &mut self.preserved_scopes {
-                // Report the apps that the registry-wide alarm has covered so far, except those
-                // that have recovered and are about to leave self-preservation.
+                // The whole registry is not in self-preservation, so apps that were hidden behind
+                // its alarm need their own. Skip apps that have recovered and are about to leave
+                // self-preservation.
                 if preserved.quiet_since.is_none() && std::mem::take(&mut preserved.is_hidden) {
                     revealed.push(scope.clone());
                 }
@@ -575,8 +592,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the loss that is compared with the threshold for self-preservation: a number of
-    /// instances, or for a node a number of sessions.
+    /// Returns the number that is compared with the threshold for self-preservation. For an app or
+    /// the whole registry, it counts expired and recently evicted instances. For a node, it counts
+    /// the silent sessions that are blamed on the node's outage.
     fn lost(&self, scope: &Scope) -> u64 {
         match scope {
             Scope::All => self.of_all.lost().saturating_sub(self.expired_and_allowed()),
@@ -618,7 +636,8 @@ impl EvictionPolicy {
         self.of_apps.get(&Some(app.clone()))
     }
 
-    /// Returns the current loss of a scope.
+    /// Returns how many instances of a [`Scope`] (an app, a node, or the whole registry) are
+    /// expired, and out of how many.
     pub fn loss(&self, scope: &Scope, sizes: &impl InstanceCounts) -> Loss {
         let preserved = self.preserved_scopes.get(scope);
         Loss {
@@ -628,8 +647,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Iterates over the scopes in self-preservation, except for apps that are not reported
-    /// separately because they entered it during a registry-wide outage.
+    /// Iterates over the [`Scope`]s (apps, nodes, or the whole registry) in self-preservation.
+    /// Leaves out apps that entered it while the whole registry was in it, so that one outage
+    /// raises one alarm.
     pub fn scopes(&self) -> impl Iterator<Item = &Scope> {
         let reported = self.preserved_scopes.iter().filter(|(_, preserved)| !preserved.is_hidden);
         reported.map(|(scope, _)| scope)
@@ -681,8 +701,9 @@ impl EvictionPolicy {
             && (group.fault_of.is_some() || holds_one(&Scope::All) || is_single())
     }
 
-    /// Advances the rate limits to `now` without adding tokens. Call while evictions are
-    /// impossible; otherwise the tokens would accumulate, and a burst of evictions would follow.
+    /// Advances the token buckets that limit the eviction rate to `now`, without adding tokens.
+    /// Call while evictions are impossible; otherwise the tokens would accumulate, and a burst of
+    /// evictions would follow.
     pub fn skip_refill(&mut self, now: u64) {
         self.ordinary.skip_refill(now);
         self.preserved_scopes.values_mut().for_each(|preserved| preserved.bucket.skip_refill(now));
@@ -693,8 +714,9 @@ impl EvictionPolicy {
         let full = (rate * ORDINARY_BURST_MS / 1_000).max(1);
         self.ordinary.fill(now, rate, 1_000, full);
         for preserved in self.preserved_scopes.values_mut() {
-            // The bucket can hold tokens for the whole remaining loss. With a smaller capacity, a
-            // session that has most of the scope's instances could never be evicted.
+            // Evicting a session costs one token per instance. So the bucket can hold tokens for
+            // all instances that remain to be evicted. With a smaller capacity, a session that owns
+            // most of them could never be evicted.
             let full = preserved.peak.saturating_sub(preserved.removed).max(1);
             preserved.bucket.fill(now, preserved.peak, self.settings.evict_within_ms, full);
         }
@@ -737,7 +759,8 @@ impl EvictionPolicy {
         self.under_way.insert(expired.session, ProposedEviction { expired, gate });
     }
 
-    /// Returns the limits on the eviction of a session, or `None` if an operator suspended it.
+    /// Returns the limits on the eviction of a session, or `None` if an operator has suspended
+    /// evictions for one of its apps.
     fn gate(&self, pending: &PendingEviction) -> Option<Gate> {
         let modes = || pending.expired.apps().map(|app| self.override_mode(app));
         if modes().any(|override_mode| override_mode == Some(EvictionMode::Suspend)) {
@@ -809,14 +832,14 @@ impl EvictionPolicy {
         changes.into_values().collect()
     }
 
-    /// Queues sessions so that the next calls of [`Self::suspect_changes`] check their suspect
-    /// marks.
+    /// Queues sessions so that the next calls of [`Self::suspect_changes`] check whether their
+    /// `suspect` flag in the replicated state must be set or cleared.
     pub fn recheck_suspects(&mut self, sessions: impl IntoIterator<Item = SessionId>) {
         self.suspects_to_check.extend(sessions);
     }
 
-    /// Returns whether no session is waiting for [`Self::suspect_changes`] to check its suspect
-    /// mark.
+    /// Returns true if [`Self::suspect_changes`] has checked the `suspect` flag of every queued
+    /// session.
     pub fn are_suspects_checked(&self) -> bool {
         self.suspects_to_check.is_empty()
     }
@@ -838,8 +861,9 @@ impl ScopeInSelfPreservation {
 /// Limits that apply to the eviction of a session in addition to the ordinary rate limit.
 #[derive(Debug, Default)]
 struct Gate {
-    /// Scopes in self-preservation whose rate limits are charged, with the number of tokens for
-    /// each.
+    /// The session's [`Scope`]s (apps, a node, or the whole registry) that are in
+    /// self-preservation, each with the number of tokens that the eviction takes from its rate
+    /// limit.
     scopes: Vec<(Scope, u64)>,
     /// True if the session bypasses the self-preservation of the whole registry because its apps
     /// have lost only a few instances.

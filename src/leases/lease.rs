@@ -51,11 +51,11 @@ pub struct Via(u8);
 impl Via {
     pub const NONE: Self = Self(0);
 
-    /// Maximum number of nodes that can be told apart.
+    /// Maximum number of different nodes that a `Via` can identify.
     pub const COUNT: u8 = 127;
 
-    /// Returns the value for a zero-based node number, or [`Via::NONE`] if the number is
-    /// [`Via::COUNT`] or higher.
+    /// Returns the `Via` for the node at index `number` in the lease table's list of nodes, or
+    /// [`Via::NONE`] if the index is [`Via::COUNT`] or higher.
     pub fn numbered(number: usize) -> Self {
         match u8::try_from(number) {
             Ok(number) if number < Self::COUNT => Self(number + 1),
@@ -63,7 +63,7 @@ impl Via {
         }
     }
 
-    /// Returns the zero-based node number, or `None` for [`Via::NONE`].
+    /// Returns the node's index in the lease table's list of nodes, or `None` for [`Via::NONE`].
     pub fn number(self) -> Option<usize> {
         self.0.checked_sub(1).map(usize::from)
     }
@@ -102,43 +102,47 @@ impl Word {
     }
 }
 
-/// TTL scale in percent: 100 leaves TTLs as they are.
+/// Factor, in percent, by which the leader lengthens all TTLs while there are too many heartbeats.
+/// 100 leaves TTLs as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScalePercent(pub u32);
 
 impl ScalePercent {
-    /// Returns the scaled TTL.
+    /// Returns the TTL lengthened by this factor, up to a cap (see [`scaled`]).
     pub fn of(self, ttl_ms: u64) -> u64 {
         scaled(ttl_ms, self.0)
     }
 }
 
-/// Lease of a session; see the module documentation. Times are milliseconds of the lease clock.
+/// Lease of a session; see the module documentation. Times are milliseconds of the lease clock, a
+/// monotonic clock that pauses while the leader is stalled.
 #[derive(Debug)]
 pub struct Lease {
     pub session: SessionId,
     word: AtomicU64,
     /// The registered TTL, at most `TTL_MS_MAX`. 32 bits are enough for 49 days.
     ttl_ms: AtomicU32,
-    /// Last registration or update that apply reported. The lock is also held while the deadline is
-    /// checked and while an eviction mark is removed, so that neither races with a registration.
+    /// The session's last registration or update, as reported by the state machine. This mutex is
+    /// also held while the deadline is checked and while an eviction mark is removed, so that
+    /// neither races with a registration.
     touched: Mutex<Touched>,
     /// The last number that the client sent with a heartbeat (Sentinel's `heartbeatVersion`), or
     /// [`NO_HEARTBEAT_VERSION`].
     heartbeat_version: AtomicI64,
-    /// Wheel slot in which the lease is examined next, or [`UNSCHEDULED`].
+    /// Slot of the timer wheel in which the deadline is checked next, or [`UNSCHEDULED`].
     scheduled: AtomicU64,
 }
 
 /// Last registration or update of a session.
 #[derive(Clone, Copy, Debug)]
 struct Touched {
-    /// Revision, stored as bytes to keep leases small: the alignment of a `u64` would add padding
-    /// to the mutex that holds this struct.
+    /// Revision of the registration or update. Stored as bytes to keep leases small: the alignment
+    /// of a `u64` would add padding to the mutex that holds this struct.
     revision: [u8; 8],
     /// True if the session's only instance is known to have registered at this revision, rather
-    /// than been updated. The revision is then the instance's incarnation, so a heartbeat's
-    /// incarnation can be checked without the catalogue.
+    /// than been updated. The revision is then the instance's incarnation (the number of its
+    /// registration). So a heartbeat that names an incarnation can be checked without looking the
+    /// instance up in the catalogue.
     began: bool,
 }
 
@@ -251,9 +255,9 @@ impl Lease {
         Some(self.ttl_ms.load(Ordering::Relaxed).into())
     }
 
-    /// Renews the lease as [`Lease::renew`] does, for a heartbeat that another process sent for the
-    /// session. [`Lease::via`] stays the node that received the session's own last heartbeat.
-    /// Returns the registered TTL, and the time of the last heartbeat before this one.
+    /// Renews the lease as [`Lease::renew`] does, for a heartbeat that a third party sent on behalf
+    /// of the session's client. Does not change [`Lease::via`], the node that received the client's
+    /// own last heartbeat. Returns the registered TTL, and the time of the previous heartbeat.
     pub fn renew_observed(&self, now: u64) -> Option<(u64, u64)> {
         let heartbeat = |word| {
             let word = Word(word);
@@ -277,17 +281,19 @@ impl Lease {
         touched.began && touched.revision() == at
     }
 
-    /// Renews the lease as [`Lease::renew`] does, unless the session was registered or updated
-    /// after the revision `seen`. In that case its instances may have changed, and the caller must
-    /// look it up again.
+    /// Renews the lease as [`Lease::renew`] does, for a caller that looked the session up at the
+    /// revision `seen`. Returns `None` if the session had a registration or update since. Its
+    /// instances may then have changed, so the caller must look the session up again.
     pub fn renew_as_seen(&self, seen: Revision, via: Via, now: u64) -> Option<u64> {
         let unchanged = self.touched.lock().revision() <= seen;
         unchanged.then(|| self.renew(None, via, now)).flatten()
     }
 
-    /// Records a registration or update and returns the new deadline. Removes an eviction mark,
-    /// because that eviction carries an older revision and apply will ignore it. A concurrent
-    /// heartbeat is not lost.
+    /// Records a registration or update, and returns the new deadline. A concurrent heartbeat is
+    /// not lost.
+    ///
+    /// If the session is marked for eviction, this removes the mark. The `Evict` command that may
+    /// have been proposed carries a revision older than `touched`, so the state machine ignores it.
     pub fn touch(&self, ttl_ms: u64, touched: Revision, now: u64, scale: ScalePercent) -> u64 {
         let mut last_touched = self.touched.lock();
         *last_touched = Touched::at(touched);
@@ -352,8 +358,9 @@ impl Lease {
         }
     }
 
-    /// Removes the eviction mark that was set with `marked`. Returns the deadline, or `None` if the
-    /// lease has a later mark or none.
+    /// Undoes the [`Lease::mark_for_eviction`] call that returned `marked`, and returns the
+    /// deadline. Returns `None` and does nothing if that mark was already removed, or replaced by a
+    /// later one.
     pub fn unmark(&self, marked: &MarkedSession, scale: ScalePercent) -> Option<u64> {
         let touched = self.touched.lock();
         if touched.revision() != marked.touched {
@@ -366,7 +373,8 @@ impl Lease {
             .then(|| self.deadline_of(marked.unmarked, scale))
     }
 
-    /// Returns the time of the last heartbeat, and the last number that the client sent with one.
+    /// Returns the time of the last heartbeat, and the last `heartbeatVersion` that a Sentinel
+    /// client sent with a heartbeat, if any.
     pub fn last_heard(&self) -> (u64, Option<i64>) {
         let heartbeat_version = self.heartbeat_version.load(Ordering::Relaxed);
         (
@@ -404,7 +412,8 @@ impl Lease {
             .is_ok()
     }
 
-    /// Returns the wheel slot in which the lease is examined next, or [`UNSCHEDULED`].
+    /// Returns the slot of the timer wheel in which the deadline is checked next, or
+    /// [`UNSCHEDULED`].
     pub fn scheduled(&self) -> u64 {
         self.scheduled.load(Ordering::Acquire)
     }

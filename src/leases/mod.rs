@@ -11,7 +11,7 @@
 //! 3. A heartbeat is not acknowledged once the session's eviction may have been proposed.
 //! 4. An eviction carries the revision of the last registration that the leader saw. Apply ignores
 //!    the eviction if the session has registered again since.
-//! 5. The node's own delays do not count towards deadlines.
+//! 5. Time during which the leader itself is stalled does not count towards session deadlines.
 
 pub mod batch_cache;
 pub mod clock;
@@ -64,18 +64,20 @@ const EVICTION_DELAY_BUCKETS_MS: &[u64] =
 pub struct Leases {
     pub clock: LeaseClock,
     table: ArcSwapOption<LeaseTable>,
-    /// Locked while apply reports a batch of changes, and while a new lease table is installed, so
-    /// that the table misses no change.
+    /// Locked while the state machine reports applied changes, and while a new lease table is
+    /// installed, so that the new table misses no change.
     opening: Mutex<()>,
-    /// Acknowledged ring epochs; `None` while the node does not lead.
+    /// The epochs (versions) of rings that their workers have acknowledged; `None` while the node
+    /// does not lead.
     ring_epochs: Mutex<Option<RingEpochs>>,
     /// Instance ids for which several processes send heartbeats; empty while the node does not
     /// lead.
     pub shared_ids: SharedIds,
     applied: watch::Sender<u64>,
     heartbeats: EventCounter,
-    /// TTL scale that clients are told, in percent. Never above the scale that the lease table
-    /// enforces, so no session expires before the TTL that its client knows.
+    /// Factor by which a busy cluster lengthens the TTLs in its responses, in percent. Never above
+    /// the factor that the lease table enforces, so no session expires before the TTL that its
+    /// client knows.
     advertised_percent: AtomicU32,
     /// Time from a session's deadline to its eviction by this node, in milliseconds.
     pub eviction_delays: Histogram,
@@ -104,9 +106,9 @@ impl Leases {
         self.table.load_full()
     }
 
-    /// Announces the revision of the state that was loaded at startup to subscribers of
-    /// [`Leases::applied`]. If no log entries follow the snapshot, nothing may be applied for a
-    /// long time, and readers that wait for a revision in the snapshot would hang until then.
+    /// Tells the subscribers of [`Leases::applied`] the revision of the snapshot that was loaded at
+    /// startup. Without this, readers that wait for a revision in that snapshot would hang until
+    /// the next log entry is applied, which may take long.
     pub fn begin(&self, revision: Revision) {
         self.applied.send_replace(revision.0);
     }
@@ -118,7 +120,7 @@ impl Leases {
 
     /// Opens the lease table of a new leadership. Every session gets its full TTL plus one leader
     /// lease (`lease_ms`) from now on, because the old leader may acknowledge heartbeats until its
-    /// leader lease ends (rule 2).
+    /// leader lease ends (rule 2 in the module documentation).
     ///
     /// Heartbeats and apply use the table while it is being filled: a million sessions take up to
     /// two seconds, and neither may wait that long. Returns `None` if the leadership ends meanwhile,
@@ -143,7 +145,7 @@ impl Leases {
     }
 
     /// Installs an empty lease table. Returns it together with the current state, whose sessions
-    /// the caller must add. Apply reports all later changes to the table.
+    /// the caller must add. [`Observer::applied`] passes all later changes to the table.
     pub(crate) fn begin_table(
         &self,
         term: u64,
@@ -160,15 +162,17 @@ impl Leases {
         (table, version)
     }
 
-    /// Copies the TTL scale from the replicated state. The table must enforce a larger scale before
-    /// it is advertised, because clients rely on a longer TTL as soon as they learn of it.
+    /// Copies the TTL scale (the factor by which a busy cluster lengthens all TTLs) from the
+    /// replicated state. The lease table must enforce a larger scale before it is advertised,
+    /// because clients rely on a longer TTL as soon as they learn of it.
     fn take_ttl_scale(&self, table: &LeaseTable, catalog: &Catalog) {
         let ttl_scale = catalog.ttl_scale();
         table.set_scale(ttl_scale.enforced_percent);
         self.advertised_percent.store(ttl_scale.advertised_percent, Ordering::Release);
     }
 
-    /// Returns the TTL to advertise to clients, in milliseconds.
+    /// Returns the TTL that clients are told, in milliseconds: `ttl_ms`, lengthened while the
+    /// cluster gets too many heartbeats.
     pub fn advertised_ttl(&self, ttl_ms: u64) -> u64 {
         scaled(ttl_ms, self.advertised_percent.load(Ordering::Acquire))
     }
@@ -180,9 +184,10 @@ impl Leases {
         *self.ring_epochs.lock() = None;
     }
 
-    /// Records the ring epochs that a heartbeat acknowledges. The heartbeat of an instance counts
-    /// for that instance, the heartbeat of a session for all instances on it. Returns the stable
-    /// epoch of each of these rings: the newest epoch that all its workers have acknowledged.
+    /// Records the epochs (versions) of rings that a heartbeat acknowledges. The heartbeat of an
+    /// instance counts for that instance, the heartbeat of a session for all instances on it.
+    /// Returns the stable epoch of each of these rings: the newest epoch that all its workers have
+    /// acknowledged.
     pub fn ack_epoch(
         &self,
         catalog: &Catalog,
@@ -296,13 +301,14 @@ impl Observer for Leases {
     }
 }
 
-/// Counts events and the rate in the last complete second.
+/// Counts events, both in total and in the last complete second.
 #[derive(Debug)]
 struct EventCounter {
     origin: Instant,
     /// Events in the current second.
     current: AtomicU64,
-    /// Number of the current second since `origin`, and the events in the second before it.
+    /// A pair: the index of the current second, counted from `origin`, and the number of events in
+    /// the previous second.
     seconds: Mutex<(u64, u64)>,
     /// Events in all seconds before the current one.
     past: AtomicU64,

@@ -4,10 +4,10 @@
 //! and instances of the catalogue. That takes a dozen memory accesses, and with a million instances
 //! the data is not in the CPU caches. The index needs one or two accesses.
 //!
-//! The index contains only instances on private sessions. Such a session belongs to one incarnation
-//! of one instance and ends with it, so an entry is valid as long as the lease belongs to the same
-//! session; callers must check that ([`NamedLease::is_of`]). All other instances are looked up in
-//! the catalogue.
+//! The index contains only instances that registered without a session, and so got a private one.
+//! All other instances are looked up in the catalogue. A private session ends with its instance, so
+//! an entry is valid as long as the lease that it points to belongs to the same session. Callers
+//! must check that with [`NamedLease::is_of`].
 
 use std::hash::Hasher;
 use std::num::NonZeroU64;
@@ -28,7 +28,7 @@ const PARTS: u64 = 256;
 /// need more pointers, and fewer of the pointers would stay in the CPU caches.
 const SLOTS_PER_CHUNK: usize = 256;
 
-/// Index of the instance names of one leadership.
+/// Finds the lease of an instance by its app and id. Each leader builds its own index.
 #[derive(Debug)]
 pub struct NameIndex {
     /// A random key, so that clients cannot construct colliding names; nothing else depends on it.
@@ -37,8 +37,9 @@ pub struct NameIndex {
 }
 
 /// Hash of an instance's app and id, 72 bits in total: 8 select the partition of the index, and 64
-/// (`tag`) are the key within that partition. With a million names, a collision is expected once in
-/// 10 billion leaderships. Heartbeats for one of the two instances would then renew the other.
+/// (`tag`) are the key within that partition. With a million names, the chance that any two of them
+/// collide is one in 10 billion. Heartbeats for one of the two instances would then renew the
+/// other.
 #[derive(Clone, Copy, Debug)]
 pub struct NameHash {
     part: usize,
@@ -111,7 +112,8 @@ impl NameIndex {
         self.parts[name.part].read().find(name.tag)
     }
 
-    /// Adds a name. If two sessions share a name, the later one keeps it.
+    /// Adds an instance name. If the name already has an entry, because the instance has registered
+    /// again, the entry of the later session wins.
     pub fn insert(&self, name: NameHash, session: SessionId, position: LeasePosition) {
         let slot = Slot { tag: name.tag, known: NamedLease::of(session, position) };
         self.parts[name.part].write().insert(slot);
@@ -122,7 +124,8 @@ impl NameIndex {
         self.parts.iter().map(|part| part.read().taken).sum()
     }
 
-    /// Removes a name, unless the name now belongs to a later session than `session`.
+    /// Removes the entry for an instance name if it belongs to `session`. The entry stays if the
+    /// instance has registered again with a later session.
     pub fn remove(&self, name: NameHash, session: SessionId) {
         let mut part = self.parts[name.part].write();
         if part.find(name.tag).is_some_and(|known| known.is_of(session)) {
@@ -138,8 +141,8 @@ fn preferred_slot(tag: NonZeroU64, slots: usize) -> usize {
 }
 
 impl Part {
-    /// Returns `Ok` with the slot that holds the tag, or `Err` with the free slot where it belongs.
-    /// The table must have a free slot.
+    /// Returns `Ok` with the slot that holds the name hash `tag`, or `Err` with the free slot where
+    /// it belongs. The caller must ensure that the table has a free slot.
     fn position(&self, tag: NonZeroU64) -> Result<usize, usize> {
         let mut at = preferred_slot(tag, self.slots.len());
         loop {

@@ -16,7 +16,8 @@ use roster_registry::events::{Change, Event};
 use roster_registry::names::{AppName, InstanceId, Revision};
 use roster_registry::ring::Ring;
 
-/// Acknowledged epochs of all rings.
+/// Tracks for each ring which members have acknowledged its newest epoch (version). A member
+/// acknowledges an epoch once it has stopped work on the keys that it lost.
 #[derive(Debug, Default)]
 pub struct RingEpochs {
     rings: HashMap<AppName, EpochAcks>,
@@ -90,10 +91,10 @@ impl RingEpochs {
         }
     }
 
-    /// Records that a live instance stopped work on all keys that it lost up to `epoch`. Ignores
-    /// all epochs except the newest. An older epoch does not show that the instance has given up
-    /// the keys it lost since. A newer epoch, which this node has not applied yet, is acknowledged
-    /// again with the next heartbeat.
+    /// Records that a live instance stopped work on all keys that it lost up to the ring version
+    /// `epoch`. Does nothing unless `epoch` is the ring's current version on this node. An older
+    /// epoch does not show that the instance has given up the keys it lost since. If this node has
+    /// not applied `epoch` yet, the instance acknowledges it again with its next heartbeat.
     pub fn ack_epoch(&mut self, app: &AppName, id: &InstanceId, epoch: Revision) {
         if let Some(epoch_ack) = self.rings.get_mut(app)
             && epoch_ack.epoch == epoch
@@ -102,8 +103,8 @@ impl RingEpochs {
         }
     }
 
-    /// Returns the newest epoch that all members of the app's ring have acknowledged, or `None` if
-    /// the app has no ring.
+    /// Returns the newest epoch (version) of the app's ring that all its members have acknowledged,
+    /// or `None` if the app has no ring.
     pub fn stable_epoch(&self, app: &AppName) -> Option<Revision> {
         self.rings.get(app).map(|epoch_ack| epoch_ack.stable_epoch)
     }
@@ -114,8 +115,8 @@ impl EpochAcks {
         Self { epoch, stable_epoch: Revision(0), members: HashMap::new(), missing: 0 }
     }
 
-    /// Creates the state of a new ring. All live instances count as members, since any of them may
-    /// have worked under an earlier ring.
+    /// Creates the state of a new ring. All live instances of the app count as members, since any
+    /// of them may still work on keys of an earlier ring that was deleted.
     fn of_lives(app: &AppName, catalog: &Catalog) -> Self {
         let mut epoch_ack = Self::new(Revision(0));
         let ids = catalog.app(app).into_iter().flat_map(|app| app.instances.keys());
@@ -125,8 +126,9 @@ impl EpochAcks {
         epoch_ack
     }
 
-    /// Begins a new epoch, which all members must acknowledge. Instances that join with this epoch
-    /// have no work to stop, so they count as having acknowledged it.
+    /// Begins a new epoch (version) of the ring. Each member must acknowledge it, to confirm that
+    /// it has stopped work on the keys that it lost. Instances that join with this epoch have no
+    /// work to stop, so they count as having acknowledged it.
     fn turn(&mut self, ring: &Ring, fresh: impl Fn(&InstanceId) -> bool) {
         self.epoch = ring.epoch();
         for member in self.members.values_mut() {
@@ -183,7 +185,7 @@ mod tests {
 
     use super::*;
 
-    /// Catalogue together with the epochs that its leader tracks.
+    /// The replicated state, together with the leader's record of acknowledged ring versions.
     #[derive(Default)]
     struct World {
         catalog: Catalog,
@@ -279,7 +281,7 @@ mod tests {
         assert_eq!(world.stable_epoch(), before);
         world.acks_epochs("a");
         assert_eq!(world.stable_epoch(), before);
-        // The new instance has no work to stop.
+        // The new instance `c` has no work to stop, so only `a` and `b` must acknowledge.
         world.acks_epochs("b");
         assert_eq!(world.stable_epoch(), world.epoch());
     }
@@ -317,8 +319,8 @@ mod tests {
         let skipped = world.epoch();
         world.acks_epochs("b");
         world.leaves("c");
-        // Instance `a` goes from the first epoch to the third, and keeps working on the keys that
-        // it owns in both.
+        // Instance `a` skips the ring's second epoch (version). It keeps working on the keys that
+        // it owns in the first and third, even if the second gave them to another instance.
         world.acks_epochs("a");
         assert_eq!(world.stable_epoch(), first, "b may begin on what a never stopped: {skipped}");
         world.acks_epochs("b");

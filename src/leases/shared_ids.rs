@@ -1,7 +1,8 @@
 //! Detects instance ids that several processes use at the same time, for example on machines behind
 //! a NAT that all report the same address. Only heartbeats that identify their sender are checked.
-//! The module reads no clock: times are arguments, in milliseconds of the lease clock. Only the
-//! start time that is reported in alarms is wall-clock time.
+//!
+//! The module reads no clock. Callers pass times in milliseconds of the leader's monotonic clock
+//! for leases (see [`super::clock`]). Only the start time that alarms report is wall-clock time.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ const DESCRIBED_MAX: usize = 20;
 #[derive(Debug, Default)]
 pub struct SharedIds(Mutex<BTreeMap<InstanceKey, Users>>);
 
-/// The processes that use an id. Those that were silent for a whole TTL are forgotten.
+/// The processes that send heartbeats for one instance id. A process that was silent for a whole
+/// TTL is forgotten.
 #[derive(Debug)]
 struct Users {
     processes: Vec<Process>,
@@ -40,10 +42,14 @@ struct Process {
 }
 
 impl SharedIds {
-    /// Records a heartbeat from `sender`; `recorded` is the process that the instance is registered
-    /// with. Returns whether several processes use the id, which shows in their heartbeats
-    /// interleaving (A, B, A). A process that merely succeeds another, as after a restart, does not
-    /// count. `wall_ms` returns the wall-clock time.
+    /// Records a heartbeat from `sender`, and returns whether several processes use the instance
+    /// id.
+    ///
+    /// Processes share an id if their heartbeats interleave (A, B, A). A process that merely
+    /// succeeds another, as after a restart, does not count.
+    ///
+    /// `recorded` is the process that the instance is registered with. `wall_ms` returns the
+    /// wall-clock time.
     pub fn heard(
         &self,
         key: &InstanceKey,
@@ -99,7 +105,7 @@ impl SharedIds {
         described
     }
 
-    /// Forgets everything, at the end of a leadership.
+    /// Forgets all ids. Called when this node stops being the leader.
     pub fn clear(&self) {
         self.0.lock().clear();
     }
@@ -198,8 +204,8 @@ mod tests {
         for host in ["1 from 10.0.0.1", "2 from 10.0.0.2", "3 from 10.0.0.3", "172.17.0.2:8719"] {
             assert!(text.contains(host), "{host}: {text}");
         }
-        // Only the third process still sends heartbeats, so the instance's record may name it from
-        // now on.
+        // Only the third process still sends heartbeats. The id stops counting as shared, so that
+        // process may replace the registered one.
         assert!(!heartbeat(&ids, "3", "2", 90_000));
         assert_eq!(ids.count(90_000), 0);
         assert!(!heartbeat(&ids, "3", "3", 100_000));

@@ -1,4 +1,4 @@
-//! Lease table of a leader: the last heartbeat of each session, and the deadlines that passed.
+//! Lease table of a leader: records each session's last heartbeat, and finds the expired sessions.
 //! Pure: every call takes `now`, in milliseconds of the lease clock (see [`super::clock`]).
 //!
 //! The leases ([`super::lease`]) are sharded by session id into [`PARTS`] parts, each with its own
@@ -14,9 +14,9 @@
 //! [`ExpiredLease`]: it can still be renewed, and the caller decides when to
 //! [`LeaseTable::mark_for_eviction`] it, which checks the deadline once more.
 //!
-//! The table of a new leader is filled step by step while apply and heartbeats already use it.
-//! Until the table is complete, each part remembers the sessions that ended, so that filling does
-//! not bring them back. Session ids are never reused.
+//! A new leader fills its table with the existing sessions step by step, while heartbeats and
+//! applied log entries already change the table. Until the table is complete, each part remembers
+//! the sessions that ended, so that filling does not bring them back. Session ids are never reused.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::OnceLock;
@@ -46,8 +46,9 @@ pub const PARTS: u64 = 256;
 /// entries of ended sessions leave the wheel soon, even if their TTLs are long.
 const SCHEDULED_AHEAD_MS: u64 = 60_000;
 
-/// Number of leases that one call of [`LeaseTable::take_due`] reschedules after TTLs became
-/// shorter: a million leases take 2.5 s, with one call every [`SLOT_MS`].
+/// Number of leases that one call of [`LeaseTable::take_due`] reschedules in the timer wheel after
+/// [`LeaseTable::set_scale`] has shortened all TTLs. With one call every [`SLOT_MS`], rescheduling
+/// a million leases takes 2.5 s.
 const RESCHEDULED_PER_CALL: usize = 8_192;
 
 /// Number of leases per allocation in a partition of the lease table. An allocation takes 3 KiB, so
@@ -62,9 +63,10 @@ const LEASES_PER_CHUNK: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiredLease {
     pub session: SessionId,
-    /// Revision of the last registration or update that this leader saw.
+    /// Revision of the session's last registration or update, as far as this leader knows.
     pub touched: Revision,
-    /// Time of the last heartbeat, in milliseconds of the lease clock.
+    /// Time of the last heartbeat, in milliseconds of the leader's monotonic clock
+    /// ([`super::clock`]).
     pub heard: u64,
     /// Node that received the last heartbeat; `None` before the first one under this leader.
     pub via: Option<NodeId>,
@@ -76,7 +78,8 @@ pub enum MarkOutcome {
     /// The session is marked now, and no heartbeat renews it any more. The caller must propose its
     /// eviction.
     Marked(MarkedSession),
-    /// The session was renewed or touched, and is in the timer wheel again.
+    /// The session was not marked, because a heartbeat, registration or update has renewed it. Its
+    /// lease is in the timer wheel again.
     Alive,
     /// The session is unknown, or was marked before.
     Gone,
@@ -87,7 +90,8 @@ pub enum MarkOutcome {
 pub enum LeaseState {
     /// The session is still expired.
     Expired(ExpiredLease),
-    /// The session was renewed or touched, and is in the timer wheel again.
+    /// A heartbeat, registration or update has renewed the session, which is in the timer wheel
+    /// again.
     Alive,
     /// The session is unknown, or marked for eviction.
     Gone,
@@ -113,8 +117,9 @@ pub struct LastHeard {
     pub is_observed: bool,
 }
 
-/// Last heartbeat that another process sent on behalf of a session (`observed=true`). The lease
-/// does not distinguish such heartbeats from the session's own, so this record does.
+/// Last heartbeat that another process sent on behalf of a session (`observed=true`). A [`Lease`]
+/// stores only the time of the last heartbeat, whoever sent it. This record keeps such heartbeats
+/// apart from the session's own.
 #[derive(Clone, Copy, Debug)]
 struct ObservedHeartbeat {
     at: u64,
@@ -125,10 +130,12 @@ struct ObservedHeartbeat {
 
 impl ObservedHeartbeat {
     /// Returns whether this heartbeat, which another process sent on the session's behalf, is still
-    /// the session's latest. `heard` is the time of the last heartbeat of either kind, and `via`
-    /// the node that received the session's own last one. Comparing times is not enough: for one
-    /// leader lease after its election, a leader records all heartbeats with the same time, the end
-    /// of that leader lease.
+    /// the session's latest. `heard` is the time of the session's last heartbeat from any sender.
+    /// `via` is the node that received the last heartbeat from the session's own client.
+    ///
+    /// Comparing the times is not enough, because different heartbeats can have the same time: a
+    /// new leader records all heartbeats during its first leader lease with the time at which that
+    /// lease ends.
     fn is_last(&self, heard: u64, via: Via) -> bool {
         self.at == heard && (self.own.is_some() || via == Via::NONE)
     }
@@ -138,9 +145,11 @@ impl ObservedHeartbeat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RenewedByName {
     pub session: SessionId,
-    /// Registered TTL, not scaled.
+    /// TTL that the session registered with, before any lengthening by [`LeaseTable::set_scale`].
     pub ttl_ms: u64,
-    /// Position of the lease for the batch cache; see [`LeaseTable::position`].
+    /// Position of the lease in the table, which the [`BatchCache`] stores so that a repeated batch
+    /// of heartbeats needs no lookups. `None` if it must not be cached; see
+    /// [`LeaseTable::position`].
     pub position: Option<LeasePosition>,
 }
 
@@ -150,14 +159,14 @@ pub struct LateCount {
     /// Number of partitions of the lease table that have been counted so far.
     parts: usize,
     by_node: BTreeMap<NodeId, u64>,
-    /// Number of late sessions from which this leader has received no heartbeat at all. They may be
-    /// sending to any node, so they count for every node.
+    /// Number of sessions that missed a heartbeat and have never sent one to this leader. The node
+    /// that they send to is unknown, so they count for every node.
     by_nobody: u64,
 }
 
 impl LateCount {
-    /// Returns the number of sessions whose heartbeats may be missing because the leader cannot
-    /// reach `node`.
+    /// Returns the number of sessions that missed a heartbeat and may be sending their heartbeats
+    /// to `node`. A broken link between `node` and the leader would explain their silence.
     pub fn by(&self, node: NodeId) -> u64 {
         self.by_node.get(&node).copied().unwrap_or(0) + self.by_nobody
     }
@@ -173,28 +182,30 @@ impl LateCount {
     }
 }
 
-/// Leases of one leadership.
+/// The leases of all sessions, which the leader keeps in memory for one Raft term.
 #[derive(Debug)]
 pub struct LeaseTable {
     term: u64,
     /// Time that counts as the last heartbeat of the sessions inherited from earlier leaders; see
     /// [`LeaseTable::start_filling`]. No session gets an earlier time.
     heard_at_least: u64,
-    /// Revision up to which the table reflects the replicated state. It starts at the revision when
-    /// the table was opened, and advances as entries are applied.
+    /// Revision up to which the table reflects the replicated state. It starts at the revision at
+    /// which this leader created the table, and advances as log entries are applied.
     revision: AtomicU64,
     parts: Vec<RwLock<Part>>,
     receiving_nodes: ReceivingNodes,
     wheel: Mutex<Wheel>,
-    /// Enforced TTL scale, in percent.
+    /// TTL scale: the percentage by which all TTLs are multiplied. 100 is normal. A higher value
+    /// lets clients send fewer heartbeats while the leader gets too many.
     scale: AtomicU32,
-    /// Next lease to reschedule after the TTL scale was lowered; `None` if no rescheduling is in
-    /// progress. See [`LeaseTable::set_scale`].
+    /// Next lease to reschedule in the timer wheel after [`LeaseTable::set_scale`] has shortened
+    /// all TTLs; `None` if no rescheduling is in progress.
     to_reschedule: Mutex<Option<LeasePosition>>,
-    /// Cache of heartbeat batches.
+    /// Remembers which leases each batch of heartbeats renewed, so that a repeated batch needs no
+    /// parsing and no lookups.
     pub batch_cache: BatchCache,
-    /// Index that finds the lease of an instance by its app and id. Covers only instances on
-    /// private sessions.
+    /// Index that finds the lease of an instance by its app and id. Covers only instances with a
+    /// private session, which is a session of their own.
     name_index: NameIndex,
 }
 
@@ -354,7 +365,7 @@ impl Wheel {
             return Some((slot, first.remove()));
         }
         let taken = positions.split_off(positions.len() - limit);
-        // Frees the memory of a large slot while its leases are taken out step by step.
+        // A large slot of the wheel is emptied over several calls. Free its memory as it shrinks.
         if positions.len() * 2 < positions.capacity() {
             positions.shrink_to_fit();
         }
@@ -401,16 +412,17 @@ impl LeaseTable {
         ScalePercent(self.scale.load(Ordering::Acquire))
     }
 
-    /// Sets the enforced TTL scale, in percent. If that makes deadlines earlier,
-    /// [`LeaseTable::take_due`] reschedules all leases, a limited number per call.
+    /// Sets the TTL scale: the percentage by which all TTLs are multiplied. The leader raises it
+    /// above 100 while there are too many heartbeats. A lower scale makes deadlines earlier, so
+    /// [`LeaseTable::take_due`] then reschedules all leases, a limited number per call.
     pub fn set_scale(&self, percent: u32) {
         if percent < self.scale.swap(percent, Ordering::AcqRel) {
             *self.to_reschedule.lock() = Some(LeasePosition(0));
         }
     }
 
-    /// Returns the TTL that is enforced for a session registered with `ttl_ms`, by applying the
-    /// current TTL scale.
+    /// Returns the time that a session registered with `ttl_ms` may stay silent. That is longer
+    /// than `ttl_ms` while TTLs are lengthened; see [`LeaseTable::set_scale`].
     pub fn enforced_ttl(&self, ttl_ms: u64) -> u64 {
         self.scale().of(ttl_ms)
     }
@@ -475,8 +487,9 @@ impl LeaseTable {
         }
     }
 
-    /// Adds a session to the index of instance names if it is private, which means that it belongs
-    /// to one instance. `began` is the incarnation that registered just now, if any.
+    /// Makes a session's lease findable by the app and id of its instance. Does nothing unless the
+    /// session is private, which means that it belongs to one instance. `began` is the instance's
+    /// incarnation if it has just registered.
     pub fn index_by_name(&self, id: SessionId, session: &Session, began: Option<Incarnation>) {
         let Some((app, instance)) = session.instance() else { return };
         let number = {
@@ -489,8 +502,9 @@ impl LeaseTable {
         self.name_index.insert(name, id, LeasePosition::new(id.0 % PARTS, number));
     }
 
-    /// Records the incarnation of an instance on a private session, so that
-    /// [`LeaseTable::renew_named`] can check it from now on.
+    /// Stores an instance's incarnation in its lease, so that [`LeaseTable::renew_named`] can check
+    /// the incarnation that a heartbeat names. Works only for an instance with a private session,
+    /// which is a session of its own.
     pub fn record_incarnation(
         &self,
         (app, id): (&str, &str),
@@ -511,13 +525,13 @@ impl LeaseTable {
         self.name_index.remove(self.name_index.name(key.app.as_str(), key.id.as_str()), session);
     }
 
-    /// Records that apply reported all changes up to this revision.
+    /// Records that the table reflects all applied log entries up to `revision`.
     pub fn set_revision(&self, revision: Revision) {
         self.revision.store(revision.0, Ordering::Release);
     }
 
-    /// Returns whether apply reported all changes up to this revision. If not, the table may still
-    /// have leases of sessions that ended by then.
+    /// Returns whether the table reflects all log entries up to `revision`. If not, it may still
+    /// have leases of sessions that those entries ended.
     pub fn has_applied(&self, revision: Revision) -> bool {
         self.revision.load(Ordering::Acquire) >= revision.0
     }
@@ -527,8 +541,9 @@ impl LeaseTable {
         self.part(session).write().remove(session);
     }
 
-    /// Renews a session. Its heartbeat arrived at the node `via`, and the leadership was confirmed
-    /// after that. Returns the registered TTL.
+    /// Renews a session for a heartbeat that arrived at the node `via`, and returns the session's
+    /// registered TTL. The caller must have confirmed this node's leadership after the heartbeat
+    /// arrived.
     pub fn renew(
         &self,
         session: SessionId,
@@ -558,11 +573,13 @@ impl LeaseTable {
         Ok(ttl_ms)
     }
 
-    /// Finds an instance in the name index and renews its private session, as [`LeaseTable::renew`]
-    /// does. Returns `None` if the caller must look the instance up in the catalogue instead. That
-    /// includes the case that the table cannot verify `incarnation`, because the instance was
-    /// updated since it registered, or [`LeaseTable::record_incarnation`] has not been called for
-    /// it.
+    /// Renews the session of an instance as [`LeaseTable::renew`] does, but finds it by the
+    /// instance's app and id. Returns `None` if the caller must look the instance up in the
+    /// catalogue instead, for example because it shares its session with others.
+    ///
+    /// The result is also `None` if the table cannot verify `incarnation`. A lease knows the
+    /// incarnation after a registration or [`LeaseTable::record_incarnation`], and only until the
+    /// instance is updated.
     pub fn renew_named(
         &self,
         (app, id): (&str, &str),
@@ -593,10 +610,11 @@ impl LeaseTable {
     }
 
     /// Renews the lease at a cached position, as [`LeaseTable::renew`] does. `seen` is the revision
-    /// of the catalogue when the position was cached. Returns `None` if the session must be looked
-    /// up again, because it ended, is being evicted, or was registered again or updated since. If
-    /// another session has taken the position, it was opened after `seen`, so the result is `None`,
-    /// too.
+    /// of the catalogue when the position was cached.
+    ///
+    /// Returns `None` if the caller must look the session up again: it has ended, is being evicted,
+    /// or had a registration or update after `seen`. The last check also protects a new session
+    /// that has taken over the position, because it was opened after `seen`.
     pub fn renew_at(
         &self,
         position: LeasePosition,
@@ -622,10 +640,10 @@ impl LeaseTable {
         Some(LastHeard { ago_ms: now.saturating_sub(own), heartbeat_version, is_observed })
     }
 
-    /// Takes up to `limit` leases out of the slots that are due at `now`, and reschedules the
-    /// renewed ones. Returns those that expired (see [`ExpiredLease`]), or `None` if no slot is
-    /// due. Call repeatedly until the result is `None`, and read the clock before each call so that
-    /// `now` does not go stale.
+    /// Takes up to `limit` leases out of the timer wheel's earliest slot that is due at `now`, and
+    /// reschedules those that were renewed. Returns the expired ones (see [`ExpiredLease`]), or
+    /// `None` if no slot is due. Call repeatedly until the result is `None`, and read the clock
+    /// before each call so that `now` does not go stale.
     pub fn take_due(&self, now: u64, limit: usize) -> Option<Vec<ExpiredLease>> {
         self.reschedule(now);
         let (slot, positions) = self.wheel.lock().take(now, limit)?;
@@ -656,7 +674,7 @@ impl LeaseTable {
     }
 
     /// Returns the time at which [`LeaseTable::take_due`] has something to do next, or `None` if
-    /// there are no leases.
+    /// the timer wheel is empty.
     pub fn next_due(&self) -> Option<u64> {
         if self.to_reschedule.lock().is_some() {
             return Some(0);
@@ -668,8 +686,8 @@ impl LeaseTable {
         ExpiredLease { session: lease.session, touched, heard, via: self.receiving_nodes.node(via) }
     }
 
-    /// Reschedules the next [`RESCHEDULED_PER_CALL`] leases if the TTL scale was lowered, since
-    /// their deadlines may now be earlier than their slots.
+    /// Continues moving leases to earlier slots of the timer wheel after [`LeaseTable::set_scale`]
+    /// has shortened all TTLs. Handles [`RESCHEDULED_PER_CALL`] leases per call.
     fn reschedule(&self, now: u64) {
         let mut to_reschedule = self.to_reschedule.lock();
         let Some(LeasePosition(begin)) = *to_reschedule else { return };
@@ -720,8 +738,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns whether a session was renewed or touched since the table was opened; `None` if it
-    /// ended.
+    /// Returns whether a heartbeat, registration or update has renewed the session under this
+    /// leader; `None` if the session has ended.
     pub fn was_heard(&self, session: SessionId) -> Option<bool> {
         let part = self.part(session).read();
         let (_, lease) = part.find(session)?;
@@ -772,7 +790,8 @@ impl LeaseTable {
         count.parts == self.parts.len()
     }
 
-    /// Puts an expired session back into the wheel, to be examined in the next slot.
+    /// Puts an expired session back into the timer wheel, so that [`LeaseTable::take_due`] examines
+    /// it again in the wheel's next time slot.
     pub fn put_back(&self, session: SessionId, now: u64) {
         let part = self.part(session).read();
         if let Some((number, lease)) = part.find(session) {
@@ -780,8 +799,9 @@ impl LeaseTable {
         }
     }
 
-    /// Allows heartbeats again for sessions whose eviction was certainly not appended to the log.
-    /// They are examined again in the next slot, not in one that is already due.
+    /// Removes the eviction marks of these sessions, so that heartbeats renew them again. Call this
+    /// only if their eviction was certainly not appended to the log. The sessions return to the
+    /// timer wheel and are examined in its next slot, not in one that is already due.
     pub fn unmark(&self, sessions: impl IntoIterator<Item = MarkedSession>, now: u64) {
         for marked in sessions {
             let part = self.part(marked.session).read();
@@ -827,8 +847,8 @@ mod tests {
         overdue.filter_map(end).collect()
     }
 
-    /// An entry of the name index can outlive its session if the session ends while the table is
-    /// being filled.
+    /// The index from instance names to leases can keep an entry of a session that has ended. That
+    /// happens if the session ends while a new leader is still filling its lease table.
     #[test]
     fn a_stale_name_does_not_renew_the_next_session_at_the_same_position() {
         let table = LeaseTable::new(1);
@@ -966,8 +986,8 @@ mod tests {
         let table = LeaseTable::new(1);
         table.touch(S, 1_000, Revision(1), 0);
         let dropped = mark_expired(&table, 2_000);
-        // The touch has the same time as the first one, so the two eviction marks differ only in
-        // their revision.
+        // This update has the same time as the first registration, so the eviction marks before and
+        // after it differ only in their revision.
         table.touch(S, 1_000, Revision(2), 0);
         assert_eq!(mark_expired(&table, 2_000 + SLOT_MS)[0].touched, Revision(2));
         table.unmark(dropped, 2_100);
@@ -1143,7 +1163,8 @@ mod tests {
         assert_eq!(table.renew(ended, None, VIA, begun), Err(NotRenewed::Unknown));
         assert!(!table.fill(ended, 1_000, Revision(1)), "it may have ended before it was opened");
         assert_eq!(table.len(), 3);
-        // The old leader may have acknowledged heartbeats for up to one leader lease.
+        // The TTLs start one leader lease after the table was created, because the old leader may
+        // have acknowledged heartbeats until then.
         assert_eq!(taken(&table, begun + lease + 999), []);
         assert_eq!(taken(&table, begun + lease + 1_000 + SLOT_MS).len(), 1);
         assert_eq!(taken(&table, begun + lease + 1_999), []);
@@ -1215,7 +1236,8 @@ mod tests {
             }
         }
 
-        /// Applies an eviction. Returns whether that removed the session.
+        /// Applies an eviction, unless the session has registered again since it was marked.
+        /// Returns whether the session was removed.
         fn expire(&self, marked: MarkedSession, touched: Revision, registered: u64) -> bool {
             if marked.touched != touched {
                 return false;
@@ -1230,8 +1252,9 @@ mod tests {
             true
         }
 
-        /// Simulates applying log entries. Each round applies the proposed evictions and touches
-        /// the session. Returns the revision and the time of the last touch.
+        /// Simulates applying log entries. Each round applies the proposed evictions, then a
+        /// registration that renews the session. Returns the revision and the time of the last
+        /// registration.
         fn apply(&self, rounds: u64, proposals: &mpsc::Receiver<MarkedSession>) -> (Revision, u64) {
             let (mut touched, mut registered) = (Revision(0), 0);
             for round in 1..=rounds {
@@ -1250,7 +1273,7 @@ mod tests {
         }
     }
 
-    /// Stops the other threads if apply panics.
+    /// Sets the flag that stops the other threads when dropped, even if `Race::apply` panics.
     struct Ends<'a>(&'a AtomicBool);
 
     impl Drop for Ends<'_> {
@@ -1277,7 +1300,8 @@ mod tests {
                 let _ends = Ends(&race.over);
                 race.apply(rounds, &proposed)
             });
-            // All threads have stopped: the session now expires in time, whatever happened before.
+            // All threads have stopped, so nothing renews the session. It must be evicted once its
+            // TTL has passed, however the race went.
             let end = race.now.load(Ordering::Acquire) + Race::TTL + 2 * SLOT_MS;
             let mut expire = |marked| race.expire(marked, touched, registered);
             let gone = proposed.try_iter().any(&mut expire)

@@ -202,7 +202,8 @@ fn apply_batches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<()
     )
 }
 
-/// Writes the state hash, which must be equal on all nodes with the same index.
+/// Writes the metrics for the hash of the replicated state and for the log index at which it was
+/// taken. Nodes that report the same index must report the same hash.
 fn state_hash(version: Option<&Version>, to: &mut Families<'_>) -> Result<(), Error> {
     let mark = version.and_then(|version| version.catalog.hash_marks().last());
     to.gauge(
@@ -280,7 +281,7 @@ fn by_state(counts: Counts) -> [(&'static str, u64); 4] {
     [("up", up), ("suspect", suspect), ("draining", draining), ("maintenance", maintenance)]
 }
 
-/// Sums up the counts of all shard sets, of which there are few.
+/// Sums up the counts of all shard sets. Iterating over them is cheap, because there are few sets.
 fn shard_counts(catalog: &Catalog) -> shards::Counts {
     let all = catalog.shard_sets().map(|(_, set)| set.table.counts());
     all.fold(shards::Counts::default(), |sum, of| shards::Counts {

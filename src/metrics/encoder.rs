@@ -16,7 +16,7 @@ const NO_EXEMPLAR: Option<&Exemplar<Labels<'static>, f64>> = None;
 /// Nanoseconds per second.
 pub const NANOSECONDS: f64 = 1e9;
 
-/// Name, help text and unit of a family. The unit is appended to the name.
+/// Name, help text and unit of a Prometheus metric family. The unit is appended to the name.
 #[derive(Clone, Debug)]
 pub struct Family {
     name: &'static str,

@@ -16,13 +16,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Number of concurrent tasks per background thread. With two, one task can compute while the other
-/// waits for the leader.
+/// Number of concurrent tasks per background thread. With two, one task can use the CPU while the
+/// other awaits a response from the Raft leader.
 const TASKS_PER_THREAD: usize = 2;
 
-/// Number of slots per background thread for tasks that produce the next part of a streaming
-/// response. Such a task is short, so this many delay a search on the same thread only a little,
-/// even if thousands more are waiting for a slot.
+/// Number of tasks per background thread that may produce the next part of a streaming response at
+/// the same time. Each task is short. So with this limit, they delay a search on the same thread
+/// only a little, even if thousands more are waiting.
 const RESPONSE_PARTS_PER_THREAD: usize = 8;
 
 /// Maximum number of waiting tasks. One page of a search over a million instances occupies a thread
@@ -84,7 +84,7 @@ impl BackgroundPool {
     }
 
     /// Runs `work` and returns when it is done. Dropping the returned future aborts the work at its
-    /// next await. `Overloaded` means that the work did not begin.
+    /// next await. If the error is `Unavailable::Overloaded`, the work did not begin.
     pub async fn run(
         &self,
         work: BoxFuture<'static, ()>,

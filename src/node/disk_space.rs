@@ -16,7 +16,8 @@ use tokio::sync::watch;
 use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
 
-/// Interval at which free space is checked. At 500 MB/s a reserve of 256 MiB lasts for two checks.
+/// Interval at which free space is checked. Even writes of 500 MB/s need two intervals to use up a
+/// free-space reserve of 256 MiB, so the node notices before the disk is really full.
 pub const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Upper limit for the recovery margin: the bytes that must be free on top of the reserve before a

@@ -78,8 +78,9 @@ const YIELDS_AT_LIMIT: usize = 64;
 /// client has this long to finish its TLS handshake and send the head of its first request.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
 
-/// Time that a connection gets to finish its current response when it is closed for never having
-/// become [`InUse`]. An example is a connection that carries only health checks.
+/// Time that a connection gets to finish its current response when the server closes it for not
+/// being [`InUse`]: none of its requests passed authentication. An example is a connection that
+/// carries only health checks.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections that one call of [`Opening::close_oldest`] examines when it makes
@@ -104,8 +105,8 @@ const BACKLOG: u32 = 4096;
 /// would only spin.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Binds a port on `runtime`, which will serve its connections. The error names
-/// `setting`.
+/// Binds a port on `runtime`, which will serve its connections. `setting` is the name of the
+/// setting that gave the address, for the error message.
 pub fn bind(
     setting: &str,
     address: SocketAddr,
@@ -221,8 +222,9 @@ pub async fn serve(
         match accepted {
             Ok((stream, from)) => match &limit {
                 Some(limit) if connections.len() >= limit.connections => {
-                    // Connections beyond REFUSED_AT_ONCE, and those that expect TLS, are closed
-                    // without a response.
+                    // The connection is over the limit. It is closed without an error response if
+                    // the port requires TLS, or if `REFUSED_AT_ONCE` other connections are being
+                    // refused already.
                     let is_plain = !matches!(port.encryption, Encryption::Required(_));
                     if is_plain && refused.len() < REFUSED_AT_ONCE {
                         refused.spawn(refuse(stream, (limit.refusal)()));
@@ -427,8 +429,9 @@ pub struct Caller {
     pub is_peer: bool,
 }
 
-/// Serves a connection until it ends. After `stop`, answers only the unfinished request. Closes the
-/// connection if it is not [`InUse`] when `closed` is cancelled, or after [`HEAD_TIMEOUT`].
+/// Serves a connection until it ends. Once `stop` is cancelled, finishes the current requests and
+/// accepts no new ones. A connection that is not [`InUse`] yet is closed early: when `closed` is
+/// cancelled or [`HEAD_TIMEOUT`] has passed, whichever comes first.
 pub async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     http2: bool,

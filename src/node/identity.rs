@@ -44,8 +44,9 @@ pub struct ClusterIdentity {
     /// state. After a disk replacement the node must not do that again, because the cluster already
     /// has entries.
     pub made_here: bool,
-    /// Log index of a Raft membership that lists this node with this disk; 0 for the cluster's
-    /// initial nodes. If a membership with a higher index lacks this node, the node was removed.
+    /// Log index of a Raft membership entry that lists this node with this disk; 0 for the
+    /// cluster's initial nodes. The node uses it to detect its removal: a membership that lacks the
+    /// node means a removal only if its log index is higher than this one.
     #[serde(default)]
     pub joined_at: u64,
 }

@@ -150,9 +150,10 @@ async fn snapshot_if_due(
     let is_due = new >= staggered(running.config.snapshot_every)
         || (new > 0 && growth.bytes >= staggered(limit))
         || running.snapshots.newest().is_some_and(|snapshot| snapshot.is_damaged());
-    // A failed snapshot would stop the node, so the snapshot is skipped if it may not fit. The log
-    // then grows until the disk counts as full. To estimate the size: most entries overwrite
-    // existing records, so the state rarely grows by more than a quarter plus `USUAL_GROWTH_BYTES`.
+    // Skip the snapshot if it may not fit on the disk, because a failed snapshot stops the node.
+    // The log then grows until the disk counts as full. `growth_max` estimates how much the state
+    // has grown since the last snapshot. The estimate is capped, because most log entries only
+    // overwrite existing records.
     let growth_max = growth.bytes.min(newest / 4 + USUAL_GROWTH_BYTES);
     if is_due && has_room_for_snapshot(running, growth_max, problem) {
         growth.bytes = 0;
@@ -179,8 +180,9 @@ fn has_room_for_snapshot(running: &RaftNode, growth: u64, problem: &mut Repeated
     has_room
 }
 
-/// Frees space on a read-only node: writes one last snapshot if there is room for it, then deletes
-/// the log up to this snapshot, and the spare file that the next snapshot would overwrite.
+/// Frees space on a node whose disk is full. Writes one last snapshot if there is room for it, then
+/// deletes the Raft log up to this snapshot. Also deletes the spare file, which reserves disk space
+/// for the next snapshot.
 async fn free_disk_space(
     running: &RaftNode,
     growth: &mut Growth,
@@ -214,8 +216,11 @@ async fn purge(running: &RaftNode, progress: &Progress) -> Result<(), Fatal> {
 }
 
 /// Checks periodically that a leader answers, until the node stops. A known leader may be dead or
-/// have no majority; a node that gets no answer from it is not ready, so that clients use another
-/// node. Also finds out whether the cluster accepts writes, and takes the samples for charts.
+/// have no majority. Without an answer, this node reports that it is not ready, so that clients use
+/// another node.
+///
+/// Each check also finds out whether full disks block the cluster's writes, and samples the load
+/// for the dashboard's charts.
 pub async fn check_leader(running: Arc<RaftNode>) {
     let mut ticks = interval(LEADER_CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -253,7 +258,7 @@ mod tests {
         assert_eq!(growth.bytes, 100);
         growth.bytes = 0;
         growth.measure(150);
-        // A purge removes the 100 bytes from before the snapshot.
+        // A purge shrinks the log from 150 to 50 bytes; then it grows by another 20.
         growth.measure(50);
         growth.measure(70);
         assert_eq!(growth.bytes, 70);

@@ -24,7 +24,7 @@ use crate::raft::voters::{MemberStatus, Members, VoterLimits};
 use crate::raft::{known_leader, leader_becomes};
 
 /// Interval at which the leader checks whether the set of voters must change, for example to
-/// replace a lost voter with a standby.
+/// replace a lost voter with a standby (a Raft learner).
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Time limit for a node that is joining to answer at its address.
@@ -140,8 +140,9 @@ impl RaftNode {
         changing.await.map_err(|e| e.to_string())?.map_err(why_unchanged)
     }
 
-    /// Adds a node as a standby. If the node is already a member with another disk, the new disk
-    /// replaces the old one. The node becomes a voter once it has caught up, if a voter is missing.
+    /// Adds a node as a standby (a Raft learner). If the node is already a member with another
+    /// disk, the new disk replaces the old one. The node becomes a voter once it has caught up, if
+    /// the cluster has too few voters.
     pub async fn add_member(&self, add: AddMember) -> Result<(), String> {
         let AddMember { cluster_id, node: id, member: new, level } = add;
         let own = self.identity.cluster_id();
@@ -346,8 +347,9 @@ impl RaftNode {
         }
     }
 
-    /// Returns the change that removes a node for good. If the node votes, a standby takes its
-    /// place. `shrink` allows a result with so few voters that the loss of one stops the cluster.
+    /// Returns the membership change that removes a node for good. If the node votes, a standby (a
+    /// Raft learner) takes its place. `shrink` allows a result with so few voters that the loss of
+    /// one stops the cluster.
     fn plan_removal(
         &self,
         seen: &Seen,
@@ -467,7 +469,8 @@ impl RaftNode {
 
     /// Returns the next change of the voters, if there is one.
     fn next_change(&self, seen: &Seen) -> Option<ChangeMembers<NodeId, PeerNode>> {
-        // While this leader has no majority, Raft refuses changes and logs each one as an error.
+        // Wait until the previous change is committed and a majority acknowledges this leader.
+        // Without a majority, Raft refuses changes and logs each one as an error.
         if !seen.is_committed || !self.leader_status.is_self() {
             return None;
         }

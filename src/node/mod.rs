@@ -153,8 +153,9 @@ impl Node {
         *self.learned_list.lock() = Some(list);
     }
 
-    /// Starts forwarding heartbeats to the leader of the cluster that this disk belongs to. Called
-    /// once, on the core threads.
+    /// Starts forwarding heartbeats to the cluster's leader, so that clients can send them here
+    /// while this node loads its state. Call it once, on the Tokio runtime that runs Raft (the core
+    /// threads).
     pub fn forward_heartbeats_at_startup(&self) {
         drop(self.startup_forwarding.set(StartupForwarding::new(
             &self.config,

@@ -80,7 +80,8 @@ pub fn file_limit() -> Option<u64> {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }
 
-/// Raises the limit of open files to the maximum that the system allows; each connection needs one.
+/// Raises the limit of open files to the maximum that the system allows, since each connection
+/// needs a file descriptor.
 pub fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);

@@ -48,7 +48,7 @@ pub const CAUGHT_UP_WITHIN: u64 = 10_000;
 pub struct RaftNode {
     pub config: Config,
     pub identity: Identity,
-    /// `None` without `--certs`.
+    /// This node's TLS certificates; `None` without `--certs`.
     pub certificates: Option<Arc<Certificates>>,
     pub raft: Raft,
     pub log: LogStore,
@@ -77,7 +77,7 @@ impl RaftNode {
         self.raft.server_metrics().borrow_watched().membership_config.clone()
     }
 
-    /// Returns the members known to this node, voters and standbys.
+    /// Returns the members known to this node, both voters and standbys (Raft learners).
     pub fn members(&self) -> BTreeMap<NodeId, PeerNode> {
         self.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
     }

@@ -45,8 +45,9 @@ impl Node {
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving()?;
         running.disk.writable().map_err(Unavailable::ReadOnly)?;
-        // Checking the local state is safe even if it is stale: the cluster's level never falls, so
-        // a stale level can only refuse a command, never admit one that some node cannot read.
+        // The cluster's level is the version of the commands that all nodes can read. Checking this
+        // node's copy is safe even if it is stale: the level never falls, so a stale level can only
+        // refuse a command, never admit one that some node cannot read.
         let level = running.published.load().catalog.clock().level;
         if command.level() > level {
             return Err(Unavailable::NeedsUpgrade(format!(
@@ -74,16 +75,17 @@ impl Node {
         };
         let cluster = match self.refusals.recent() {
             _ if running.members().is_empty() => Err(self.waiting.lock().clone()),
-            // A recently refused call between this node and a peer fails the check only if no
-            // leader answers. If a leader answers, the cluster accepts this node, so the peer is at
-            // fault.
+            // Nodes refuse calls if the cluster id or disk id is not the expected one. A recent
+            // refusal makes this node unready only if no leader answers it. If a leader answers,
+            // the cluster accepts this node, so the other node of the refused call is at fault.
             Some(refused) if leader.is_err() => Err(refused),
             Some(_) | None => running.check_addresses(),
         };
         let caught_up = match (running.applied(), running.commit()) {
             (0, 1..) => Err("the leader has not sent the state yet".into()),
             (applied, commit) if commit.saturating_sub(applied) <= CAUGHT_UP_WITHIN => {
-                // This message omits which disks are full, since the check `disk` reports that.
+                // This message omits which disks are full, since the readiness check named `disk`
+                // reports that.
                 running.can_apply(commit).map_err(|_| {
                     format!("full disks keep this node from applying revision {commit}")
                 })
@@ -403,7 +405,7 @@ impl roster_api::registry::Node for Node {
     }
 }
 
-/// Returns the alarms in the answers of all nodes.
+/// Collects the alarms that the nodes reported when they were asked for their status.
 fn reported_alarms(answers: &[StatusAnswer]) -> impl Iterator<Item = Alarm> {
     let full_disks = answers.iter().filter_map(|answer| answer.disk_full.clone());
     let others = answers.iter().flat_map(|answer| &answer.alarms).cloned();

@@ -16,8 +16,8 @@ pub const SLOW_NETWORK: &str = "slow-network";
 /// busy node is slow only sometimes, whereas a distant node is always slow.
 const ANSWERS: usize = 10;
 
-/// Time after a node's last answer at which its response times are ignored as outdated. They can
-/// become outdated because a follower queries other followers only while no leader answers.
+/// Time after a node's last answer at which its response times are ignored as outdated. A follower
+/// measures the other followers only while no leader answers, so these measurements can be old.
 const RECENT: Duration = Duration::from_secs(60);
 
 /// Election timeout that the alarm recommends, as a multiple of the round trip.

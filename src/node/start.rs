@@ -1,6 +1,6 @@
-//! Startup, run and shutdown of a node. Settings are complete before this begins. Before its ports
-//! are bound, the node only creates its data folder and identity. Errors name the setting or file
-//! that caused them.
+//! Starts, runs and stops a node. The settings have already been parsed at this point. The node
+//! binds its ports early: before that, it writes only its data folder and its identity file. Errors
+//! name the setting or file that caused them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ use crate::raft::{Raft, routes};
 use crate::tls::{Certificates, Encryption};
 use crate::watch::{Watches, close_watchers, dispatch};
 
-/// History folder within the data folder.
+/// Name of the folder for the event history, within the data folder.
 const HISTORY_DIR: &str = "history";
 
 /// Time to wait for Raft to report a fatal error after one of the node's long-running tasks has
@@ -102,7 +102,8 @@ pub enum StartError {
     Raft(String),
 }
 
-/// Runs a node until `stop` is cancelled or an error ends it. Called on the core threads.
+/// Runs a node until `stop` is cancelled or an error ends it. Call it on the `core` tokio runtime,
+/// the one that runs Raft.
 pub async fn run(
     config: Config,
     runtimes: RuntimeHandles,
@@ -200,7 +201,8 @@ pub async fn run(
     }
     if let Some(running) = running {
         let watches = running.watches.clone();
-        // An error is ignored: the next start checks the history.
+        // Stops the writer of the event history. An error is ignored, because the next start checks
+        // the history's files.
         drop(tokio::task::spawn_blocking(move || watches.stop()).await);
     }
     let applied = running.map(|running| running.applied());
@@ -363,9 +365,9 @@ fn warn_of_changed_settings(running: &RaftNode) {
 
 /// Waits until Raft has failed, then returns the reason.
 async fn wait_for_raft_error(running: &RaftNode) -> String {
-    // Waits for the channel of the server metrics to close, which happens when Raft's core ends.
-    // The reason is in the full metrics, but those change hundreds of times a second and would wake
-    // this task each time.
+    // Wait for the channel `server_metrics` to close, which happens when Raft's core ends. The
+    // reason is in the channel `metrics`, but waiting on that one is costly: it changes hundreds of
+    // times a second and would wake this task each time.
     let mut until_closed = running.raft.server_metrics();
     while until_closed.changed().await.is_ok() {}
     match &running.raft.metrics().borrow_watched().running_state {
@@ -374,8 +376,8 @@ async fn wait_for_raft_error(running: &RaftNode) -> String {
     }
 }
 
-/// Passes the changes of applied entries to the watchers, the leases and the eviction log, in that
-/// order.
+/// Passes the changes of applied log entries to the watchers, then to the session leases, and then
+/// to the logger that reports removed instances.
 struct ApplyObservers {
     leases: Arc<Leases>,
     eviction_log: Arc<EvictionLog>,
@@ -390,8 +392,8 @@ impl Observer for ApplyObservers {
 
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]) {
         self.loading.applied(version.revision());
-        // Must come first: the leases wake tasks that wait for a revision, and these tasks must
-        // find the changes of that revision in the watch cache.
+        // `watches` must get the changes before `leases`. `leases` wakes the tasks that wait for
+        // this revision, and they expect its changes in the in-memory cache of `watches`.
         self.watches.applied(version, changes);
         Observer::applied(&*self.leases, version, changes);
         self.eviction_log.report(changes);
@@ -438,9 +440,10 @@ async fn open_disk(
     let open = move || Disk::open(&folder, LogOptions::default(), observer, first);
     let opened = tokio::task::spawn_blocking(open);
     let mut disk = opened.await.map_err(|e| StartError::Raft(e.to_string()))??;
-    // Records that the log exists, so that a missing log is an error from now on. A crash just
-    // before this line is harmless, because the log holds no vote yet. So is a crash just after it,
-    // because the log's first file is already durable.
+    // Records that the Raft log exists, so that later starts treat a missing log as an error. A
+    // crash just before this line is harmless: a new log holds no vote yet, so nothing could be
+    // lost with it. A crash just after it is harmless too: the log's first file is already durable,
+    // so the next start finds it.
     node.mark_log_created()?;
     let end = disk.log.get_log_state().await?.last_log_id;
     let end = Revision(end.map_or(0, |id| id.index));

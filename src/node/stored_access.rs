@@ -14,10 +14,10 @@ use crate::logging::repeated_problem::RepeatedProblem;
 
 const FILE: &str = "access.json";
 
-/// Interval at which changed tokens are written.
+/// Interval at which the access tokens are written to [`FILE`] if they have changed.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Reads the stored tokens; `None` if the file is missing or cannot be read.
+/// Reads the access tokens from the data folder; `None` if the file is missing or cannot be read.
 pub fn load(data: &DataDir) -> Option<Arc<Access>> {
     let read = std::fs::read(data.path().join(FILE)).and_then(|bytes| {
         let access = serde_json::from_slice(&bytes)?;

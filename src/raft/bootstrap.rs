@@ -12,7 +12,7 @@
 //! - Some belong to a cluster that has this node id with *another* disk: this disk was emptied. The
 //!   node does not join, since it may have lost a vote (invariant S14), and says so until an
 //!   operator confirms with `--replace-disk` that the old disk is gone for good. Then it asks the
-//!   leader to remove the old member and to add this one, first as a standby.
+//!   leader to remove the old member and to add this one, first as a non-voter.
 //!
 //! A node that is started with `--join` never creates a cluster. It asks the nodes at these
 //! addresses for the members of their cluster, and then asks the leader to add it.
@@ -35,7 +35,7 @@ use crate::node::Node;
 use crate::node::identity::random_id;
 use crate::wall_ms;
 
-/// Interval between two rounds of probes.
+/// Interval at which a new node probes the other nodes, asking which cluster they belong to.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// Time limit for the answer to a probe.
@@ -170,7 +170,7 @@ fn existing_cluster(answers: &Answers) -> Option<(&str, &ProbeAnswer)> {
         .max_by_key(|(_, answer)| (!answer.members.is_empty(), answer.leader.is_some()))
 }
 
-/// Probes all other nodes on the list. Nodes that do not answer are left out.
+/// Probes all other nodes on the `--cluster` list, and returns the answers of those that respond.
 async fn ask_all(node: &Arc<Node>) -> Result<Answers, BootstrapError> {
     let question = probe(node);
     let others = question.list.0.iter().filter(|(id, _)| **id != question.node);
@@ -342,8 +342,8 @@ async fn send_cluster_id(node: &Arc<Node>, members: &BTreeMap<NodeId, PeerNode>)
     true
 }
 
-/// Joins an existing cluster if its members include this node with this disk. Otherwise asks the
-/// leader to add this node, or reports why it cannot join.
+/// Joins an existing cluster if one of its members has this node's id and disk id (the random id of
+/// the data folder). Otherwise asks the leader to add this node, or reports why it cannot join.
 async fn join(
     node: &Arc<Node>,
     cluster_id: &str,
@@ -377,9 +377,12 @@ async fn join(
     Ok(())
 }
 
-/// Reports why this node waits when other nodes have a cluster id but know no members. Usually the
-/// cluster is being created, or its nodes are starting. But if this node was creating the cluster
-/// when it lost its disk, no node will initialize Raft, so the operator must act.
+/// Reports why this node cannot join yet, in the case that other nodes have a cluster id but know
+/// no members.
+///
+/// Usually the cluster is being created or its nodes are starting, and waiting is enough. But this
+/// node may be the cluster's creator, and have lost its disk before it finished. Then no node will
+/// ever initialize Raft, so the operator must act.
 fn wait_for_members(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
     let config = &node.config;
     let all_are_new = config.cluster.0.len() == answers.len() + 1
@@ -397,9 +400,10 @@ fn wait_for_members(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
     }
 }
 
-/// Asks the leader to add this node with its disk. A node that has lost its leader still names the
-/// old one in its answer. The old leader may have been this very node before it lost its disk, so
-/// answers that name this node are ignored.
+/// Asks the leader to add this node as a member. Finds the leader in the other nodes' `answers`.
+///
+/// Ignores answers that name this node as the leader. They are outdated: this node may have led
+/// before it lost its disk, and the others name their old leader until they have a new one.
 async fn request_membership(node: &Arc<Node>, cluster_id: &str, answers: &Answers) {
     let own = node.config.node_id;
     let leaders = answers.values().filter_map(|answer| {

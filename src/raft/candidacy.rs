@@ -23,7 +23,8 @@ pub const SILENT_TIMEOUTS: u32 = 4;
 const DOUBLINGS_MAX: u64 = 4;
 
 /// Decides whether this node may stand for election: only if the membership lists it as a voter
-/// with its current disk id, and an operator has not drained it for maintenance.
+/// with its current disk id (the random id of its data folder), and an operator has not drained it
+/// for maintenance.
 ///
 /// A node with a new disk may have the id of an earlier node. It first receives old log entries,
 /// and some of these may have memberships in which this id votes, perhaps alone. Without this
@@ -146,7 +147,7 @@ impl Candidacy {
     }
 }
 
-/// Logs the newest membership in the log. It may not be committed yet.
+/// Prints the newest membership of the Raft log. That membership may not be committed yet.
 fn log_members(members: &StoredMembership) {
     let (index, members) = (members.log_id().map(|id| id.index), members.membership());
     let voters: Vec<_> = members.get_joint_config().iter().map(list).collect();

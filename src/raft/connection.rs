@@ -28,8 +28,9 @@ pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// peer that lost power or network, and so could not close the connection itself.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Enables TCP keep-alive on a connection between nodes. The probes detect dead peers on idle
-/// connections, which stay open so that the next call need not wait for DNS.
+/// Enables TCP keep-alive on a connection between nodes. The probes detect a dead peer while the
+/// connection is idle. Idle connections stay open because opening a new one may have to wait for
+/// DNS.
 pub fn keep_alive(stream: &TcpStream) -> std::io::Result<()> {
     set_tcp_keepidle(stream, KEEP_ALIVE_EVERY)?;
     set_tcp_keepintvl(stream, KEEP_ALIVE_EVERY)?;
@@ -126,8 +127,8 @@ impl Connection {
         Ok(Self::Http1(sender))
     }
 
-    /// Takes the kept connection for a call, if it is still open. An HTTP/2 connection is shared
-    /// and stays in `kept`.
+    /// Returns the connection stored in `kept` for use in a call, if it is still open. An HTTP/1.1
+    /// connection is moved out of `kept`. An HTTP/2 connection is shared, so it also stays there.
     pub async fn take(kept: &mut Option<Self>) -> Option<Self> {
         match kept.take()? {
             Self::Http2(sender) if !sender.is_closed() => {
@@ -136,8 +137,8 @@ impl Connection {
             }
             Self::Http2(_) => None,
             Self::Http1(mut sender) => {
-                // Waits only briefly, if hyper has not yet noticed that the previous response was
-                // read.
+                // This wait is short: it lasts only until hyper notices that the previous response
+                // was read.
                 sender.ready().await.ok()?;
                 Some(Self::Http1(sender))
             }

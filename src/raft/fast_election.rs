@@ -18,16 +18,17 @@ use super::peers::{Peers, Purpose};
 use super::rpc::{StatusAnswer, path};
 use super::{Raft, known_leader, leader_becomes};
 
-/// Interval between pre-votes on the node with the lowest id. In the order of ids, each node waits
-/// [`STAGGER`] and a round trip longer than the one before it, so that the nodes do not split the
-/// vote.
+/// Interval between the pre-votes of the node with the lowest id, while the leader is unreachable.
+/// For each next node in the order of ids, the interval is longer by [`STAGGER`] plus one round
+/// trip, so that the nodes do not split the vote.
 const STEP: Duration = Duration::from_millis(10);
 const STAGGER: Duration = Duration::from_millis(5);
 
-/// Time that the node with the lowest id waits for the result of an election before it starts
-/// another one, in addition to [`ROUND_TRIPS`] round trips. The time doubles with each election, so
-/// that eventually even the slowest disk can write its vote. The nodes with the next ids wait two
-/// and three times as long, so that nodes that have split the vote do not do so again.
+/// Base time that a node waits for the result of an election before it starts another one.
+///
+/// The node with the lowest id waits this long plus [`ROUND_TRIPS`] round trips. The next nodes
+/// wait two and three times as long, so that they do not split the vote again. The wait doubles
+/// with each election, so that eventually even the slowest disk can write its vote.
 const ELECTION: Duration = Duration::from_millis(100);
 
 /// Number of network round trips from the first vote request until the other nodes know the new
@@ -37,9 +38,9 @@ const ROUND_TRIPS: u32 = 3;
 /// Time limit for measuring the round trip to the leader.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time after which [`elect_if_down`] gives up: the leader is alive, or there is no majority to
-/// elect another. [`watch_leader`] then starts over, with the initial waits, if the leader is still
-/// unreachable.
+/// Time after which [`elect_if_down`] stops trying to elect a new leader. By then, either the
+/// leader is alive or there is no majority. If the leader is still unreachable, [`watch_leader`]
+/// calls the function again, which resets the growing wait between elections.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
 /// Time within which a connection attempt must fail to count as a sign that the leader's process is
@@ -120,10 +121,10 @@ async fn elect_if_down(raft: &Raft, link: &Link, position: u32, round_trip: Dura
         if asked.elapsed() >= REFUSED_WITHIN {
             continue;
         }
-        // The vote is read from Raft's core rather than from the metrics, because the core does not
-        // answer while it writes a vote to disk, which pauses this loop. Otherwise the loop would
-        // keep queueing pre-votes, and all of them would run after the write. For the same reason,
-        // there must be no await between this line and the trigger.
+        // Read the vote from Raft's core, not from the metrics. The core does not answer while it
+        // writes a vote to disk, so this call pauses the loop during such a write. Without the
+        // pause, the loop would keep queueing pre-votes, which would all run after the write. For
+        // the same reason, there must be no await between this line and `elect` below.
         let Ok(vote) = raft.with_raft_state(|state| *state.vote_ref()).await else { return };
         if voted != Some(vote) {
             (voted, since) = (Some(vote), Instant::now());

@@ -1,8 +1,8 @@
 //! The leader as this node sees it, for clients, the log and metrics.
 //!
 //! After a leader has died or lost its majority, Raft still reports it as the leader until another
-//! one is elected. This is true even on the old leader itself. Requests must still be forwarded to
-//! that node ([`known_leader`]). But it cannot answer them, so it is not shown to clients: use
+//! one is elected, even on the old leader itself. Forwarding of requests uses Raft's view
+//! ([`known_leader`]). Clients should not be shown a leader that cannot answer, so use
 //! [`LeaderStatus::leader`] and [`LeaderStatus::role`] for everything that this node reports.
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub struct LeaderStatus {
     service: RwLock<Service>,
 }
 
-/// Result of the last availability check.
+/// Result of the last availability check, which periodically tests that a leader answers.
 #[derive(Clone, Debug)]
 struct Service {
     /// `Ok` if a leader with a majority answered, else the reason why none did.
@@ -60,7 +60,8 @@ impl LeaderStatus {
         self.service.read().answered.clone()
     }
 
-    /// Stores the result of an availability check and logs a change.
+    /// Stores the result of the periodic check that a leader answers. Logs when a leader becomes
+    /// available or unavailable.
     pub fn record_check(&self, answered: Result<(), String>) {
         let mut service = self.service.write();
         let was_available = service.answered.is_ok();
@@ -103,8 +104,9 @@ impl LeaderStatus {
         self.own.term().is_some() && self.own.has_quorum()
     }
 
-    /// Returns the role that this node reports. A leader without a majority is reported as a
-    /// candidate: it resumes once it reaches a majority, unless another node was elected.
+    /// Returns the role that this node reports. A leader that has lost its majority is reported as
+    /// a candidate. It is reported as leader again once it reaches a majority, unless another node
+    /// was elected meanwhile.
     pub fn role(&self) -> Role {
         let state = self.raft.server_metrics().borrow_watched().state;
         match state {
@@ -142,7 +144,7 @@ impl LeaderStatus {
         Some(Alarm::new(code, self.without_leader_since_ms(), detail))
     }
 
-    /// Returns the start of the time without a leader, in milliseconds since 1970.
+    /// Returns the time since which this node has had no leader, in milliseconds since 1970.
     fn without_leader_since_ms(&self) -> u64 {
         if let Some(ago) = self.own.acked_ago() {
             return wall_ms().saturating_sub(ago.as_millis() as u64);
@@ -166,7 +168,9 @@ impl LeaderStatus {
                 match now {
                     Some((leader, term)) => {
                         self.changes.fetch_add(1, Ordering::Relaxed);
-                        // After a restart, Raft reports the leader that this disk last voted for.
+                        // Right after a restart, Raft reports the leader from this node's stored
+                        // vote. That node may not lead any more, so the log line only calls it the
+                        // last known leader.
                         match is_start && leader != *self.raft.node_id() {
                             true => {
                                 tracing::info!(

@@ -32,7 +32,7 @@ use crate::tls::Encryption;
 /// attempt continues in the background, see [`KeptConnection::opening`].
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum size of a peer's response. A batch of results is far smaller.
+/// Maximum size of a peer's response. The results of a batch of forwarded requests are far smaller.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Reason why a call failed. The variant tells the caller whether the request may have been
@@ -384,7 +384,8 @@ mod tests {
         }
     }
 
-    /// Returns the error of a call to a peer that reads it, sends this HTTP/2 frame and closes.
+    /// Makes a call to a fake peer and returns the call's error. The peer reads the request, sends
+    /// the HTTP/2 frame `frame`, and closes the connection.
     async fn failure_after_frame(frame: &'static [u8]) -> CallError {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
@@ -420,11 +421,12 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_call_that_the_peer_did_not_process_may_be_repeated() {
-        // GOAWAY: last processed stream 0 or 1, without or with an error code.
+        // GOAWAY frames. The call uses stream 1. In order: the last processed stream is 0; it is 1;
+        // it is 0, with INTERNAL_ERROR.
         let stops: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         let stops_after_it: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
         let is_lost: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
-        // RST_STREAM of the call: refused, or cancelled.
+        // RST_STREAM frames for the call's stream, with REFUSED_STREAM and with INTERNAL_ERROR.
         let refuses: &[u8] = &[0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 7];
         let breaks_off: &[u8] = &[0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 2];
         for frame in [stops, refuses] {
@@ -479,7 +481,7 @@ mod tests {
         }
     }
 
-    /// Reads a call with a body of one byte.
+    /// Reads one HTTP/1.1 request up to the end of its body, which is `0xc0`: `()` in MessagePack.
     async fn read_call(stream: &mut TcpStream) {
         let mut read = Vec::new();
         while !read.ends_with(b"\r\n\r\n\xc0") {

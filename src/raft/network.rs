@@ -284,9 +284,10 @@ impl Client {
     }
 }
 
-/// Returns if the peer reads nothing of the snapshot for `limit` although there is more to send.
-/// Once the peer has read everything, releases `turn`, so that the next peer can get its snapshot,
-/// and never returns: from then on only the time limit of the whole call applies.
+/// Waits until the transfer of a snapshot stalls: the peer reads nothing for `limit` although there
+/// is more to send. If the peer reads everything instead, releases `turn`, so that the next peer
+/// can get its snapshot, and never returns. From then on, only the time limit of the whole call
+/// applies.
 async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, turn: SemaphorePermit<'_>) {
     while let Ok(changed) = timeout(limit, taken.changed()).await {
         if changed.is_err() {
@@ -315,7 +316,7 @@ fn snapshot_body(
             && let Err(e) = snapshot.send(SNAPSHOT_CHUNK_BYTES, |piece| take(piece.into()))
         {
             tracing::error!("{e}. This node writes a new snapshot; check its disk");
-            // The receiver is gone if the call has ended already.
+            // Sending fails only if the call to the peer has already ended, so ignore the result.
             drop(pieces.blocking_send(Err(e.into())));
         }
     });

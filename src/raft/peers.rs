@@ -1,6 +1,6 @@
 //! Connections to the other members for elections and for requests forwarded to the leader. There
-//! is one [`Link`] per member and purpose. It is replaced when the member's address or disk
-//! changes.
+//! is one [`Link`] per member and purpose. A link is replaced when the member gets another address
+//! or a new data folder (disk id).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,8 +27,9 @@ pub enum Purpose {
 impl Purpose {
     pub const COUNT: usize = Self::Elections as usize + 1;
 
-    /// Returns the HTTP version for this purpose. Batches of forwarded heartbeats are sent one
-    /// after another and are safe to repeat, so HTTP/1.1 suffices for them.
+    /// Returns the HTTP version for this purpose. Forwarded heartbeats use HTTP/1.1, which takes
+    /// less CPU time. They can do without HTTP/2 because their batches are sent one at a time, and
+    /// are safe to repeat if the connection closes.
     fn protocol(self) -> Protocol {
         match self {
             Self::Heartbeats => Protocol::Http1,
@@ -59,7 +60,7 @@ impl Peers {
         }
     }
 
-    /// Creates the links of a node with a new disk.
+    /// Creates the links for a test node that has an empty data folder.
     #[cfg(test)]
     pub fn of_new_disk() -> Arc<Self> {
         let link_context = Arc::new(LinkContext::of_new_disk(Arc::default()));

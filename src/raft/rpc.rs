@@ -1,9 +1,10 @@
 //! Protocol of the peer port: paths, headers and bodies (MessagePack with field names).
 //!
-//! Every call names the cluster, the caller with its disk, and the expected disk of the called
-//! node. A node refuses calls that do not match, so an emptied or foreign node cannot take part
-//! (invariant S14). Only the calls that create or join a cluster (`PROBE`, `FORM`, `ADD`) skip this
-//! check.
+//! Every call carries the cluster id, the caller's node id and disk id, and the disk id that it
+//! expects of the called node. A disk id is the random id of a node's data folder. A node refuses
+//! calls whose ids do not match, so a node that lost its data or belongs to another cluster cannot
+//! take part (invariant S14). Only the calls that create or join a cluster (`PROBE`, `FORM`, `ADD`)
+//! skip this check.
 
 use std::collections::BTreeMap;
 
@@ -45,10 +46,11 @@ pub mod header {
 
     /// The caller's cluster id; missing while it has none.
     pub const CLUSTER: HeaderName = HeaderName::from_static("roster-cluster");
-    /// The caller's node id and disk id.
+    /// The caller's node id. `FROM_DISK` carries its disk id: the random id of its data folder.
     pub const FROM: HeaderName = HeaderName::from_static("roster-from");
     pub const FROM_DISK: HeaderName = HeaderName::from_static("roster-from-disk");
-    /// Disk id of the called node according to the caller's membership.
+    /// The disk id (random id of a data folder) that the caller's Raft membership lists for the
+    /// called node.
     pub const TO_DISK: HeaderName = HeaderName::from_static("roster-to-disk");
     /// Log index of a membership that includes the caller. If the called node does not know the
     /// caller, this index tells it why: the caller was removed if the called node's membership is
@@ -102,7 +104,8 @@ pub struct FormCluster {
     pub members: BTreeMap<NodeId, PeerNode>,
 }
 
-/// Asks the leader to add a node, or to replace a member's disk with a new one.
+/// Asks the leader to add a node to the cluster. A member that comes back with a new data folder
+/// also sends this, so that the leader records the new folder in place of the old one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AddMember {
     /// Id of the cluster that the caller wants to join.
@@ -180,7 +183,7 @@ pub struct StatusAnswer {
     pub disk_full: Option<Full>,
     /// Set while no majority of the nodes has free disk space, as far as this node knows.
     pub majority_full: Option<Full>,
-    /// Set only by the leader.
+    /// Heartbeats per second that the leader processes; `None` if this node is not the leader.
     pub heartbeats_per_second: Option<u64>,
     /// Statistics of the heartbeat requests that this node received from clients.
     pub heartbeat_calls: HeartbeatCalls,

@@ -25,7 +25,7 @@ pub struct MemberStatus {
 pub struct VoterLimits {
     /// Time without an answer after which a member does not count as running.
     pub lease: Duration,
-    /// Time without an answer from a voter after which a standby replaces it.
+    /// Time without an answer from a voter after which a standby (a non-voting member) replaces it.
     pub replace_after: Duration,
 }
 
@@ -60,7 +60,8 @@ impl Members {
         voters.iter().filter(|id| self.is_up(**id, limits)).count() * 2 > voters.len()
     }
 
-    /// Returns the voters without `removed`, whose place a standby takes if there is one.
+    /// Returns the voters without `removed`. A standby (a non-voting member) takes its place, if
+    /// one is running and caught up.
     pub fn voters_without(&self, removed: NodeId, limits: VoterLimits) -> BTreeSet<NodeId> {
         let mut voters = self.voters();
         if voters.remove(&removed) {

@@ -19,7 +19,7 @@ use webpki::{EndEntityCert, Error, KeyUsage};
 
 use super::{HTTP1, HTTP2, NODE_NAME, node_name};
 
-/// Content of the files in the folder.
+/// Content of the files in the certificate folder (`--certs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
     /// Content of `ca.crt`: the certificates of one or more CAs, in PEM.
@@ -284,7 +284,8 @@ mod tests {
             Self { issuer: Issuer::new(params, key), pem }
         }
 
-        /// Returns a folder with a node's certificate, to which `change` was applied.
+        /// Returns a folder with a node certificate signed by this CA. `change` edits the
+        /// certificate's parameters before it is signed.
         fn folder(&self, change: impl FnOnce(&mut CertificateParams)) -> TempDir {
             let mut params = CertificateParams::new(vec![NODE_NAME.to_owned()]).expect("a name");
             params.extended_key_usages =

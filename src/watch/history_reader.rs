@@ -16,10 +16,11 @@ use crate::watch::Watches;
 /// Maximum number of changes read from the watch cache while holding its lock once.
 const STEP: usize = 1_024;
 
-/// Interval between checks whether the watch cache has caught up with the state.
+/// Interval at which a query checks whether the watch cache (the recent changes in memory) has
+/// reached the requested revision.
 const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum number of times that a query checks whether the watch cache has caught up with the
-/// state.
+/// Maximum number of times that a query checks whether the watch cache has reached the requested
+/// revision, before it goes on with what the cache has.
 const CACHE_POLLS_MAX: u32 = 500;
 
 /// Delay before a reader checks again whether changes were written to the history.
@@ -41,8 +42,9 @@ impl Watches {
         }
     }
 
-    /// Waits, for about a second at most, until the watch cache has reached `revision`. The cache
-    /// receives changes a moment after the new state is published.
+    /// Waits, for about a second at most, until the watch cache (the recent changes in memory) has
+    /// reached `revision`. Requests can see a revision in the state a moment before its change is
+    /// in the cache.
     async fn wait_for(&self, revision: Revision) {
         for _ in 0..CACHE_POLLS_MAX {
             if self.cache().lock().newest() >= revision {
@@ -82,8 +84,8 @@ impl Watches {
             Some((Ok((changes, upto)), _)) if upto > query.after => {
                 matching(changes, &query, upto.min(query.upto))
             }
-            // The next changes are appended to the history, but not written yet. That takes up to a
-            // second.
+            // The next changes are still in the history's write buffer, for up to a second. Return
+            // an empty page, so that the caller asks again.
             Some((Ok(_), appended)) if appended > Some(query.after) => {
                 sleep(HISTORY_POLL_INTERVAL).await;
                 matching(Vec::new(), &query, query.after)
@@ -104,8 +106,8 @@ impl Watches {
             (read, history.newest(), history.appended())
         };
         match self.read_history(read).await {
-            // The next changes are appended to the history, but not written yet. That takes up to a
-            // second.
+            // The next changes are still in the history's write buffer, for up to a second. Return
+            // an empty page, so that the caller asks again.
             Some((Err(Gap { reason: GapReason::NotYet, .. }), newest, appended))
                 if appended > newest =>
             {
@@ -139,15 +141,15 @@ impl Watches {
         covered
     }
 
-    /// Returns the last revision before a wall-clock time, so that all changes since then come
-    /// after it. Returns 0 if no kept change is that old.
+    /// Returns the revision after which a reader must start to get all changes made after the
+    /// wall-clock time `wall_ms`. Returns 0 if even the first kept change is stamped later.
     pub async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
         let read = move |history: &History| (history.since(wall_ms), history.newest());
         let read = self.read_history(read).await;
         let (mut since, kept) = read.unwrap_or_else(|| (Since::new(wall_ms), None));
         let mut after = kept.unwrap_or_default();
         while !since.is_done() {
-            // Read in steps, because apply waits for the lock.
+            // Lock the cache only briefly each time, because applying log entries needs it too.
             let (changes, upto) = {
                 let cache = self.cache().lock();
                 cache.after(after.max(cache.floor()), STEP).unwrap_or_default()
@@ -167,7 +169,7 @@ impl Watches {
     pub async fn last_revision_before(&self, wall_ms: u64) -> Revision {
         let mut before = Revision(u64::MAX);
         loop {
-            // Read in steps, because apply waits for the lock.
+            // Lock the cache only briefly each time, because applying log entries needs it too.
             let (floor, (changes, downto)) = {
                 let cache = self.cache().lock();
                 (cache.floor(), cache.before(before, STEP))
@@ -220,7 +222,8 @@ mod tests {
         Arc::new(Change::new(at, vec![put]))
     }
 
-    /// The clock of the second leader is five minutes behind those of the others.
+    /// `MINUTES` has the timestamp of each revision. Revisions 4 and 5 come from a leader whose
+    /// clock is five minutes behind.
     #[tokio::test]
     async fn later_changes_are_found_although_their_leaders_clock_is_behind() {
         const MINUTES: [u64; 7] = [10, 11, 12, 8, 9, 14, 15];

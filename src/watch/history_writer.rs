@@ -28,12 +28,13 @@ const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 /// This bounds the buffer's memory.
 const SYNC_BYTES: usize = 1 << 20;
 
-/// Maximum number of changes copied from the watch cache while holding its lock once.
+/// Maximum number of changes that the writer copies from the [`WatchCache`] (the recent changes in
+/// memory) before it releases the cache's lock.
 const TAKE_MAX: usize = 1_024;
 
-/// Number of [`HistoryHandle::wake`] calls per actual wake-up while the writer has buffered changes
-/// and sleeps until their sync is due. The writer cannot simply sleep through, because it must copy
-/// new changes before the watch cache drops them.
+/// Only one in this many [`HistoryHandle::wake`] calls wakes the writer while it has buffered
+/// changes and sleeps until their sync is due. The writer cannot ignore all calls, because it must
+/// copy new changes before the in-memory [`WatchCache`] drops them.
 const WAKES_MAX: u64 = 16;
 
 /// Interval at which the writer looks for changes that are too old to be kept.
@@ -47,8 +48,8 @@ const CHECK_BLOCKS: usize = 16;
 /// retrying to open the history.
 const SHORT_PAUSE: Duration = Duration::from_millis(20);
 
-/// Maximum time that a snapshot waits for the history. After that, missing changes may become a
-/// gap.
+/// Maximum time that a Raft snapshot waits until the history has its changes on disk. The snapshot
+/// then goes ahead, and a crash would leave the unwritten changes missing from the history.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum time that a stopping node waits for the history's final sync to disk.
@@ -57,11 +58,12 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum time to wait for an earlier process to release its lock on the history folder.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The watch cache, shared with its readers.
+/// The most recent changes, kept in memory so that watches can resume. Shared by the watches and
+/// the history's writer.
 pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
 /// Spawns the writer thread, which opens the history in `folder` and keeps copying new changes into
-/// it from the watch cache.
+/// it from `cache`, the recent changes in memory.
 pub fn start(folder: PathBuf, cache: SharedWatchCache, limits: HistoryLimits) -> HistoryHandle {
     let shared = Arc::new(Shared::default());
     let handle = HistoryHandle { shared: shared.clone() };
@@ -107,7 +109,8 @@ impl HistoryHandle {
         matches!(self.shared.state.lock().stage, Stage::Opening)
     }
 
-    /// Notifies the writer that the watch cache has grown. Cheap; never waits for the disk.
+    /// Notifies the writer that the in-memory [`WatchCache`] has new changes to copy to disk.
+    /// Cheap; never waits for the disk.
     pub fn wake(&self) {
         let wakes = self.shared.wakes.fetch_add(1, Ordering::Relaxed) + 1;
         if self.shared.idle.load(Ordering::Relaxed) || wakes.is_multiple_of(WAKES_MAX) {
@@ -179,7 +182,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     stage: Stage,
-    /// Revision up to which all changes are durable or recorded as gaps.
+    /// Revision up to which the history has synced every change to disk, or has recorded it as
+    /// missing (a gap).
     durable_upto: Revision,
     /// Highest revision that a snapshot is waiting for.
     wanted: Revision,
@@ -293,19 +297,20 @@ impl Writer {
                 return Ok(());
             }
             if due {
-                // Checks the cache again instead of sleeping: changes may have arrived during the
-                // sync, and `wake` usually skips a writer that is not idle.
+                // Checks the cache again instead of sleeping. Changes may have arrived during the
+                // sync without a wake-up, because `wake` ignores most calls while the writer has
+                // unwritten changes.
                 continue;
             }
             self.shared.idle.store(self.unwritten_since.is_none(), Ordering::Relaxed);
             unchecked = unchecked.and_then(|from| history.check(from, CHECK_BLOCKS));
-            // Sleeps only briefly while blocks remain to be verified, or while `before_snapshot`
-            // waits for an entry that has not reached the watch cache yet.
+            // Sleeps only briefly while checksums of stored blocks remain to be verified, or while
+            // `before_snapshot` waits for a revision that has not reached the in-memory cache yet.
             self.pause(if asked || unchecked.is_some() { SHORT_PAUSE } else { CHECK_EVERY });
         }
     }
 
-    /// Appends all new changes from the watch cache.
+    /// Appends all new changes from the in-memory [`WatchCache`] to the history.
     fn take(&mut self, history: &History) -> Result<(), HistoryError> {
         loop {
             let more = self.take_some(history);
@@ -346,7 +351,8 @@ impl Writer {
         }
     }
 
-    /// Returns the reason why the watch cache lacks the changes before a revision.
+    /// Returns the reason for a gap in the history: the in-memory [`WatchCache`] has only the
+    /// changes after `floor`, and the writer has not copied all earlier ones.
     fn reason(&self, floor: Revision) -> GapReason {
         if floor.0 <= self.shared.jumped.load(Ordering::Relaxed) {
             GapReason::SnapshotInstalled
@@ -369,7 +375,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Sleeps until woken or until a write is due, for at most this long.
+    /// Sleeps until woken, until the buffered changes are due for a sync, or until `at_most` has
+    /// passed.
     fn pause(&self, at_most: Duration) {
         let until_due = self.unwritten_since.map(|s| WRITTEN_WITHIN.saturating_sub(s.elapsed()));
         thread::park_timeout(until_due.unwrap_or(at_most).min(at_most));
@@ -568,7 +575,8 @@ mod tests {
         push(&shared, 1..=10);
         handle.before_snapshot(Revision(10));
         {
-            // While the lock is held the writer cannot take anything, as if it were slow.
+            // While the lock is held the writer cannot copy changes from the cache, as if it were
+            // slow.
             let mut cache = shared.lock();
             cache.reset_to(Revision(20));
             handle.jumped(Revision(20));

@@ -1,11 +1,11 @@
 //! Watchers of changes, and the dispatcher that wakes them.
 //!
-//! Apply only adds changes to the watch cache and returns. One task, the dispatcher, passes each
-//! new change to the watchers that are interested in it. It puts a pointer into each watcher's
-//! bounded queue: a change is stored and encoded once, however many watchers get it, and unrelated
-//! changes wake nobody. A watcher whose queue overflows continues from the watch cache, or from the
-//! history on disk if the cache no longer has its next changes. A watcher that stops reading
-//! altogether is notified and closed.
+//! The state machine only adds applied changes to the watch cache, which keeps the most recent
+//! changes in memory. One task, the dispatcher, passes each new change to the watchers that are
+//! interested in it. It puts a pointer into each watcher's bounded queue: a change is stored and
+//! encoded once, however many watchers get it, and unrelated changes wake nobody. A watcher whose
+//! queue overflows continues from the watch cache, or from the history on disk if the cache no
+//! longer has its next changes. A watcher that stops reading altogether is notified and closed.
 
 pub mod history_reader;
 pub mod history_writer;
@@ -53,7 +53,8 @@ const STALLED: Duration = Duration::from_secs(10);
 /// Maximum time that a watcher waits for changes that have left the watch cache and are not written
 /// to the history yet.
 const HISTORY_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Interval between checks while something waits for the history.
+/// Interval at which a reader polls the on-disk event history until the history is open, or has the
+/// changes that the reader needs.
 const HISTORY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Maximum concurrent reads of the history.
@@ -71,27 +72,30 @@ pub struct WatchLimits {
     pub cache: WatchCacheLimits,
 }
 
-/// This node's watchers, with the watch cache and the history from which they get changes.
+/// This node's watchers, and their two sources of past changes: the watch cache, which keeps the
+/// most recent changes in memory, and the event history on disk.
 pub struct Watches {
     cache: Arc<Mutex<WatchCache>>,
     /// Notified when the watch cache has grown.
     grown: Notify,
     /// Last revision that was dispatched to the watchers.
     dispatched: AtomicU64,
-    /// Limits concurrent reads of the history, each of which decodes blocks on a thread of its own.
+    /// Limits concurrent reads of the on-disk event history, since each read occupies a thread.
     readers: Semaphore,
     watchers: RwLock<Watchers>,
     count: AtomicUsize,
     counts: Counts,
     limits: WatchLimits,
-    /// Threads on which the history is read.
+    /// Runtime on whose threads the on-disk event history is read.
     background: Handle,
     stopping: CancellationToken,
-    /// Set while this node lacks log entries, because its disk has no space for them.
+    /// Set while full disks keep this node from applying committed entries. Its watchers are then
+    /// asked to resume on another node.
     behind: AtomicBool,
-    /// The cluster's tokens as of the last applied entry, to detect their changes.
+    /// The clients' access tokens as of the last applied entry, kept to detect when one changes.
     access: Mutex<Arc<Access>>,
-    /// History of changes that left the watch cache; unset if no history is kept.
+    /// The on-disk event history, which serves changes that are too old for the in-memory `cache`.
+    /// Unset if this node keeps no history.
     history: OnceLock<HistoryHandle>,
 }
 
@@ -140,7 +144,8 @@ enum Topic {
     Everything,
     App(AppName),
     LockQueue(LockKey),
-    /// The end of a session, and everything that belongs to it.
+    /// Events that affect this session: it ends, it gains or loses an instance, or one of its lock
+    /// requests changes.
     Session(SessionId),
     /// One request for a lock or election.
     LockRequest(LockKey, LockOwner),
@@ -150,7 +155,8 @@ enum Topic {
 struct Watcher {
     interest: EventFilter,
     queue: Mutex<Queue>,
-    /// Set when a token has changed, until the watcher has got [`FeedItem::TokensChanged`].
+    /// Set when any access token changes, so that the watcher's permissions are checked again.
+    /// Cleared when the watcher gets [`FeedItem::TokensChanged`].
     tokens_changed: AtomicBool,
     wake: Notify,
 }
@@ -185,8 +191,8 @@ impl Counts {
 }
 
 impl Watches {
-    /// Creates an empty watch cache without watchers. `background` is the runtime on which the
-    /// history is read.
+    /// Creates the state with no watchers and no cached changes. `background` is the runtime on
+    /// which the on-disk event history is read.
     pub fn new(limits: WatchLimits, background: Handle, stopping: CancellationToken) -> Self {
         let cache = WatchCache::starting_after(Revision(0), limits.cache);
         Self {
@@ -235,7 +241,7 @@ impl Watches {
         self.history.get()?.reader().filter(|history| history.check_enabled().is_ok())
     }
 
-    /// Starts keeping a history in this folder.
+    /// Starts writing changes to the on-disk event history in `folder`.
     pub fn keep_history(&self, folder: PathBuf, limits: HistoryLimits) {
         // Cannot fail, since this function is called only once, at startup.
         drop(self.history.set(history_writer::start(folder, self.cache.clone(), limits)));
@@ -273,7 +279,8 @@ impl Watches {
         }
     }
 
-    /// Wakes all watchers, so that they notice that they have to resume on another node.
+    /// Wakes all watchers, so that they notice that this node is stopping or is blocked by full
+    /// disks. Their clients must then resume on another node.
     fn wake_all(&self) {
         let watchers = self.watchers.read();
         for watcher in watchers.all() {
@@ -281,8 +288,8 @@ impl Watches {
         }
     }
 
-    /// Notifies all watchers if the tokens of `version` differ from those before. So a revocation
-    /// also ends the watches and long polls that get no changes.
+    /// Wakes all watchers to check their permissions again if an access token has changed in
+    /// `version`. So revoking a token also ends its idle watches and long polls.
     fn notify_of_changed_tokens(&self, version: &Version) {
         let newest = version.catalog.access();
         let before = std::mem::replace(&mut *self.access.lock(), newest.clone());
@@ -296,7 +303,7 @@ impl Watches {
         }
     }
 
-    /// Stops the history after a last sync. Waits for the disk.
+    /// Stops writing the on-disk event history. Blocks while the writer does its last sync.
     pub fn stop(&self) {
         if let Some(history) = self.history.get() {
             history.stop();
@@ -306,9 +313,9 @@ impl Watches {
     /// Dispatches some of the new changes. Returns whether there may be more.
     async fn dispatch_some(&self) -> bool {
         let newest = self.cache.lock().newest();
-        // Without watchers, skips all changes up to `newest`. A watcher added after this check
-        // misses none of them: `newest` was read first, and a new watcher starts by reading the
-        // watch cache.
+        // Without watchers, there is nobody to dispatch to, so skip to `newest`. A watcher that is
+        // added after this check misses nothing: it starts by reading `cache`, which has already
+        // received all changes up to `newest`.
         if self.watchers.read().by_topic.is_empty() {
             self.dispatched.store(newest.0, Ordering::Release);
             return false;
@@ -335,8 +342,9 @@ impl Watches {
         upto < newest
     }
 
-    /// Handles changes that left the watch cache before they were dispatched: every watcher must
-    /// read them itself. Returns the watchers to wake.
+    /// Skips the changes that the in-memory cache dropped before they were dispatched. Marks every
+    /// watcher's queue as overflowed, so that each watcher reads those changes from the on-disk
+    /// history. Returns the watchers to wake.
     fn skip_dropped_changes(&self) -> Vec<Arc<Watcher>> {
         let floor = self.cache.lock().floor();
         let watchers = self.watchers.read();
@@ -348,8 +356,8 @@ impl Watches {
         all
     }
 
-    /// Queues a change for the watchers that want it and adds them to `woken`. Returns how many
-    /// events and watchers were checked.
+    /// Queues a change for the watchers that want it, and adds those watchers to `woken`. Returns
+    /// the work done, as a number of checks, so that the dispatcher knows when to yield.
     fn dispatch_change(&self, change: &Arc<Change>, woken: &mut Vec<Arc<Watcher>>) -> usize {
         let watchers = self.watchers.read();
         let mut count = change.events.len();
@@ -366,10 +374,12 @@ impl Watches {
         count
     }
 
-    /// Queues a change for one watcher if the watcher's filter matches. `narrow` means that the
-    /// filter has conditions beyond the topic, such as an instance id, and must be checked against
-    /// each event. Otherwise comparing `kinds` is enough. Returns the number of checks, at least
-    /// one.
+    /// Queues a change for one watcher if its filter matches. Returns the number of filter checks,
+    /// at least one.
+    ///
+    /// `kinds` are the kinds of the change's events in the watcher's [`Topic`]. Comparing them with
+    /// the filter is enough, unless `narrow` is true: then the filter has further conditions, such
+    /// as an instance id, and is checked against each event.
     fn offer(
         &self,
         watcher: &Arc<Watcher>,
@@ -455,8 +465,8 @@ impl Observer for Watches {
     }
 }
 
-/// Returns the topics that have watchers and that events of `change` belong to, each with the kinds
-/// of those events.
+/// Groups the events of `change` by [`Topic`], and returns the event kinds that occur in each
+/// topic. Leaves out topics without watchers.
 fn touched(change: &Change, watchers: &Watchers) -> HashMap<Topic, Kinds> {
     let mut touched: HashMap<Topic, Kinds> = HashMap::new();
     for event in &change.events {
@@ -547,7 +557,8 @@ impl Queue {
         *self = Self { overflowed: true, passed: self.passed, ..Self::default() };
     }
 
-    /// Takes all queued changes. If changes were dropped, returns the revision to continue from.
+    /// Takes all queued changes. If the queue has overflowed and dropped changes, returns `Err`
+    /// with the revision after which the watcher must catch up.
     fn take(&mut self) -> Result<VecDeque<Arc<Change>>, Revision> {
         let Self { changes, overflowed, passed, .. } = std::mem::take(self);
         if overflowed { Err(passed) } else { Ok(changes) }
@@ -558,7 +569,8 @@ impl Queue {
 pub struct WatcherSlot(Arc<Watches>);
 
 impl WatcherSlot {
-    /// Starts watching from a revision that this node has applied.
+    /// Starts watching the changes after revision `after`. This node must already have applied that
+    /// revision.
     pub async fn follow(
         self,
         interest: EventFilter,
@@ -605,15 +617,15 @@ struct Subscription {
     /// Time that the consumer took to ask for more after the last message. A long time combined
     /// with a queue overflow means that the client has stalled.
     idle: Duration,
-    /// Time since which the next changes have been missing from both the watch cache and the
-    /// history.
+    /// Time at which the watcher began to wait for changes that the in-memory cache has dropped and
+    /// the on-disk history does not have yet.
     missing_since: Option<Instant>,
     /// Timer for the deadline of a wait for new changes. It is reused across waits and reset only
     /// when necessary, since most waits end before their deadline.
     timer: Pin<Box<Sleep>>,
 }
 
-/// Result of one read from the watch cache or the history.
+/// Result of one read of past changes, from the in-memory watch cache or the on-disk history.
 enum Step {
     FeedItem(FeedItem),
     /// No matching change.
@@ -633,8 +645,8 @@ impl Subscription {
         &self.slot.0
     }
 
-    /// Checks that all changes after the watcher's position are kept, in the watch cache or the
-    /// history.
+    /// Checks that this node still has all changes after `self.position`, in the in-memory watch
+    /// cache or the on-disk history.
     async fn is_kept(&self) -> Result<(), SubscribeError> {
         let (floor, restart_from) = {
             let cache = self.watches().cache.lock();
@@ -664,7 +676,7 @@ impl Subscription {
         self.watcher.interest.kinds.has(Kind::Session)
     }
 
-    /// Reads the next changes from the watch cache.
+    /// Reads the changes after `self.position` from the in-memory cache of recent changes.
     fn read_cache(&mut self) -> Step {
         // Clears `overflowed` before reading the cache. An overflowed queue ignores new changes, so
         // a change that arrives just after the read would otherwise be lost.
@@ -679,7 +691,7 @@ impl Subscription {
         self.item(changes, upto)
     }
 
-    /// Reads the next changes from the history.
+    /// Reads the changes after `self.position` from the on-disk event history.
     async fn read_history(&mut self) -> Step {
         if self.has_no_history() {
             return Step::FeedItem(self.compacted());
@@ -731,8 +743,8 @@ impl Subscription {
         (!new.is_empty()).then_some(FeedItem::Changes(new))
     }
 
-    /// Continues from the watch cache after an overflow, or closes the watcher if it stopped
-    /// reading.
+    /// Handles an overflow of the watcher's queue: the watcher catches up from the in-memory watch
+    /// cache. If its client has stopped reading, returns the item that ends the watch instead.
     fn fall_behind(&mut self, passed: Revision) -> Option<FeedItem> {
         self.watches().counts.overflows.fetch_add(1, Ordering::Relaxed);
         self.behind = true;

@@ -126,7 +126,8 @@ impl From<DiskError> for io::Error {
     }
 }
 
-/// The log and the state machine of a node, checked against each other.
+/// The Raft log and the state machine of a node. [`Disk::open`] checks that no entries are missing
+/// between the loaded state and the start of the log.
 pub struct Disk {
     pub log: LogStore,
     pub state_machine: StateMachine,

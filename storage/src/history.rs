@@ -104,8 +104,9 @@ impl Since {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// The maximum total size of the stored blocks of changes, after compression. The folder takes
-    /// more disk space than this: sled rewrites pages of small blocks and reuses its file in
-    /// segments, and a file of large blocks is deleted only when none of them is needed.
+    /// more disk space than this: sled, which stores the small blocks, reuses the space of
+    /// rewritten pages only in whole segments. And a file of large blocks stays until none of its
+    /// blocks is needed.
     pub bytes_max: u64,
     /// The maximum age of changes by their wall time, in milliseconds.
     pub age_max_ms: u64,
@@ -168,7 +169,8 @@ const NOTES_MAX: usize = 64;
 /// The reason for missing revisions. The discriminants are stored on disk: never change them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapReason {
-    /// The history writer fell behind, and the changes were dropped from the watch cache.
+    /// The history writer fell behind: the node dropped the changes from its in-memory cache of
+    /// recent changes (the watch cache) before they were written.
     Overflow = 1,
     /// The state was replaced by a snapshot from the leader.
     SnapshotInstalled = 2,
@@ -288,8 +290,8 @@ struct Decoded {
 }
 
 impl History {
-    /// Opens the history in this folder, or creates it. May take long. A damaged folder is set
-    /// aside, which [`Self::take_log_messages`] reports.
+    /// Opens the history in this folder, or creates it. May take long. If the folder is damaged,
+    /// renames it and starts an empty history; [`Self::take_log_messages`] reports that.
     pub fn open(folder: &Path, limits: HistoryLimits) -> Result<Self, HistoryError> {
         Self::open_with(folder, limits, Sizes::default())
     }
@@ -348,13 +350,14 @@ impl History {
         Ok(history)
     }
 
-    /// Reads the newest blocks, so that damaged ones no longer count as stored. The writer then
-    /// resumes after the last intact block, which restores lost changes that are still in memory.
+    /// Reads the newest blocks to detect damage, so that a damaged block does not count as stored.
+    /// The writer then resumes after the last intact block, and so writes the lost changes again if
+    /// the node still has them in memory.
     fn check_newest(&self) {
         let rows: Vec<_> =
             self.state.read().coverage.rows().rev().take(CHECKED_AT_OPEN).cloned().collect();
         for row in rows {
-            // Damage is recorded, and readers get a gap.
+            // Ignore the result: a failed read marks the block as a gap, which readers then see.
             let _ = self.changes(&row);
         }
     }
@@ -502,8 +505,9 @@ impl History {
     }
 
     /// Writes large blocks to files, then writes the small blocks, the index rows and all deletions
-    /// in a single sled batch (`store.rs` explains why). Also deletes the gap records that are
-    /// older than all remaining blocks, and returns their first revisions.
+    /// in a single sled batch (`store.rs` explains why). Also deletes the records of gaps (ranges
+    /// of missing revisions) that are older than all remaining blocks. Returns the first revision
+    /// of each of these gaps.
     fn write(
         &self,
         pending: &Pending,
@@ -628,14 +632,15 @@ impl History {
         }
     }
 
-    /// Returns whether the history covers all revisions after `after` up to `upto`, or will soon.
-    /// May wait for the disk.
+    /// Returns whether the history has all revisions from `after` (exclusive) to `upto`, or will
+    /// have them once the newest changes are written. May block while a sync writes to disk.
     pub fn covers_or_will(&self, after: Revision, upto: Revision) -> bool {
         let covered = self.covered_ranges();
         let end = covered.last().map(|range| range.1);
         let Some(range) = covered.iter().find(|range| range.0.0 <= after.0 + 1 && after <= range.1)
         else {
-            // `after` is not on disk. It still counts if it was appended and only awaits a sync.
+            // Revision `after` is not on disk. The history will still cover the range if that
+            // revision was appended, only awaits a sync, and no gap follows it.
             return end.is_some_and(|end| after > end)
                 && self.appended() >= Some(after)
                 && self.may_continue(after);
@@ -730,8 +735,8 @@ impl History {
         Ok((visible, downto))
     }
 
-    /// Starts a search for the changes since a wall time, in milliseconds since 1970. The caller
-    /// continues it with the changes that the history does not cover yet.
+    /// Starts a search for the changes since a wall time, in milliseconds since 1970. This method
+    /// searches the changes on disk. The caller passes the newer changes to [`Since::observe`].
     pub fn since(&self, wall_ms: u64) -> Since {
         let rows: Vec<_> = {
             let state = self.state.read();
@@ -779,7 +784,7 @@ impl History {
         };
         for row in &rows {
             if self.load(row, |_| Ok(())).is_err() {
-                // Damage is recorded, and readers get a gap.
+                // Ignore the result: a failed read marks the block as a gap, which readers see.
                 let _ = self.read_again(row);
             }
         }
@@ -966,8 +971,8 @@ impl State {
 }
 
 impl Drop for History {
-    /// Drops changes that were not synced. After an error sled is not closed, since that could
-    /// hang.
+    /// Closes sled, and discards the changes that were not synced. If an error has disabled the
+    /// history, leaves sled open, since closing it could hang.
     fn drop(&mut self) {
         if self.state.get_mut().failed.is_none()
             && let Some(store) = self.store.take()
@@ -987,7 +992,8 @@ impl fmt::Debug for History {
     }
 }
 
-/// Finishes the current block; the next one begins after `next`.
+/// Finishes the block in `filling` and adds it to `closed`, unless it is empty. Then starts a new
+/// block that begins after revision `next`.
 fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: Sizes) {
     if !filling.is_empty() {
         closed.push(filling.finish(&sizes));
@@ -995,8 +1001,9 @@ fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: 
     filling.start_after(next);
 }
 
-/// Returns the [`Mark`]s (name hashes) of the apps and locks that a filter names. `None` if any
-/// block may match.
+/// Returns the [`Mark`]s (name hashes) of the apps and locks that a filter names, so that a read
+/// can skip blocks that have none of them. Returns `None` if the filter accepts any app or any
+/// lock, so that no block can be skipped.
 fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
     let EventFilter { apps, kinds, locks, id: _, session: _, lock_request: _ } = interest;
     let of_apps = kinds.has_app_scoped();
@@ -1023,8 +1030,8 @@ mod tests {
     use roster_registry::events::Event;
     use roster_registry::names::AppName;
 
-    /// Checks the sync calls themselves: no file system tells a test what a power failure would
-    /// lose.
+    /// Checks only that the history fsyncs each block file, since a test cannot find out which data
+    /// a power failure would lose.
     #[test]
     fn a_sync_leaves_no_file_unsynced() {
         let home = tempfile::tempdir().expect("a folder");

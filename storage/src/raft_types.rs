@@ -27,7 +27,7 @@ pub struct PeerNode {
     /// `host:port` of the API.
     pub api: String,
     /// The random id of the node's data folder. A node that returns with another disk id may have
-    /// forgotten its vote, so it does not count as this member (invariant S14).
+    /// forgotten its vote, so it does not count as this member (invariant S14 in ARCHITECTURE.md).
     pub disk_id: String,
 }
 

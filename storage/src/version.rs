@@ -16,14 +16,15 @@ use roster_registry::names::{NodeId, Revision};
 #[derive(Clone, Debug, Default)]
 pub struct Version {
     pub catalog: Catalog,
-    /// The last applied entry, of any kind.
+    /// The last applied log entry, which may be a command, a membership change or a blank entry.
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
 }
 
 impl Version {
-    /// Returns the first version of a new cluster, in which all `members` vote. Its applied index
-    /// is the cluster's starting revision (`began_after`), so the Raft log begins after that index.
+    /// Returns the initial state of a new cluster, in which all `members` vote. A cluster's
+    /// revisions do not start at 0 but after `began_after`. That value becomes the applied index,
+    /// so the Raft log begins after it.
     pub fn of_new_cluster(mut catalog: Catalog, members: BTreeMap<NodeId, PeerNode>) -> Self {
         catalog.set_voters(members.len() as u32);
         let applied = Some(LogId::new_term_index(0, catalog.clock().began_after.0));
@@ -41,7 +42,7 @@ impl Version {
     }
 }
 
-/// The latest version. Clones share it.
+/// A shared handle to the latest [`Version`] of the state. All clones see each new version.
 #[derive(Clone, Debug, Default)]
 pub struct Published(Arc<ArcSwap<Version>>);
 
@@ -87,14 +88,14 @@ pub trait Observer: Send + Sync + 'static {
     /// new state are unknown.
     fn replaced(&self, version: &Arc<Version>);
 
-    /// Called periodically while a starting node loads its state, from one thread.
+    /// Reports progress while a starting node loads its snapshot. All calls come from one thread.
     fn loading(&self, loaded: LoadProgress) {
         let _ = loaded;
     }
 
     /// Called before a snapshot is written; may block. A starting node replays the log only from
-    /// the latest snapshot on, so anything derived from entries up to `upto` must be stored when
-    /// this returns.
+    /// the latest snapshot on, so the observer will not see the entries up to `upto` again. Before
+    /// it returns, it must store what it derived from them, such as the event history.
     fn before_snapshot(&self, upto: Revision) {
         let _ = upto;
     }

@@ -17,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 fn bench_scale(folder: &Path, arguments: &[&str]) -> Child {
     Command::new(env!("CARGO_BIN_EXE_roster"))
         .args(["bench", "scale", "--instances", "2000", "--duration", "300ms"])
-        .args(["--kills", "1", "--transfers", "2", "--tries", "5"])
+        .args(["--kills", "1", "--transfers", "2", "--evictions", "5"])
         .args(arguments)
         .arg("--data-dir")
         .arg(folder)

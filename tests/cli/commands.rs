@@ -70,13 +70,13 @@ impl Running {
         self.ended().await
     }
 
-    /// Sends a signal without waiting for the end.
+    /// Sends a signal without waiting for the process to exit.
     pub fn send(&self, signal: Signal) {
         let pid = Pid::from_raw(self.process.id().expect("it runs") as i32).expect("a pid");
         kill_process(pid, signal).expect("it gets the signal");
     }
 
-    /// Waits for the end and returns the exit code and standard error.
+    /// Waits for the process to exit, and returns the exit code and standard error.
     pub async fn ended(mut self) -> (Option<i32>, String) {
         self.end().await
     }

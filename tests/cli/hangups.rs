@@ -30,8 +30,8 @@ async fn code(process: &mut Child) -> Option<i32> {
     within("its end", process.wait()).await.expect("a status").code()
 }
 
-/// Starts a scripted node that answers all calls of the commands below, which keep an instance, a
-/// session or a lock.
+/// Starts a fake node that answers all requests of the `roster` commands tested below. Those
+/// commands keep an instance, a session or a lock alive.
 async fn node() -> Scripted {
     let always = |status: u16, body: serde_json::Value| {
         vec![Act::Always(Box::new(move || Act::Answer(status, body.clone())))]
@@ -61,8 +61,8 @@ async fn a_command_whose_terminal_is_closed_leaves_nothing_behind() {
     let (instance, session) = ("DELETE /v1/apps/pay/instances/a", "DELETE /v1/sessions/4");
     let works = ["lock", "run", "db", "--", "sh", "-c", "echo begun; exec sleep 600"];
     let cases = [
-        (&["instance", "register", "pay", "a", "--keep"][..], instance, 0),
-        (&["session", "keep"], session, 0),
+        (&["instance", "register", "pay", "a", "--keep-alive"][..], instance, 0),
+        (&["session", "keep-alive"], session, 0),
         (&["election", "campaign", "db", "--value", "a"], session, 0),
         (&works, session, 128 + 1),
     ];
@@ -145,7 +145,8 @@ async fn a_node_whose_terminal_is_closed_stops_in_good_order() {
         panic!("it ended: {seen:#?}");
     };
     within("its start", started).await;
-    // Closes the pipe of the log: the node must also stop if it cannot write its last lines.
+    // Close the node's stderr pipe: the node must stop cleanly even if it cannot write its last log
+    // lines.
     drop(log);
     hang_up(&node);
     assert_eq!(code(&mut node).await, Some(0));

@@ -23,7 +23,9 @@ async fn all_commands() -> Vec<Vec<String>> {
 #[tokio::test]
 async fn every_command_has_a_manual_page_a_completion_and_a_short_description() {
     let all = all_commands().await;
-    for expected in ["app list", "instance register", "session keep", "top", "app document put"] {
+    for expected in
+        ["app list", "instance register", "session keep-alive", "top", "app document put"]
+    {
         let expected: Vec<String> = expected.split(' ').map(str::to_owned).collect();
         assert!(all.contains(&expected), "{expected:?} in {all:?}");
     }

@@ -57,7 +57,8 @@ async fn of_two_commands_that_keep_an_instance_the_older_one_ends() {
     let endpoints = cluster.endpoints();
     let keep = |port| {
         let address = ["--ip", "10.0.0.1", "--port", port];
-        [&["instance", "register", "pay", "a", "--ttl", "1s", "--keep"][..], &address].concat()
+        [&["instance", "register", "pay", "a", "--ttl", "1s", "--keep-alive"][..], &address]
+            .concat()
     };
     let mut old = Running::start(&keep("1"), &endpoints);
     old.line_with("pay/a is registered").await;
@@ -81,7 +82,8 @@ async fn of_two_commands_that_keep_an_instance_the_older_one_ends() {
 async fn closing_a_session_removes_its_instances_and_locks() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
-    let mut keep = Running::start(&["session", "keep", "--ttl", "10m", "-o", "name"], &endpoints);
+    let mut keep =
+        Running::start(&["session", "keep-alive", "--ttl", "10m", "-o", "name"], &endpoints);
     let id = keep.line_with("").await;
     out(&["instance", "register", "pay", "a", "--session", &id], &endpoints).await;
     out(&["lock", "acquire", "db", "--session", &id], &endpoints).await;
@@ -94,7 +96,7 @@ async fn closing_a_session_removes_its_instances_and_locks() {
         assert_eq!(ended(deleted, &endpoints).await.code, Some(3), "{deleted:?}");
     }
     let id = out(&["session", "create", "--ttl", "10m", "-o", "name"], &endpoints).await;
-    out(&["session", "keep", id.trim(), "--once"], &endpoints).await;
+    out(&["session", "keep-alive", id.trim(), "--once"], &endpoints).await;
     out(&["session", "destroy", id.trim()], &endpoints).await;
     cluster.stop().await;
 }

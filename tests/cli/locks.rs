@@ -261,8 +261,8 @@ async fn a_signal_during_the_wait_leaves_no_session() {
 async fn a_signal_while_a_session_is_being_opened_leaves_no_session() {
     let gate = Arc::new(Notify::new());
     let node = Scripted::on([
-        // The client may read the response that opens the session before it notices the signal, and
-        // then ask for the lock.
+        // The script allows for a lock request: the client may read the response that opens the
+        // session, and ask for the lock, before it notices the signal.
         ("/acquire", vec![Act::Silence]),
         ("DELETE /v1/sessions/4", vec![closed()]),
         ("POST /v1/sessions", vec![Act::After(gate.clone(), Box::new(opened(15_000)))]),

@@ -1,4 +1,4 @@
-//! `roster instance register`: with --keep, and many instances from a file.
+//! `roster instance register`: with --keep-alive, and many instances from a file.
 
 use std::fmt::Write as _;
 
@@ -24,7 +24,7 @@ async fn a_kept_instance_is_deregistered_when_the_command_is_stopped() {
         ("DELETE", vec![Act::Answer(200, deleted)]),
     ]);
     let node = node.await;
-    let arguments = ["instance", "register", "pay", "a", "--port", "80", "--keep"];
+    let arguments = ["instance", "register", "pay", "a", "--port", "80", "--keep-alive"];
     let mut keep = Running::start(&arguments, &endpoints(&[&node]));
     let told = keep.line_with("is registered").await;
     assert!(told.contains("pay/a") && told.contains("Ctrl-C deregisters it"), "{told}");
@@ -115,7 +115,7 @@ async fn instances_from_a_file_are_kept_although_a_line_was_refused() {
     ]);
     let node = node.await;
     let path = file.path().display().to_string();
-    let arguments = ["instance", "register", "--file", &path, "--keep"];
+    let arguments = ["instance", "register", "--file", &path, "--keep-alive"];
     let mut keep = Running::start(&arguments, &endpoints(&[&node]));
     keep.line_with("1 instances were registered").await;
     keep.error_with("the instances stay registered until Ctrl-C").await;
@@ -138,7 +138,7 @@ async fn an_item_without_a_result_counts_as_refused() {
 #[tokio::test]
 async fn options_that_would_have_no_effect_are_refused() {
     let register = ["instance", "register", "--file", "-"];
-    for flags in [&["--create-only"][..], &["--zone", "a"], &["--keep", "--session", "4"]] {
+    for flags in [&["--create-only"][..], &["--zone", "a"], &["--keep-alive", "--session", "4"]] {
         let told = ended(&[&register, flags].concat(), "127.0.0.1:1").await;
         assert_eq!(told.code, Some(2), "{flags:?}: {told:?}");
     }

@@ -1,4 +1,4 @@
-//! Runs the program, alone and with a cluster.
+//! Test helpers that run `roster` commands and start clusters with `roster dev`.
 
 use std::process::Stdio;
 use std::time::Duration;

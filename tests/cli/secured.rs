@@ -199,7 +199,7 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
     cluster.stop().await;
 }
 
-/// Answers with the token `ci`, which has these secrets.
+/// Returns a scripted node's response that describes the token `ci` with these secrets.
 fn token(secrets: Value) -> Act {
     let token = json!({"name": "ci", "grants": [], "note": "", "secrets": secrets, "revision": 7});
     Act::Answer(200, token)

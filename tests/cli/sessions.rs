@@ -1,4 +1,4 @@
-//! `roster session keep` during an outage of the cluster.
+//! `roster session keep-alive` during an outage of the cluster.
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -36,7 +36,7 @@ fn outage() -> impl Iterator<Item = Act> {
 async fn a_session_that_survives_an_outage_longer_than_its_ttl_is_kept() {
     let always = vec![Act::Always(Box::new(heard))];
     let node = node(outage().chain(always).collect()).await;
-    let mut keep = Running::start(&["session", "keep", "-o", "name"], &[&node]);
+    let mut keep = Running::start(&["session", "keep-alive", "-o", "name"], &[&node]);
     assert_eq!(keep.line().await, "4");
     node.wait_for_requests_with(HEARTBEAT, 30).await;
     let (code, error) = keep.signal(Signal::INT).await;
@@ -50,7 +50,7 @@ async fn a_session_that_survives_an_outage_longer_than_its_ttl_is_kept() {
 async fn a_session_that_expired_in_an_outage_ends_the_command_with_3() {
     let deleted = [problem(404, "unknown-session", "none")];
     let node = node(outage().chain(deleted).collect()).await;
-    let (code, _, error) = output(&["session", "keep"], &[&node]).await;
+    let (code, _, error) = output(&["session", "keep-alive"], &[&node]).await;
     assert_eq!(code, Some(3), "{error}");
     assert!(error.contains("unknown-session: said unknown-session"), "{error}");
 }

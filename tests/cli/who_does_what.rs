@@ -201,7 +201,7 @@ async fn shards_are_listed_page_by_page() {
         moving["next"] = json!("f2");
         vec![page(&[moving], Some("c1")), page(&[shard("pay/c", None, 0)], None)]
     };
-    let list = ["shards", "list", "polling", "--worker", "f1", "--app", "pay", "--deleted"];
+    let list = ["shards", "list", "polling", "--worker", "f1", "--app", "pay", "--include-deleted"];
     let (code, out, error, received) = run(&list, pages()).await;
     assert_eq!(code, Some(0), "{error}");
     let lines = [

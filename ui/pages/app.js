@@ -10,7 +10,8 @@ import { sortedTable } from '../table.js';
  *  heartbeats. */
 const HEARTBEATS_EVERY = 5_000;
 
-/** Search duration in milliseconds above which the periodic heartbeat refresh is skipped, to spare the node. */
+/** If the last read of the instances took this many milliseconds or more, the periodic refresh of the heartbeat column
+ *  is skipped, to spare the node. */
 const SLOW = 1_000;
 
 /** Maximum number of instances in memory. In larger apps, the others are found with the filter. */
@@ -33,7 +34,7 @@ function metadata(instance) {
   return el('span', { class: 'tags', title: all }, entries.slice(0, METADATA_MAX).map(([key, value]) => el('span', { class: 'tag' }, name(key), '=', name(value))), more);
 }
 
-/** Shows the state, and the reason, the beginning and the end of an override. */
+/** Shows an instance's state. If an operator has overridden the state, also shows why, since when and until when. */
 function stateCell({ state: word, override }) {
   return [state(word), override ? el('span', { class: 'override' },
     override.reason ? name(override.reason, { class: 'sentence' }) : null,
@@ -119,7 +120,8 @@ export async function open({ parts: [app], query, root, signal }) {
     const current = newestSearch;
     const text = search.value.trim();
     const { q, filter: expression } = text ? searchQuery(text) : {};
-    // Without a condition the expression is sent unchanged, so that positions in error messages are correct.
+    // If there is no `condition` to add, send the user's expression without parentheses, so that the positions in the
+    // node's error messages match what the user typed.
     const filter = expression && condition ? `(${expression}) && ${condition}` : expression ?? condition;
     let found = [];
     let cursor;

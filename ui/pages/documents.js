@@ -8,12 +8,14 @@ import { throttled, watch } from '../live.js';
 import { compare, indent, member, members } from '../json.js';
 import { rowTable } from '../table.js';
 
-/** Number of events per request, and number of versions after which `load` stops until the user asks for older ones. */
+/** Maximum number of events per request to the event history. */
 const EVENTS_MAX = 100;
+/** Number of versions after which `load` stops until the user asks for older ones. */
 const VERSIONS_MAX = 20;
 
-/** Number of unchanged lines that a diff shows around each change, and maximum number of lines in a diff. */
+/** Number of unchanged lines that a diff shows around each change. */
 const CONTEXT = 3;
+/** Maximum number of lines that a diff shows. */
 const LINES_MAX = 2_000;
 
 export function title(parts) {
@@ -30,7 +32,7 @@ const COLUMNS = [
   { head: 'By', cell: (document) => name(document.by) },
 ];
 
-/** Creates a form with one field. `to(text)` returns the address of the page that it opens. */
+/** Creates a form with one text field. Submitting it opens the page at the address `to(text)`. */
 function opener(label, verb, to) {
   const field = el('input', { type: 'text', required: true, placeholder: label, 'aria-label': label, autocomplete: 'off', spellcheck: 'false' });
   const submit = (event) => { event.preventDefault(); location.hash = to(field.value.trim()); };
@@ -119,7 +121,10 @@ async function openDocument({ parts: [app, id], root, signal }) {
   const status = el('p', { class: 'quiet', role: 'status' });
   const problem = el('p', { class: 'problem', role: 'alert', hidden: true });
   const editor = el('textarea', { 'aria-label': `Text of ${id}`, spellcheck: 'false', readonly: !mayChange, rows: 18, on: { input: () => { problem.hidden = true; showStatus(); } } });
-  /** The newest version, and the one from which the text in the editor was made. */
+  /**
+   * `newest` is the document's latest version on the server; `edited` is the version on which the editor's text is
+   * based.
+   */
   let newest = MISSING;
   let edited = drafts.get(to)?.edited ?? MISSING;
   editor.value = drafts.get(to)?.text ?? '';
@@ -151,7 +156,10 @@ async function openDocument({ parts: [app, id], root, signal }) {
     deletion.hidden = newest.revision === null;
   }
 
-  /** Shows the difference from the newest version, and saves the text unless another change comes first. */
+  /**
+   * Shows how `text` differs from the newest version. After confirmation, saves it unless the document has changed
+   * since.
+   */
   async function review(text, texts) {
     const base = newest;
     const isSaved = await confirm({

@@ -76,8 +76,8 @@ export async function open({ root, signal, query }) {
     filter = { app: text && isFullName() ? [text] : [], kind: kinds };
     if (!text || isFullName()) return;
     const { apps, next_cursor: more } = await get('v1/apps', { q: text, limit: APPS_MAX }, signal);
-    // The text itself is added, since it may be the full name of a deleted app. If too many apps match, the node does
-    // not filter by app, and `matches` does that here.
+    // Filter by the typed text too, since it may be the full name of a deleted app. If too many apps match, leave
+    // `filter.app` empty: the node then sends the events of all apps, and `matches` filters them in the browser.
     if (!more && apps.length > 0) filter.app = [...new Set([text, ...apps.map((each) => each.app)])];
   };
   /** Reads events until a page is full, the history ends, or `SEARCH_MAX` has passed. */
@@ -144,7 +144,7 @@ export async function open({ root, signal, query }) {
       if (error.code === 'no-answer' || error.retryable) setTimeout(onFilter, RETRY);
       return;
     }
-    // No new events match if the user has set an upper bound.
+    // Do not watch for new events if the user has limited the list with the "Until" field.
     if (until.value.trim()) return;
     watch(filter, from, {
       signal: either,
@@ -162,7 +162,7 @@ export async function open({ root, signal, query }) {
   [app, instance, by].forEach((each) => each.addEventListener('input', onFilter));
   [kind, reason, until].forEach((each) => each.addEventListener('change', onFilter));
   await restart();
-  // A caller without a token implies a cluster that requires none, whose events have no token names to filter by.
+  // Hide the "By token" filter if the user has no token. The cluster then requires none, so events name no tokens.
   by.hidden = !caller.token;
   root.replaceChildren(el('div', { class: 'tools' }, app, instance, kind, reason, by, until, live), summary, table.node, older);
 }

@@ -10,7 +10,7 @@ import { assignment } from './shards.js';
 
 const PAGE_SIZE = 100;
 
-/** Maximum number of events in memory. */
+/** Maximum number of events of the instance's history that the page keeps in memory. */
 const EVENTS_MAX = 2_000;
 
 /** Maximum number of shards listed for a worker. */
@@ -31,8 +31,8 @@ export async function open({ parts: [app, id], root, signal }) {
 
   const readRecord = async () => {
     const record = await nullIfUnknown(get(path`v1/apps/${app}/instances/${id}`, null, signal));
-    // Include the current second in the state, so that the age of the last heartbeat is redrawn even if the record has
-    // not changed.
+    // `fillIfChanged` redraws only if its second argument changes. Include the current second in it, so that the age of
+    // the last heartbeat is redrawn even if the record has not changed.
     fillIfChanged(recordBox, [record ?? events[0], record && Math.floor(Date.now() / 1000)], () => (record ? showRecord(record, readRecord) : notRegistered(events[0])));
     fillIfChanged(raw, record, () => (record ? JSON.stringify(record, null, 2).replace(/[^\n]+/g, escaped) : 'Not registered.'));
   };

@@ -9,7 +9,8 @@ import { rowTable, sortedTable } from '../table.js';
 /** Maximum number of rings listed. */
 const RINGS_MAX = 500;
 
-/** Maximum number of slots drawn one by one. Larger rings are drawn as one arc per worker. */
+/** Maximum number of slots drawn one by one; a worker holds one slot per unit of weight. Rings with more slots are
+ *  drawn as one arc per worker. */
 const ARCS_MAX = 720;
 
 /** Maximum number of workers listed as gaining keys. */
@@ -203,8 +204,8 @@ function noRing(app) {
   ];
 }
 
-/** Returns the workers of a ring with their slots and shares. `shares` is the answer to a simulation in which no worker
- *  leaves. */
+/** Returns the workers of a ring, each with its number of slots and its share of the keys. `shares` is the answer of
+ *  `ring/simulate` without any change, which measures the current shares with sample keys. */
 function workersOf(ring, shares) {
   const slots = new Map();
   ring.slots.forEach((worker) => slots.set(worker, (slots.get(worker) ?? 0) + 1));
@@ -215,8 +216,8 @@ function workersOf(ring, shares) {
   }));
 }
 
-/** Minimum number of sample keys per slot for showing the deviation from fair shares. With fewer keys, the measured
- *  shares are too noisy. */
+/** Minimum number of sample keys per slot of the ring. With fewer, the workers' measured shares of the keys are too
+ *  noisy, so the page does not show how far they deviate from the workers' weights. */
 const KEYS_PER_SLOT_MIN = 100;
 
 function ringFigures(ring, workers, shares) {
@@ -241,7 +242,7 @@ function signedPercent(part) {
   return rounded > 0 ? `+${rounded}` : String(rounded);
 }
 
-/** Returns the arcs of the picture in order, as `{ worker, part }`. */
+/** Returns the arcs of the ring's picture in order, as `{ worker, part }`. `part` is a fraction of the circle. */
 function arcs(ring, workers) {
   if (ring.slots.length > ARCS_MAX) return workers.filter((worker) => worker.share > 0).map((worker) => ({ worker: worker.id, part: worker.share }));
   return ring.slots.map((worker) => ({ worker: ring.workers[worker]?.[0] ?? null, part: 1 / ring.slots.length }));
@@ -263,7 +264,7 @@ function draw(ring, workers, colours) {
       colour && part > 0.025 ? svg('text', { class: 'arc-label', x: middle[0], y: middle[1], 'text-anchor': 'middle', 'dominant-baseline': 'central' }, colour.label) : null,
     ];
   });
-  // The gaps take at most a sixth of the circle, however many arcs there are.
+  // Narrow the gaps between arcs if there are many, so that together they take at most a sixth of the circle.
   const gap = Math.min(1.4, outer / all.length);
   return svg('svg', { viewBox: `${-size / 2} ${-size / 2} ${size} ${size}`, role: 'img', vars: { '--gap': gap }, 'aria-label': `Ring of ${plural(workers.length, 'worker')}; the table of workers has the same data` },
     paths.flat(),

@@ -7,10 +7,10 @@ import { departure } from '../events.js';
 import { sleep } from '../live.js';
 import { sortedTable } from '../table.js';
 
-/** Number of live instances after which the search pauses. */
+/** Number of matching live instances after which the search pauses, until the user clicks "Find more". */
 const FOUND_MAX = 200;
 
-/** Maximum number of results of each other kind. */
+/** Maximum number of results each for apps, shard sets, locks, elections and instances that left. */
 const OTHERS_MAX = 50;
 
 /** Maximum number of locks, and of elections, whose names are searched. This is the API's largest page size. */

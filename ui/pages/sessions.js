@@ -84,7 +84,7 @@ async function openSession({ parts: [id], root, signal }) {
       root.replaceChildren(empty('This session has ended: it was closed or expired. Everything that belonged to it ended with it.'));
       return;
     }
-    // The API reports the last heartbeat of a session only with its instances.
+    // The API reports a session's last heartbeat only as a field of its instances, so read the first instance.
     const [first] = session.instances;
     const instance = first && await get(path`v1/apps/${first.app}/instances/${first.id}`, null, signal).catch(() => null);
     table.show(belongings(session));

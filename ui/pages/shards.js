@@ -65,7 +65,7 @@ async function showSet({ parts: [set], query, root, signal }) {
   const moves = el('div', { role: 'status' });
   const appFilter = el('input', { type: 'search', placeholder: 'App (full name)', 'aria-label': 'Shards of this app', autocomplete: 'off', spellcheck: 'false' });
   const workerFilter = el('select', { 'aria-label': 'Holder' }, el('option', { value: '' }, 'any holder'));
-  /** The selected holder, which may not be in the list yet. */
+  /** The worker by which the shards are filtered. The drop-down may not offer it yet, as its options load later. */
   let wantedHolder = query.get('worker') ?? '';
   const first = button('First', () => openPage([]));
   const previous = button('Previous', () => openPage(pages.slice(0, -1)));

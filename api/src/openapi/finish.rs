@@ -8,12 +8,12 @@ use utoipa::openapi::OpenApi;
 use super::refusals::codes_of;
 use crate::error::Code;
 
-/// The methods that operations can have. An operation that accepts several methods is described
-/// once for each.
+/// The HTTP methods of operations in the OpenAPI document. A route that accepts several methods has
+/// one operation for each.
 const METHODS: [&str; 5] = ["get", "put", "post", "patch", "delete"];
 
-/// Completes the document: adds common headers and error answers, and moves shared parameters to
-/// the components.
+/// Completes the OpenAPI document: adds common headers and error answers, and moves shared
+/// parameters to its `components`.
 pub(super) fn finished(description: OpenApi) -> Value {
     let mut document = serde_json::to_value(description).expect("a description is JSON");
     plain_paths(&mut document);

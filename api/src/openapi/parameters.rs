@@ -118,7 +118,8 @@ parameters! {
         query("app", reference::<Name>(), "Only instances of this app [default: all apps]."),
         query("filter", text(), "Only instances that match this CEL expression, as in lists."),
     ]
-    /// Protects a newer incarnation from requests meant for an older one.
+    /// Keeps a request meant for an earlier registration (incarnation) of an instance id from
+    /// affecting the current one.
     IncarnationGuard [
         query("incarnation", reference::<Number>(), "Only if this is the current incarnation (else 409 `stale-incarnation`)."),
     ]
@@ -131,7 +132,7 @@ parameters! {
     CreatingApp [
         query("create_app", flag(), "Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`."),
     ]
-    /// The ring epoch that a heartbeat acknowledges.
+    /// The version (epoch) of the app's ring that the instance acknowledges with its heartbeat.
     Acked [
         query("acked_epoch", reference::<Number>(), "The acked epoch of the app's ring: the instance no longer uses any key that it does not own at this epoch."),
     ]

@@ -116,12 +116,13 @@ described! {
     Replicas = integer(1, RING_REPLICAS_MAX.into());
     /// The seed for hashing keys and ids, 0 to 2^53-1.
     Seed = integer(0, RING_SEED_MAX);
-    /// The number of workers ready for a shard, including its holder, 1 to 16.
+    /// The number of workers per shard, 1 to 16: its holder, plus standby workers that can preload
+    /// what the shard needs.
     Copies = integer(1, SHARD_COPIES_MAX.into());
     /// A number from 0 to 4,294,967,295.
     Count = integer(0, u32::MAX.into());
-    /// The state of an instance. An override takes precedence over the state derived from
-    /// heartbeats.
+    /// The state of an instance. `up` and `suspect` (expired, but not evicted yet) follow from its
+    /// heartbeats. `draining` and `maintenance` are set by an override, and take precedence.
     InstanceState =
         words([State::Up, State::Suspect, State::Draining, State::Maintenance].map(State::as_str));
     /// The kind of object that an event is about.
@@ -132,14 +133,15 @@ described! {
     /// The scope of self-preservation: all instances, those of one app, or those that send their
     /// heartbeats to one node.
     EvictionScope = words(["all", "app", "node"]);
-    /// The app type in Sentinel.
+    /// The type of an app, a number that Sentinel's clients report as `app_type`.
     AppKind = ObjectBuilder::new()
         .schema_type(Type::Integer)
         .minimum(Some(i32::MIN))
         .maximum(Some(i32::MAX));
     /// The revision of an object's last change, as accepted by `If-Match`.
     Tag = text().pattern(Some("^\"r[0-9]+\"$")).examples(["\"r812\""]);
-    /// A revision, incarnation, epoch or fencing token: the index of an entry in the Raft log.
+    /// A revision, which is the index of an entry in the Raft log. Incarnations, epochs (versions
+    /// of rings and shard sets) and fencing tokens are revisions, too.
     Number = integer(0, u64::MAX);
 }
 

@@ -1,4 +1,5 @@
-//! Schemas of bodies that the code assembles from parts, without a type for the whole.
+//! Types that only describe HTTP bodies in the OpenAPI document. The handlers build or parse these
+//! bodies piece by piece, so there is no other type to derive their schemas from.
 #![expect(dead_code, reason = "these types exist only for their schemas")]
 
 use serde::{Deserialize, Serialize};
@@ -22,9 +23,11 @@ pub(crate) struct EventList<'a> {
     /// Null on the last page.
     #[schema(required)]
     next_cursor: Option<String>,
-    /// The revision ranges (first and last) for which this node's history is complete.
+    /// The ranges of revisions, each as `[first, last]`, for which this node has stored every
+    /// event.
     covered: Vec<(u64, u64)>,
-    /// The cluster's first revision. The history is complete if one range begins there.
+    /// The cluster's first revision. If the first range in `covered` begins with it, no older
+    /// events are missing.
     first_revision: u64,
 }
 
@@ -46,7 +49,8 @@ pub(crate) struct EventLine<'a> {
     more: Option<bool>,
 }
 
-/// The answer to a heartbeat, or to the registration that it caused.
+/// The answer to a heartbeat. A heartbeat that carries the instance's record registers the instance
+/// if it is unknown, and then gets the answer of a registration.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
 pub(crate) enum RenewedOrRegistered<'a> {
@@ -87,13 +91,13 @@ pub(crate) struct SentinelAnswer {
     data: Option<bool>,
 }
 
-/// The version of Sentinel's dashboard that this API is compatible with.
+/// Roster's version, in the format of Sentinel's dashboard.
 #[derive(ToSchema)]
 pub(crate) struct SentinelVersion {
     success: bool,
     code: i32,
     msg: String,
-    /// Null if the version is unknown.
+    /// Roster's version; null if it is unknown.
     #[schema(required)]
     data: Option<String>,
 }

@@ -54,7 +54,7 @@ pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
 
 /// The filter of a list of apps.
 struct Wanted {
-    /// Text that the name must contain, in lower case.
+    /// Lower-cased search text that the app's name must contain.
     text: Option<String>,
     /// The app must have an instance in one of these states.
     states: Option<Vec<State>>,

@@ -260,9 +260,10 @@ fn worker_line<'a>(
 
 /// Reads the shards assigned to a worker, including those that it has to release.
 ///
-/// The `epoch` in the answer can be used as the `index` of a long poll. A worker should send its
-/// `incarnation`, so that it gets an error instead of another process's shards if that process has
-/// taken over its id.
+/// To wait for the next change (a long poll), pass the answer's `epoch` as the parameter `index`.
+///
+/// A worker should send the `incarnation` of its registration. If another process has taken over
+/// its id, the worker then gets an error instead of that process's shards.
 #[utoipa::path(
     get,
     path = "/v1/shard-sets/{set}/workers/{id}",

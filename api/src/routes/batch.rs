@@ -100,9 +100,9 @@ fn key_of(item: &BatchItem) -> &InstanceKey {
     }
 }
 
-/// Divides items into log entries of limited size. No entry has the same instance twice, because
-/// the number of an incarnation is the revision of its entry: two registrations in one entry would
-/// get the same incarnation.
+/// Divides items into log entries of limited size. No entry has the same instance twice: the
+/// revision of the entry becomes the `incarnation` that identifies a registration, so two
+/// registrations in one entry could not be told apart.
 fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Command)> {
     let mut entries: Vec<Vec<BatchItem>> = Vec::new();
     let (mut keys, mut bytes) = (HashSet::new(), 0);

@@ -21,12 +21,12 @@ use crate::wire::event::{Changed, ChangesView};
 /// client has to fetch the full lists again.
 const CHANGED_MAX: usize = 10_000;
 
-/// Interval at which a request checks whether the watch cache has caught up with the revision that
-/// this node has applied.
+/// Interval at which a request checks whether the watch cache (the recent changes that a node keeps
+/// in memory) has caught up with the revision that this node has applied.
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum time that a request waits for the watch cache to catch up with the applied revision.
-/// Catching up normally takes milliseconds.
+/// Maximum time that a request waits for the watch cache (the recent changes that a node keeps in
+/// memory) to catch up with the applied revision. Catching up normally takes milliseconds.
 const LAG_MAX: Duration = Duration::from_secs(5);
 
 /// Lists the objects that changed after a revision, without their values.

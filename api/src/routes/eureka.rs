@@ -105,7 +105,7 @@ impl Format {
         if accepted.any(|value| value.contains("json")) { Self::Json } else { Self::Xml }
     }
 
-    /// Answers with one element.
+    /// Answers with `value` wrapped in an XML element, or in a JSON object's field, called `name`.
     fn element(self, name: &str, value: Value) -> Answer {
         match self {
             Self::Json => Answer::json(&json!({name: value})),
@@ -195,7 +195,8 @@ impl Default for EurekaLists {
 struct Delta {
     read_at: Instant,
     revision: Revision,
-    /// The time at which this node first built a delta at this revision.
+    /// The time at which this node first built a delta at `revision`. Rebuilding the delta at the
+    /// same revision keeps this time.
     quiet_since: Instant,
     hash: String,
     /// The encoded apps with their changed instances.
@@ -572,13 +573,15 @@ pub(super) async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Ans
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(Command::Deregister(command)).await?;
-    // An error can be ignored: the next registration with this id calls `forget_status` again.
+    // Failing to remove the status override is harmless: the next registration with this id tries
+    // again.
     drop(forget_status(&api, key).await);
     Ok(Answer::empty().at(revision))
 }
 
-/// Removes the override of this instance id if a Eureka client set it, because in Eureka an
-/// override ends with its instance. Overrides set through Roster's own API remain.
+/// Removes the status override (such as `OUT_OF_SERVICE`) of this instance id if a Eureka client
+/// set it, because in Eureka an override ends with its instance. Overrides set through Roster's own
+/// API remain.
 async fn forget_status(api: &Api, key: InstanceKey) -> Result<(), ApiError> {
     let version = api.registry.newest();
     match version.catalog.override_of(&key) {

@@ -1,4 +1,4 @@
-//! `GET /v1/events`: the history.
+//! `GET /v1/events`: lists past events from the event history, page by page.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -112,9 +112,9 @@ async fn read(
     Ok(body.into())
 }
 
-/// The position of a cursor: the revision of the next event, and its number within that revision.
-/// Events that clients never see are not counted, so the numbers are the same in memory, on disk
-/// and on every node.
+/// The position of a cursor: the revision of the next event, and its index among the events of that
+/// revision. Events that clients never see are not counted, so the index is the same in memory, on
+/// disk and on every node.
 #[derive(Clone, Copy)]
 struct Next {
     revision: Revision,
@@ -140,7 +140,8 @@ struct Page {
     query: HistoryQuery,
     by: Option<TokenName>,
     reasons: Vec<&'static str>,
-    /// The position within a revision at which the previous page ended.
+    /// The position from the request's cursor, at which this page starts. It can be in the middle
+    /// of a revision's events.
     begun: Option<Next>,
     limit: usize,
     view: HistoryView,

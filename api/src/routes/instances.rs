@@ -31,10 +31,13 @@ use crate::wire::scalar::reason;
 
 /// Registers an instance, or updates it.
 ///
-/// Without `session`, a live instance is updated in place and keeps its session, and a new one gets
-/// a private session that ends with it. With another `session` or with `takeover=true`, a live
-/// instance is replaced by a new incarnation. A starting process should do the latter. Otherwise
-/// two processes with the same id could keep overwriting each other's record without noticing.
+/// Without `session`, a live instance is updated in place and keeps its session, and a new instance
+/// gets a private session that ends with it.
+///
+/// With another `session` or with `takeover=true`, a live instance is replaced: its registration
+/// ends, and a new one begins with a new incarnation number. A process that starts should replace
+/// the instance in this way. Otherwise two processes with the same id could keep overwriting each
+/// other's record without noticing.
 #[utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}",
@@ -75,7 +78,8 @@ pub(super) async fn register(
     propose(&api, key, content.json()?, how).await
 }
 
-/// Proposes a registration. Also used by heartbeats that carry a full record.
+/// Proposes a registration. The heartbeat handler also calls this, to register an unknown instance
+/// whose heartbeat includes its full record.
 pub(super) async fn propose(
     api: &Api,
     key: InstanceKey,
@@ -301,8 +305,8 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
                 let app = page.catalog().app(&name)?;
                 Some(here.lists.encoded(page.catalog(), &name, app))
             };
-            // The app exists: its presence in this version was checked above, and a version never
-            // changes.
+            // The app exists: that was checked above, and `page` holds an immutable version of the
+            // state.
             api.run_in_background(encode).await?.unwrap_or_default()
         }
     };
@@ -352,7 +356,8 @@ async fn render_in_background(
     api.run_in_background(async move { render(&page, &matches, Some(heard)) }).await
 }
 
-/// Renders a page. `heard` has the last heartbeat of each instance from [`found`], if requested.
+/// Renders a page of instances. `heard` is given if the client asked for heartbeats. It has the
+/// last heartbeat of each instance, in the order in which [`found`] returns the instances.
 fn render(page: &Page, matches: &Matches, heard: Option<Vec<Option<LastHeartbeat>>>) -> Answer {
     let mut instances: Vec<_> = found(page, matches)
         .map(|(key, instance)| InstanceView::new(page.catalog(), &key.app, &key.id, instance))
@@ -374,7 +379,8 @@ fn found<'a>(
     matches.keys.iter().filter_map(|key| Some((key, page.catalog().instance(key)?)))
 }
 
-/// Asks the leader for the last heartbeat of each instance from [`found`], in the same order.
+/// Asks the leader for the last heartbeat of each instance on the page. The results are in the
+/// order in which [`found`] returns the instances.
 async fn last_heard(
     api: &Api,
     page: &Page,

@@ -88,7 +88,7 @@ impl Api {
                 if let Err(why) = self.registry.check_grants(|it| it.require(Level::Join, name)) {
                     let (api, withdrawal) = (self.clone(), place.withdrawal(true));
                     tokio::spawn(async move {
-                        // Gives the owner time to repeat the request with another token.
+                        // Give the owner time to repeat the request with a valid access token.
                         sleep(RESUMES_WITHIN).await;
                         withdraw(&api, withdrawal, false).await;
                     });
@@ -136,8 +136,8 @@ impl Api {
         }
     }
 
-    /// Checks whether `?fencing_token=` is current. Shared holders can have the same token;
-    /// `?session=` and `?owner=` select one of them.
+    /// Checks whether `?fencing_token=` is current. Several holders of a lock in shared mode can
+    /// have the same fencing token; `?session=` and `?owner=` select one of them.
     pub(super) async fn check(&self, lock: &LockKey, mut params: Params) -> HandlerResult {
         let reading = params.reading()?;
         let fencing_token = params.number("fencing_token")?.map(Revision);
@@ -274,8 +274,9 @@ impl QueueEntry {
                 Left::Gone { at } => Err(self.still_held(at).await),
             },
             Err(Interrupted::Ended(why)) => Err(self.known(why)),
-            // This node can no longer watch the election, but the candidate stays in the queue and
-            // may still win. The error therefore tells the client that the outcome is unknown.
+            // Only candidates of elections stay in the queue. This node can no longer watch the
+            // election, but the candidate may still win. The error therefore tells the client that
+            // the outcome is unknown.
             Err(Interrupted::Unfollowed(why)) if stays => Err(self.known(why.unknown())),
             Err(Interrupted::Unfollowed(why)) => match self.leave().await? {
                 Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
@@ -461,8 +462,8 @@ enum Left {
 enum Interrupted {
     /// The lock request has ended, or the client has to repeat it on another node.
     Ended(ApiError),
-    /// This node can no longer watch the lock, or the caller's token no longer permits it. So the
-    /// caller would not learn whether it gets the lock.
+    /// This node can no longer watch the lock, or the caller's access token has lost the right to
+    /// wait for the lock. Either way, the caller would not learn whether it gets the lock.
     Unfollowed(ApiError),
 }
 

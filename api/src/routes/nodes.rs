@@ -121,8 +121,8 @@ pub(super) async fn resume(
     changed(&api, node, "maintenance ended")
 }
 
-/// Removes a node from the cluster permanently. If it was a voter, a standby takes its place. The
-/// node stops, and can only rejoin with an empty data folder.
+/// Removes a node from the cluster permanently. If it was a voter, a non-voting node (a standby)
+/// takes its place. The removed node stops, and can only rejoin with an empty data folder.
 #[utoipa::path(
     delete,
     path = "/v1/cluster/nodes/{node}",

@@ -105,8 +105,8 @@ pub(super) async fn delete(
     Ok(changed(&app, None, revision))
 }
 
-/// Compacts the ring by removing the vacant slots that departed workers left behind. Look-ups get
-/// faster, but many keys change their owner.
+/// Compacts the ring. Keys are hashed to slots, and an instance that leaves the ring leaves its
+/// slots vacant. Removing the vacant slots makes look-ups faster, but many keys change their owner.
 #[utoipa::path(
     post,
     path = "/v1/apps/{app}/ring/compact",
@@ -148,7 +148,8 @@ fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer
 
 /// Reads the ring of an app, from which clients compute the owners of keys.
 ///
-/// The `epoch` in the answer can be used as the `index` of a long poll.
+/// The `epoch` in the answer is the revision of the ring's last change. Pass it as `index` to wait
+/// for the next change (a long poll).
 #[utoipa::path(
     get,
     path = "/v1/apps/{app}/ring",
@@ -302,8 +303,8 @@ fn epoch_is(ring: &Ring, asked: Option<u64>) -> Result<(), ApiError> {
     }
 }
 
-/// Looks up many keys. This can take seconds on a ring with several replicas and many workers of
-/// high weight.
+/// Looks up the owners of many keys. This can take seconds if each key has several owners
+/// (`replicas`) and the ring has many instances of high weight.
 async fn look_up<'a>(ring: &'a Ring, keys: &Keys, replicas: usize) -> Result<Owners<'a>, ApiError> {
     let mut timer = YieldTimer::new();
     let mut owners = Owners::with_capacity(keys.len(), replicas.min(ring.len()));

@@ -385,8 +385,8 @@ impl MachineHeartbeat {
     }
 
     /// Returns whether the heartbeat comes from the same process as the registered instance `live`,
-    /// judging by process id and start time. If so, copies whichever of the two values the
-    /// heartbeat lacks from `live`, since some Sentinel clients do not send them.
+    /// judging by process id and start time. Some Sentinel clients omit these values. So if the
+    /// process is the same, fills in the heartbeat's missing values from `live`.
     fn continues(&mut self, live: &Instance) -> bool {
         let recorded = PROCESS_KEYS.map(|key| live.profile.metadata().get(key));
         let mut pairs = self.of_process.iter().zip(recorded);
@@ -417,9 +417,9 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Returns a longer TTL for a machine that keeps being evicted because its heartbeat interval
-    /// is at least `ttl_ms`. Returns `None` for other machines, or if the app's policy forbids that
-    /// TTL.
+    /// Returns a TTL longer than `ttl_ms` for a machine whose heartbeats are at least `ttl_ms`
+    /// apart, so that it is not evicted between them. Returns `None` for other machines, or if the
+    /// app's policy forbids the longer TTL.
     fn longer_ttl_ms(&self, api: &Api, ttl_ms: u64) -> Option<u64> {
         let rare = api.rare_heartbeats.registered(&self.key, Instant::now());
         let rare = rare.filter(|rare| rare.interval >= Duration::from_millis(ttl_ms))?;
@@ -460,9 +460,9 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Returns the command that gives a restarted machine a new incarnation. A machine on a shared
-    /// session stays on it. A machine on a private session gets a new session with the same TTL, if
-    /// its app still allows that TTL.
+    /// Returns the command that registers a restarted machine as a new incarnation. If the machine
+    /// shares a session with other instances, it stays on that session. If it has a session of its
+    /// own, it gets a new one, with the same TTL if its app still allows that.
     fn restart(&self, version: &Version, live: &Instance) -> Register {
         let session = version.catalog.session(live.session);
         let private = session.filter(|session| session.is_private());
@@ -574,8 +574,8 @@ fn render_briefs(api: &Api, version: &Version, heard: Vec<Option<LastHeartbeat>>
     Answer::json(&Envelope::success(Some(infos)))
 }
 
-/// Asks the leader for the last heartbeats. Do not call this on background threads, which must not
-/// wait for the leader.
+/// Asks the leader for the last heartbeat of each session. Do not call this inside
+/// `run_in_background`: waiting for the leader there would block the queued work.
 async fn fetch_last_heartbeats(
     api: &Api,
     sessions: Vec<SessionId>,

@@ -13,7 +13,8 @@ use crate::state::Api;
 use crate::wire::list::ShardList;
 use crate::wire::shard::ShardView;
 
-/// Lists the shards of all live instances, even those that belong to no shard set.
+/// Lists the shards of all live instances. Each instance has one shard, which is listed even if no
+/// shard set assigns it to a worker.
 #[utoipa::path(
     get,
     path = "/v1/shards",

@@ -156,10 +156,12 @@ fn format(headers: &HeaderMap) -> Format {
 }
 
 impl Params {
-    /// Takes the parameters that select events: `app=`, `lock=`, `election=` and `kind=`, all
-    /// repeatable, `kind=` also with commas. If the request names only locks and elections, events
-    /// of apps do not match. If it names only apps, events of the locks and elections with the same
-    /// names match as well.
+    /// Takes the parameters that select events: `app=`, `lock=`, `election=` and `kind=`. Each may
+    /// be repeated, and `kind=` also accepts a comma-separated list.
+    ///
+    /// With `lock=` or `election=` alone, the filter selects only the events of those locks and
+    /// elections. With `app=x` alone, it selects the events of the app `x`, and also those of the
+    /// lock `x` and the election `x`.
     pub fn interest(&mut self) -> Result<EventFilter, Invalid> {
         let apps: BTreeSet<_> = self.names("app", AppName::new)?;
         let mut locks = BTreeSet::new();

@@ -172,7 +172,7 @@ pub(crate) struct Releasing {
     pub fencing_token: Integer<u64>,
 }
 
-/// The results of a release, in the order of the shards.
+/// The results of a request to release shards, in the order of the shards in the request.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct ReleaseView<'a> {
     pub results: Vec<ReleasedView<'a>>,

@@ -199,7 +199,7 @@ impl From<&ApiError> for ItemFailed {
 }
 
 impl<'a> ItemView<'a> {
-    /// Converts the result of an item whose log entry was applied.
+    /// Builds one item of the batch's response from the state machine's result for that item.
     pub fn new(
         key: &'a InstanceKey,
         revision: Revision,

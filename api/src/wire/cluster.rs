@@ -28,7 +28,8 @@ pub(crate) struct NodeView {
     /// The last log index that the node has applied.
     applied: u64,
     state_hash: Hex,
-    /// State hashes at the last log indexes divisible by 1,024, oldest first.
+    /// Pairs of a log index and the hash of the whole replicated state at that index, for comparing
+    /// nodes. Covers the most recent indexes that are divisible by 1,024, oldest first.
     state_hashes: Vec<(u64, Hex)>,
     version: &'static str,
     /// CPU time in seconds that the process has used.
@@ -83,13 +84,14 @@ pub(crate) struct ClusterView<'a> {
     /// The cluster's level: the newest version of commands that it may write to its log. Operators
     /// raise the level after upgrading all nodes.
     level: u32,
-    /// True if all nodes have answered and their versions allow a higher level.
+    /// True if all nodes have answered and their software versions allow raising `level`.
     can_upgrade: bool,
-    /// Number of nodes that should vote. The others are standbys.
+    /// Number of nodes that should vote. The others are standbys, which have all data but no vote.
     voters: usize,
     nodes: Vec<MemberView>,
     alarms: Vec<AlarmView>,
-    /// Active self-preservation and its overrides; null if there are neither.
+    /// Active self-preservation, and operators' orders to allow or suspend evictions (overrides);
+    /// null if there are neither.
     #[schema(required)]
     self_preservation: Option<SelfPreservationView<'a>>,
     counts: CountsView,
@@ -175,7 +177,8 @@ impl From<Sample> for SampleView {
     }
 }
 
-/// The answer to an upgrade of the cluster.
+/// The answer to an upgrade, which raises the cluster's level: the newest version of commands that
+/// it may write to its log.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct UpgradedView {
     pub level: u32,
@@ -227,7 +230,7 @@ struct MemberView {
     peer: String,
     #[schema(required)]
     role: Option<Role>,
-    /// False for a standby.
+    /// True for a Raft voter. False for a standby, which has all data but no vote.
     votes: bool,
     /// True while an operator keeps the node from leading.
     drained: bool,

@@ -32,9 +32,10 @@ impl Serialize for Tags<'_> {
 
 /// Returns the status of an instance's Consul health check.
 ///
-/// A suspect instance counts as `passing`, not as `warning`. Instances stay suspect when many miss
-/// their heartbeats together, which often means that the network failed and they are still alive.
-/// Most Consul clients skip instances with `warning`, and would overload the few that remain.
+/// A suspect instance (its TTL has passed, but it is not evicted yet) counts as `passing`, not as
+/// `warning`. Instances stay suspect when many miss their heartbeats together, which often means
+/// that the network failed and they are still alive. Most Consul clients skip instances with
+/// `warning`, and would overload the few that remain.
 fn status(member: &Member<'_>) -> &'static str {
     match member.state {
         State::Up | State::Suspect if member.own_status().is_none() => "passing",
@@ -110,7 +111,7 @@ pub(crate) struct CheckEntry<'a> {
     service_tags: Tags<'a>,
 }
 
-/// An instance in a list without checks.
+/// An instance as Consul's `/v1/catalog/service` lists it, without health checks.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CatalogEntry<'a> {

@@ -52,7 +52,7 @@ pub(crate) struct EventView<'a> {
     /// The shard. Only present in events about a worker's assignments.
     #[serde(skip_serializing_if = "Option::is_none")]
     shard: Option<&'a str>,
-    /// The worker that held a deleted shard in `set`.
+    /// In the event about a shard's deletion: the worker that held the shard in `set`.
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<&'a str>,
     /// Other sets that had the deleted shard, with its holder in each.
@@ -61,7 +61,8 @@ pub(crate) struct EventView<'a> {
     /// The fencing token of an assignment that has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     fencing_token: Option<u64>,
-    /// The object after the change; absent if it was deleted, except for locks and alarms.
+    /// The object after the change. Absent in `delete` events, except those of locks, elections and
+    /// alarms, where it is the request or alarm that ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<EventValue<'a>>,
     /// The reason for a deletion, or for a change of state, in one word.
@@ -100,7 +101,8 @@ struct GrantedView<'a> {
     grants: &'a Grants,
 }
 
-/// A shard set that contained a deleted shard, and the worker that held the shard in that set.
+/// Part of the event about a shard's deletion: a shard set that contained the shard, and the worker
+/// that held it in that set.
 #[derive(Serialize, ToSchema)]
 struct HeldView<'a> {
     set: &'a str,
@@ -280,8 +282,8 @@ fn word_of(event: &Event, kind: Kind) -> Option<&'static str> {
     let Event::InstancePut { now, before, override_reason, .. } = event else {
         return reason(event).map(Reason::code);
     };
-    // Changes between `up` and `suspect` are caused by heartbeats or their absence, all others by
-    // operators.
+    // Changes between `up` and `suspect` (expired but not evicted yet) are caused by heartbeats or
+    // their absence. All other changes of state are made by operators.
     let by_heartbeats = |state| matches!(state, State::Up | State::Suspect);
     let was = before.as_ref().map(|before| before.state).filter(|was| *was != now.state);
     let by_operator = match was {
@@ -301,7 +303,8 @@ fn id(event: &Event, kind: Kind) -> Option<Cow<'_, str>> {
     }
 }
 
-/// An event that passed a watcher's filter: its position within the change, and how it matched.
+/// An event that passed a watcher's filter: its position among the events of its log entry, and how
+/// it matched.
 #[derive(Clone, Copy)]
 pub(crate) struct MatchedEvent {
     pub position: NotificationPosition,
@@ -587,7 +590,7 @@ impl HistoryView {
 /// The objects that changed after a revision.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct ChangesView {
-    /// The revision up to which changes are included; use it as the next `index`.
+    /// The revision up to which changes are included. Pass it as `?index=` in the next request.
     pub revision: u64,
     pub changed: BTreeSet<Changed>,
 }
@@ -606,7 +609,8 @@ pub(crate) struct Changed {
 }
 
 impl Changed {
-    /// Converts an event. Returns `None` only for events that clients never see.
+    /// Returns the object that an event is about; `None` only for internal events, which clients
+    /// never see.
     pub fn of(notification: Notification<'_>) -> Option<Self> {
         let (event, kind) = (notification.event, notification.kind());
         let app = event.app().map(|app| SmolStr::from(app.clone()));

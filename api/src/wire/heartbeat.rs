@@ -28,16 +28,16 @@ pub(crate) struct RenewedView {
     /// knows. Only present for heartbeats of an instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     record_revision: Option<u64>,
-    /// The stable epoch of each app's ring: the newest epoch that all its workers have
-    /// acknowledged. Only present if the heartbeat acknowledged an epoch.
+    /// The stable epoch of each app's ring: the newest epoch (version of the ring) that all its
+    /// workers have acknowledged. Only present if the heartbeat acknowledged an epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<BTreeMap<String, u64>>)]
     stable_epochs: Option<BTreeMap<AppName, u64>>,
 }
 
 impl RenewedView {
-    /// Creates the answer. It includes the rings' stable epochs only if `acks_epochs` is true,
-    /// which means that the heartbeat acknowledged an epoch.
+    /// Creates the answer. `acks_epochs` says whether the heartbeat acknowledged an epoch (a
+    /// version of a ring). Only then does the answer include `stable_epochs`.
     pub fn new(renewed: Renewed, revision: Revision, acks_epochs: bool) -> Self {
         let stable_epochs =
             renewed.stable_epochs.into_iter().map(|(app, epoch)| (app, epoch.0)).collect();
@@ -79,10 +79,12 @@ struct InstanceHeartbeat {
     app: AppName,
     #[schema(value_type = Name)]
     id: InstanceId,
-    /// Renews the instance only if this is its current incarnation.
+    /// Renews the instance only if this is its current incarnation: the number that its
+    /// registration returned.
     #[schema(value_type = Option<u64>)]
     incarnation: Option<Integer<u64>>,
-    /// The epoch of the app's ring that the instance acknowledges.
+    /// The epoch (version) of the app's ring that the instance acknowledges: it has stopped work on
+    /// all keys that it does not own at this epoch.
     #[schema(value_type = Option<u64>)]
     acked_epoch: Option<Integer<u64>>,
 }
@@ -112,8 +114,8 @@ pub(crate) struct HeartbeatsView {
     /// The shortest heartbeat interval among the sessions and instances that were renewed.
     #[schema(required)]
     pub heartbeat_interval: Option<Millis>,
-    /// The newest ring epoch that all workers have acknowledged, for each app for which the request
-    /// acknowledged an epoch.
+    /// The stable epoch of each app's ring: the newest epoch (version of the ring) that all its
+    /// workers have acknowledged. Lists only the apps for which the request acknowledged an epoch.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, u64>)]
     pub stable_epochs: BTreeMap<AppName, u64>,
@@ -132,7 +134,8 @@ pub(crate) struct FailedHeartbeat {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     id: Option<SmolStr>,
-    /// The instance's current incarnation. Only present if `code` is `stale-incarnation`.
+    /// The instance's current incarnation (the number of its registration). Only present if `code`
+    /// is `stale-incarnation`, which means that the heartbeat named another incarnation.
     #[serde(skip_serializing_if = "Option::is_none")]
     incarnation: Option<u64>,
     code: String,

@@ -55,12 +55,13 @@ pub(crate) struct InstanceBody<'a> {
     /// TTL of the instance. If left out, the instance gets the default TTL of its app. Cannot be
     /// combined with `session`, because a session has its own TTL.
     pub ttl: Option<Millis>,
-    /// The session that owns the instance; a private one is created if left out.
+    /// The session that owns the instance. If left out, a private session is created for this
+    /// instance alone.
     #[schema(value_type = Option<SessionText>)]
     pub session: Option<SmolStr>,
 }
 
-/// Options of a registration besides the record.
+/// Options of a registration that are not fields of the instance itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RegisterHow {
     pub create_app: bool,
@@ -264,7 +265,8 @@ pub(crate) struct InstanceView<'a> {
     payload: Base64<'a>,
     #[schema(value_type = InstanceState)]
     state: &'static str,
-    /// The operator's override that determines `state`, if any. Always absent in events.
+    /// The override with which an operator has set `state` to `draining` or `maintenance`, if any.
+    /// Always absent in events.
     #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
     overridden: Option<SetOverrideView<'a>>,
     ttl: Millis,
@@ -327,7 +329,8 @@ impl<'a> InstanceView<'a> {
         }
     }
 
-    /// Adds `last_heartbeat` and `observed`.
+    /// Adds the time of the instance's last heartbeat, and whether only heartbeats from other
+    /// processes keep it registered (`observed`).
     pub fn with_last_heartbeat(mut self, last: Option<LastHeartbeat>) -> Self {
         self.last_heartbeat = Some(last.map(|last| Moment(last.wall_ms)));
         self.observed = last.map(|last| last.is_observed);
@@ -335,7 +338,7 @@ impl<'a> InstanceView<'a> {
     }
 }
 
-/// An override of an instance's state.
+/// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct OverrideBody {
@@ -396,7 +399,7 @@ impl<'a> From<&'a Override> for SetOverrideView<'a> {
     }
 }
 
-/// An override of an instance's state.
+/// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct OverrideView<'a> {
     app: &'a str,
@@ -420,7 +423,7 @@ impl<'a> OverrideView<'a> {
     }
 }
 
-/// The answer to a change of an override.
+/// The answer to setting or removing an instance's override (`draining` or `maintenance`).
 #[derive(Serialize, ToSchema)]
 pub(crate) struct OverrideChanged<'a> {
     pub app: &'a str,

@@ -43,11 +43,11 @@ lists! {
     InstanceList { instances: InstanceView }
     /// A page of documents.
     DocumentList { documents: DocumentView }
-    /// A page of shards.
+    /// A page of the shards of live instances, regardless of shard sets.
     ShardList { shards: ShardView }
     /// A page of shard sets.
     ShardSetList { shard_sets: ShardSetView }
-    /// A page of shards.
+    /// A page of the shards of one shard set, with their holders.
     SetShardList { shards: SetShardView }
     /// A page of workers.
     WorkerList { workers: WorkerLine }

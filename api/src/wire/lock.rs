@@ -138,8 +138,8 @@ impl ResignBody {
     }
 }
 
-/// A request to release a lock or to stop waiting for it. It names the holder's fencing token, or
-/// the session and owner of a holder or waiter.
+/// A request to release a lock or to stop waiting for it. It names either the holder's fencing
+/// token, or the `session` and `owner` with which the lock was requested.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = ReleaseLockBody)]
@@ -153,8 +153,9 @@ pub(crate) struct ReleaseBody {
 }
 
 impl ReleaseBody {
-    /// Returns the command for this request: with a fencing token, the release of the lock, and
-    /// otherwise the removal of the owner, whether it holds the lock or waits for it.
+    /// Returns the command for this request. With a fencing token, the command releases the lock.
+    /// Without one, it removes the request of `session` and `owner` from the lock's queue, whether
+    /// that request holds the lock or waits for it.
     pub fn into_command(
         self,
         lock: LockKey,
@@ -177,8 +178,8 @@ impl ReleaseBody {
     }
 }
 
-/// Returns the lock owner, or `None` if the request names neither session nor owner. An owner's
-/// name without a session is an error.
+/// Builds a [`LockOwner`] from the request's fields `session` and `owner` (a name within the
+/// session). Returns `None` if both are absent, and an error if only `owner` is given.
 pub(crate) fn lock_owner_if_named(
     session_ids: SessionIds,
     session: Option<SmolStr>,
@@ -266,7 +267,7 @@ pub(crate) struct LockRequestView<'a> {
     mode: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
-    /// Null while the owner waits.
+    /// The holder's or leader's fencing token; null for a request that still waits.
     #[schema(required)]
     fencing_token: Option<u64>,
 }

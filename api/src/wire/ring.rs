@@ -15,8 +15,8 @@ use super::scalar::{Integer, weight};
 use crate::error::{ApiError, Invalid};
 use crate::openapi::schemas::{Name, Replicas, Seed, Weight};
 
-/// Maximum number of workers that may join or leave in a simulation. Larger requests fail with
-/// `too-large`.
+/// Maximum number of workers that may join or leave in one simulation (a dry run of a ring change).
+/// Larger requests fail with `too-large`.
 pub(crate) const SIMULATED_MAX: usize = 10_000;
 
 /// Maximum number of moved keys that a simulation lists. The rest are only counted.
@@ -56,7 +56,7 @@ pub(crate) fn replicas(number: u64) -> Result<u8, Invalid> {
 #[derive(Serialize, ToSchema)]
 pub(crate) struct RingChanged<'a> {
     pub app: &'a str,
-    /// Absent if the ring was deleted.
+    /// The revision of the ring's last change. Absent if the ring was deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
     pub revision: u64,
@@ -73,7 +73,7 @@ pub(crate) struct RingDescription {
     kind: String,
     /// The app's name.
     group: String,
-    /// The revision of the last change, 0 if there was none.
+    /// The revision of the ring's last change, or 0 if it has never changed.
     epoch: u64,
     /// The seed for hashing keys and ids.
     seed: u64,
@@ -142,7 +142,8 @@ pub(crate) struct OwnersBody {
     /// Number of owners per key. Defaults to the ring's `replicas`.
     #[schema(value_type = Option<Replicas>)]
     pub replicas: Option<Integer<u64>>,
-    /// Requires the ring to be at this epoch (else 409 `stale-epoch`).
+    /// The epoch (revision of the ring's last change) that the caller expects. If the ring has
+    /// another one, the request fails with 409 `stale-epoch`.
     #[schema(value_type = Option<u64>)]
     pub epoch: Option<Integer<u64>>,
 }
@@ -155,7 +156,7 @@ pub(crate) struct OwnersList<'a> {
     pub results: Owners<'a>,
 }
 
-/// The owners of one key in a list.
+/// The owners of one key, in the response to a lookup of several keys.
 #[derive(Serialize, ToSchema)]
 struct OwnersOfKey<'a> {
     /// Instance ids: the owner, then the workers that hold copies.
@@ -255,7 +256,8 @@ pub(crate) struct SimulatedView<'a> {
     /// Number of keys whose owner would change.
     moved: usize,
     moves: Vec<KeyMoved<'a>>,
-    /// Number of moves that are not listed.
+    /// Number of moved keys that `moves` omits. It lists at most 1,000 keys, and only keys that the
+    /// request named.
     moves_left_off: usize,
     workers: Vec<WorkerShare<'a>>,
 }

@@ -18,7 +18,7 @@ use crate::error::Invalid;
 use crate::openapi::schemas::{EvictionScope, Expires, Name, ReasonText};
 use crate::registry::{Alarm, SelfPreservationSettings};
 
-/// An alarm of self-preservation.
+/// An alarm that self-preservation is active for all instances, one app, or one node's clients.
 #[derive(Serialize, ToSchema)]
 #[schema(as = SelfPreservationAlarm)]
 pub(crate) struct AlarmView {
@@ -54,12 +54,12 @@ struct PreservedScopeView<'a> {
     app: Option<&'a str>,
     #[serde(flatten)]
     alarm: AlarmView,
-    /// Instances evicted per minute; 0 while an override suspends evictions.
+    /// Instances evicted per minute; 0 while an operator has suspended evictions.
     evictions_per_minute: f64,
     revision: u64,
 }
 
-/// An override of self-preservation.
+/// An operator's override of self-preservation, which allows or suspends evictions.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct EvictionOverrideView<'a> {
     #[schema(value_type = ScopeWord)]
@@ -80,17 +80,18 @@ pub(crate) struct EvictionOverrideView<'a> {
 /// outage, every app may be in self-preservation.
 const SHOWN_MAX: usize = 100;
 
-/// The scopes in which self-preservation is active, and the operators' overrides.
+/// The scopes (apps, nodes, or all) in which self-preservation is active, and the overrides with
+/// which operators allow or suspend evictions.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct SelfPreservationView<'a> {
     /// Scopes (apps, nodes, or all) in self-preservation, those with the most expired instances
     /// first.
     scopes: Vec<PreservedScopeView<'a>>,
-    /// Number of scopes in self-preservation that are not listed.
+    /// Number of further scopes in self-preservation, left out of `scopes` to limit its length.
     #[serde(skip_serializing_if = "is_none")]
     more: usize,
     overrides: Vec<EvictionOverrideView<'a>>,
-    /// Number of overrides that are not listed.
+    /// Number of further overrides, left out of `overrides` to limit its length.
     #[serde(skip_serializing_if = "is_none")]
     more_overrides: usize,
 }
@@ -99,7 +100,8 @@ fn is_none(count: &usize) -> bool {
     *count == 0
 }
 
-/// Returns the [`SHOWN_MAX`] scopes with the most expired instances, and the number of others.
+/// Returns the [`SHOWN_MAX`] scopes (apps, nodes, or all) in self-preservation that have the most
+/// expired instances, and the number of scopes left out.
 fn worst(catalog: &Catalog) -> (Vec<(&Scope, &SelfPreservation)>, usize) {
     let mut preserved_scopes: Vec<_> = catalog.preserved_scopes().collect();
     let more = preserved_scopes.len().saturating_sub(SHOWN_MAX);
@@ -137,13 +139,14 @@ impl<'a> SelfPreservationView<'a> {
         Self { scopes: preserved_scopes.collect(), more, overrides, more_overrides }
     }
 
-    /// Returns `None` if there is neither a scope in self-preservation nor an override.
+    /// Returns `None` if self-preservation is not active anywhere and no operator has overridden
+    /// it.
     pub fn unless_idle(self) -> Option<Self> {
         (!self.scopes.is_empty() || !self.overrides.is_empty()).then_some(self)
     }
 }
 
-/// The scopes in which overrides suspend evictions.
+/// The scopes (all instances, or single apps) in which an operator has suspended evictions.
 struct Held<'a>(BTreeSet<&'a Scope>);
 
 impl<'a> Held<'a> {
@@ -224,8 +227,8 @@ impl From<SelfPreservationSettings> for SettingsView {
     }
 }
 
-/// Returns the scopes in self-preservation as alarms of the cluster. If there are too many, the
-/// last alarm says how many are left out.
+/// Returns a cluster alarm for each scope (an app, a node, or all) that is in self-preservation. If
+/// there are too many, the last alarm says how many are left out.
 pub(crate) fn alarms(catalog: &Catalog) -> Vec<Alarm> {
     let (worst, more) = worst(catalog);
     let held = Held::by_operators(catalog);
@@ -281,7 +284,8 @@ fn alarm(
     Alarm::new(SELF_PRESERVATION, self_preservation.since_ms, detail)
 }
 
-/// An override of self-preservation, for all apps or for one.
+/// An operator's override of self-preservation, which allows or suspends evictions for all apps or
+/// for one.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct EvictionOverrideBody {
@@ -291,7 +295,8 @@ pub(crate) struct EvictionOverrideBody {
     mode: ModeWord,
     #[schema(value_type = Option<ReasonText>)]
     reason: Option<SmolStr>,
-    /// A duration (`"2h"`) or a time, as returned by `GET`.
+    /// The end of the override: a duration from now (`"2h"`), or a time in the format that `GET`
+    /// returns.
     #[schema(value_type = Option<Expires>)]
     expires: Option<SmolStr>,
 }
@@ -326,7 +331,8 @@ impl EvictionOverrideBody {
     }
 }
 
-/// Returns the scope named in a query: one app if `app` is given, else all.
+/// Returns the instances that a query's `scope` and `app` parameters select: those of one app if
+/// `app` is given, else all.
 pub(crate) fn scope_named(scope: Option<&str>, app: Option<String>) -> Result<Scope, Invalid> {
     let word = match scope {
         Some("all") => ScopeWord::All,
@@ -352,7 +358,8 @@ fn scope_of(word: ScopeWord, app: Option<SmolStr>) -> Result<Scope, Invalid> {
     }
 }
 
-/// The answer to a change of an override.
+/// The answer to setting or removing an override, with which an operator allows or suspends
+/// evictions.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct EvictionOverrideChanged<'a> {
     #[schema(value_type = ScopeWord)]

@@ -21,8 +21,8 @@ pub(crate) fn is_machine(instance: &Instance) -> bool {
     instance.profile.metadata().get(APP_TYPE).is_some()
 }
 
-/// The metadata keys that store the id and the start time of a machine's process. If a heartbeat
-/// has another value for one of them, the process was restarted.
+/// The metadata keys that store the process id and start time of a Sentinel client. If the client's
+/// next heartbeat has another value for either, the process was restarted.
 pub(crate) const PROCESS_KEYS: [&str; 2] = ["pid", "start_time"];
 
 /// Describes the process that a machine's record belongs to, using every field by which Sentinel's
@@ -121,7 +121,8 @@ impl<'a> AppInfo<'a> {
     }
 }
 
-/// A machine in `machines.json`, or with two more fields in `briefinfos.json`.
+/// A machine (Sentinel's term for an instance), as listed by `machines.json` and `briefinfos.json`.
+/// Only `briefinfos.json` has the fields `appType` and `dead`.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MachineInfo<'a> {
@@ -171,7 +172,7 @@ impl<'a> MachineInfo<'a> {
         }
     }
 
-    /// Adds the fields of `briefinfos.json`.
+    /// Sets `app_type` and `dead`, which only the answer to `briefinfos.json` includes.
     pub fn brief(mut self, instance: &Instance, kind: i32, settings: &SentinelSettings) -> Self {
         let own = instance.profile.metadata().get(APP_TYPE).and_then(|text| text.parse().ok());
         self.app_type = Some(own.unwrap_or(kind));

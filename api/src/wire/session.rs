@@ -166,12 +166,12 @@ pub(crate) struct SessionClosed {
     pub revision: u64,
 }
 
-/// The body of a session's heartbeat. It maps each app to the epoch of its ring that the client
-/// acknowledges.
+/// The body of a session's heartbeat. For each app, it can acknowledge a version (epoch) of the
+/// app's ring: the client has stopped work on all keys that it does not own in that version.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SessionHeartbeatBody {
-    /// An app whose value is null counts as absent.
+    /// The acknowledged ring epoch, by app. An entry whose value is null is ignored.
     #[schema(value_type = Option<BTreeMap<String, Option<u64>>>)]
     pub acked_epochs: Option<BTreeMap<AppName, Option<Integer<u64>>>>,
 }

@@ -43,8 +43,8 @@ pub(crate) struct ShardSetBody {
     #[schema(value_type = Option<Copies>)]
     copies: Option<Integer<u64>>,
     scaling: Option<ScalingBody>,
-    /// Only instances that have all of these metadata entries are shards of the set. Null stands
-    /// for any value.
+    /// Only instances that have all of these metadata entries are shards of the set. An entry whose
+    /// value is null requires only the key, with any value.
     #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
     metadata: Option<BTreeMap<SmolStr, Option<SmolStr>>>,
 }
@@ -143,8 +143,8 @@ pub(crate) struct ShardSetView<'a> {
     copies: u8,
     #[schema(required)]
     scaling: Option<PolicyView>,
-    /// The metadata entries that an instance needs to be a shard of the set. Null stands for any
-    /// value.
+    /// The metadata entries that an instance needs to be a shard of the set. An entry whose value
+    /// is null requires only the key, with any value.
     #[schema(value_type = BTreeMap<String, Option<String>>)]
     metadata: &'a BTreeMap<SmolStr, Option<SmolStr>>,
     counts: CountsView,
@@ -248,7 +248,8 @@ pub(crate) struct ScalingView {
     max: u32,
     /// A human-readable explanation of `desired`.
     reason: String,
-    /// The workers to stop if there are too many, those with the fewest shards to move first.
+    /// The workers to stop if `current` exceeds `desired`. Workers with the fewest shards come
+    /// first.
     #[schema(value_type = Vec<Name>)]
     victims: Vec<InstanceId>,
     shards: usize,
@@ -264,7 +265,8 @@ struct DesiredView {
 }
 
 impl ScalingView {
-    /// Creates the view. `now_ms` is the current cluster time, not wall-clock time.
+    /// Creates the view. `now_ms` is the cluster time, a clock that advances only while there is a
+    /// leader. It is not the wall-clock time.
     pub fn new(
         table: &ShardTable,
         policy: &ScalingPolicy,
@@ -300,7 +302,7 @@ impl ScalingView {
     }
 }
 
-/// The workers that would join and leave.
+/// The request for a dry run of a rebalance: the workers that would join and leave the set.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PlanBody {
@@ -351,11 +353,12 @@ impl JoiningWorker {
 pub(crate) struct PlanView<'a> {
     epoch: u64,
     moves: Vec<MoveView<'a>>,
-    /// Number of moves that are not listed.
+    /// Number of moves that `moves` omits, because it lists at most 10,000.
     moves_left_off: usize,
     /// Number of shards that would be taken from workers that stay in the set.
     voluntary: usize,
-    /// The smallest `voluntary` that any equally balanced plan could have.
+    /// Lower bound for `voluntary`: no equally balanced plan takes fewer shards from the workers
+    /// that stay.
     fewest: usize,
     loads: Vec<LoadView<'a>>,
 }

@@ -23,9 +23,9 @@ use crate::openapi::schemas::{Expires, Sha256Text, ShortText};
     "expires": "90days",
 })))]
 pub(crate) struct TokenBody {
-    /// Grants such as `join pay-*`: a level, followed by a name, a name prefix with `*`, or just
-    /// `*`. The levels are `read`, `join`, `operate` and `admin`; each includes those before it. At
-    /// most 64 grants.
+    /// Grants such as `join pay-*`: an access level, then the apps, shard sets, locks and elections
+    /// that it covers, given as a name, a name prefix with `*`, or just `*`. The levels are `read`,
+    /// `join`, `operate` and `admin`; each includes those before it. At most 64 grants.
     #[schema(value_type = Vec<String>, max_items = 64)]
     grants: Vec<SmolStr>,
     /// The SHA-256 of the token's whole text, `rst_<name>_<secret>`. Required for a new token. For
@@ -93,7 +93,8 @@ fn digest(text: &str) -> Result<Digest, Invalid> {
     Ok(Digest(digest))
 }
 
-/// A token without its secrets, which nobody but their owner knows.
+/// An access token. Its secrets are described only by their times of creation and expiry, since
+/// only the token's owner knows their values.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct TokenView<'a> {
     name: &'a str,
@@ -159,8 +160,8 @@ impl<'a> TokenChanged<'a> {
 #[derive(Serialize, ToSchema)]
 #[schema(examples(json!({"name": "ci", "grants": ["join pay-*"]})))]
 pub(crate) struct WhoamiView {
-    /// The token's name. `local` for a caller over the admin socket, null if the node asks for no
-    /// token.
+    /// The name of the caller's token. `local` for a caller that uses the node's Unix socket
+    /// (`admin.sock`). Null if the node does not require tokens.
     #[schema(value_type = Option<String>, required)]
     name: Option<TokenName>,
     grants: Vec<String>,

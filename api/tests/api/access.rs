@@ -271,8 +271,9 @@ async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
     }
 }
 
-/// Cluster time stands still during an outage, and between a backup and its restore. So secrets
-/// must also expire by the wall clock.
+/// Cluster time, the replicated clock, advances only while there is a leader. It stands still
+/// during an outage, and between a backup and its restore. So secrets must also expire by the wall
+/// clock.
 #[tokio::test]
 async fn a_secret_expires_even_if_cluster_time_stands_still() {
     let server = secured();

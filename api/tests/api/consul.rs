@@ -30,7 +30,8 @@ fn index(reply: &Reply) -> u64 {
     reply.header("x-consul-index").parse().expect("an index")
 }
 
-/// Returns the instances with their status and the beginning of the check's id.
+/// Queries Consul's health endpoint. Returns one text per instance: its id, the status of its first
+/// check, and that check's id up to the colon.
 async fn checked(server: &Server, query: &str) -> Vec<String> {
     let entries = server.get(&format!("{HEALTH}{query}")).await.json();
     let entries = entries.as_array().expect("a list").iter();
@@ -73,8 +74,8 @@ async fn the_check_of_an_instance_says_whether_it_may_be_called() {
     let all = [
         "draining critical service",
         "maintenance critical _service_maintenance",
-        // A suspect instance counts as `passing`. Otherwise, when many instances are suspect,
-        // clients would skip them and overload the few that remain.
+        // A suspect instance (expired, but not evicted yet) counts as `passing`. Otherwise, when
+        // many instances are suspect, clients would skip them and overload the few that remain.
         "suspect passing service",
         "up passing service",
     ];

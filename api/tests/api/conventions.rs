@@ -160,7 +160,7 @@ async fn times_with_an_offset_are_accepted() {
     let word = r#"{"state":"draining","expires":"9999-12-31T23:59:59+08:00"}"#;
     let put = server.call(&format!("PUT {INSTANCE}/override"), word).await;
     assert_eq!(put.status, 200, "{}", put.text());
-    // The override was set at 20:36:17.352Z.
+    // The test server's fixed clock dates the PUT above at 20:36:17.352Z, 1 ms after `since`.
     for since in ["2026-11-22T04:36:17.351%2B08:00", "2026-11-22T04:36:17.351+08:00"] {
         let reply = server.get(&format!("/v1/events?since={since}&order=asc")).await;
         assert_eq!(reply.status, 200, "{}", reply.text());
@@ -331,7 +331,8 @@ async fn errors_say_whether_a_write_may_have_taken_effect() {
             (write.json()["outcome"].as_str(), write.json()["retryable"].as_bool()),
             (Some(outcome), Some(true))
         );
-        // `Retry-After` is only 1 or 2 s, because no other client was refused recently.
+        // `Retry-After` grows with the number of recently refused clients. Here there are hardly
+        // any, so it is 1 or 2 s.
         assert_eq!(["1", "2"].contains(&write.header("retry-after")), status == 503);
         let read = server.get("/v1/apps").await;
         assert_eq!((read.problem().0, read.json()["outcome"].as_str()), (status, Some("none")));
@@ -519,8 +520,8 @@ async fn the_fast_path_for_heartbeats_answers_and_counts_like_the_router() {
         let mut plain = server.call_with(&line, &of_one_id, "").await;
         // Any query, even an empty one, bypasses the fast path and goes through the router.
         let mut routed = server.call_with(&format!("{line}?"), &of_one_id, "").await;
-        // The HTTP server adds `Content-Length` to answers that lack it, so this difference does
-        // not matter.
+        // Ignore `Content-Length` in the comparison: the HTTP server adds it to answers that lack
+        // it, so clients see no difference.
         for reply in [&mut plain, &mut routed] {
             reply.headers.remove("content-length");
         }

@@ -1,4 +1,5 @@
-//! Eureka's API. Its clients reject a whole list because of one value that they do not expect.
+//! Tests of the Eureka-compatible API. Responses must be exact, because Eureka's clients reject a
+//! whole list of instances if it has one value that they do not expect.
 
 use std::collections::BTreeSet;
 
@@ -41,8 +42,8 @@ async fn read(server: &Server, path: &str) -> Reply {
     server.call_with(&format!("GET {path}"), &accept, "").await
 }
 
-/// Returns the version, the hash, and for each instance its id, its status and its action, such as
-/// `ADDED`.
+/// Reads a Eureka list of apps. Returns the list's version, its hash, and one string per instance
+/// with its id, status and action, such as `a UP ADDED`.
 async fn listed(server: &Server, path: &str) -> (String, String, Vec<String>) {
     let all = read(server, path).await.json()["applications"].take();
     let text = |value: &Value| value.as_str().expect("text").to_owned();
@@ -164,8 +165,9 @@ async fn an_override_ends_with_its_instance() {
     assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED"]);
 }
 
-/// Eureka's hash only counts instances by status, so it does not change when one instance replaces
-/// another. Clients would not notice a missing change, so the delta must list both instances.
+/// Eureka's clients fetch a delta (the recent changes) and check their updated list against a hash.
+/// The hash only counts instances by status, so it stays the same when one instance replaces
+/// another. Clients would not notice if such a change were missing, so the delta must list both.
 #[tokio::test]
 async fn a_delta_names_all_that_came_and_went() {
     let server = server();
@@ -203,7 +205,8 @@ async fn one_strange_instance_costs_no_client_the_others() {
     for (path, record) in [
         ("PAY/instances/strange", &record),
         ("PAY/instances/no-address", &json!({})),
-        // Eureka's clients would confuse this app with `PAY`, so it must be hidden from them.
+        // Eureka's clients write app names in upper case and would confuse this app with `PAY`, so
+        // it must be hidden from them.
         ("pay/instances/x", &json!({"ip": "10.0.0.1", "port": 1})),
     ] {
         let reply = server.call(&format!("PUT /v1/apps/{path}"), &record.to_string()).await;

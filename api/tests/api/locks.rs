@@ -399,8 +399,9 @@ async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() 
     assert!(poll!(&mut again).is_pending());
     drop(again);
     eventually(|| server.registry.written() == 5).await;
-    // Waits for the cleanup after the disconnect above, which has no visible effect: a waiter of
-    // another lock disconnects later, and its cleanup finishes after the first one.
+    // The test must wait for the server's cleanup after the disconnect above, but that cleanup has
+    // no visible effect. So disconnect a waiter of another lock, and wait until it has left the
+    // queue: its cleanup starts later and finishes later.
     drop(queued(&server, "other", json!({"session": "2", "wait": "1m"})).await);
     eventually(|| queue(&server, "other") == (1, 0)).await;
     assert_eq!((queue(&server, "backup"), server.registry.written()), ((1, 0), 7));
@@ -465,7 +466,8 @@ async fn a_lock_acquired_in_a_compacted_revision_is_found() {
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
     server.registry.log.forget();
     let fencing_token = acquired_token(&answer_in_time(waiting).await);
-    // The request of session 3 keeps waiting, now for changes after the newest revision.
+    // Session 3 missed the compacted changes too, but has not got the lock. Its request reads the
+    // current state and keeps waiting from that revision on.
     assert!(poll!(&mut third).is_pending());
     let release = release(&server, "backup", json!({"fencing_token": fencing_token}));
     let (third, released) = join(answer_in_time(third), release).await;
@@ -753,7 +755,7 @@ async fn a_session_lists_its_locks_and_elections() {
 #[tokio::test]
 async fn sessions_are_listed_in_pages_with_what_belongs_to_them() {
     let server = with_sessions(3).await;
-    // This instance gets a private session.
+    // This instance names no session, so it gets a private one of its own.
     server.call("PUT /v1/apps/pay/instances/a", "{}").await;
     server.call("PUT /v1/apps/pay/instances/b", r#"{"session":"2"}"#).await;
     for lock in 0..12 {
@@ -944,7 +946,8 @@ async fn an_invalid_watch_of_locks_is_refused() {
     assert_eq!(refused.problem(), (400, "invalid-lock".into()));
 }
 
-/// Runs a long poll that must ignore `unrelated` and return after `own`.
+/// Starts a long poll of `path`, then sends two writes. The poll must keep waiting after the write
+/// `unrelated`, and return after the write `own`.
 async fn polled(
     server: &Server,
     path: &str,

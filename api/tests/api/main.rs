@@ -1,5 +1,5 @@
-//! The HTTP API against a server with a real catalogue and no Raft. All tests are in one program,
-//! since linking one program for each file would take longer.
+//! Tests of the HTTP API, against a server with the real state machine but without Raft. All tests
+//! are in one program, since linking one program for each file would take longer.
 
 mod access;
 mod any_input;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 const HTTP_API: &str = include_str!("../../../docs/http-api.md");
 
-/// Lists all operations in a snapshot, so that reviews show changes of the API.
+/// Lists all operations in an `insta` snapshot, so that reviews show changes of the API.
 #[tokio::test]
 async fn the_document_has_these_operations() {
     let document = Document::of(&Server::new()).await;
@@ -81,8 +81,8 @@ async fn operations_accept_exactly_the_described_query_parameters() {
     let document = Document::of(&server).await;
     let all: BTreeSet<_> = document.operations().flat_map(names).collect();
     for operation in document.operations() {
-        // Other registries' APIs ignore unknown parameters, files take none, and `/livez` ignores its
-        // query.
+        // Skip the operations that ignore unknown parameters: the APIs that imitate Sentinel,
+        // Consul and Eureka, the static files, and `/livez`.
         let takes_any = ["sentinel", "consul", "eureka", "dashboard"].contains(&tag(&operation))
             || ["livez", "readOpenApi"].contains(&operation.id());
         if takes_any {
@@ -173,8 +173,8 @@ const NAMED_7: [(&str, &str); 12] = [
     ("POST /v1/sessions", "{}"),
     ("POST /v1/sessions", "{}"),
     ("POST /v1/sessions", "{}"),
-    // Session ids are consecutive numbers. The session of the instance above has 1, so this one
-    // gets 7.
+    // Session ids are consecutive. The instance above got session 1, and the five requests before
+    // this one only use up 2 to 6, so that this session gets the id 7.
     ("POST /v1/sessions", "{}"),
     ("POST /v1/locks/7/acquire", r#"{"session":"7"}"#),
     ("POST /v1/elections/7/campaign", r#"{"session":"7"}"#),
@@ -241,7 +241,8 @@ fn named_7(path: &str) -> String {
         .fold(path.to_owned(), |path, parameter| path.replace(parameter, "7"))
 }
 
-/// Builds a request with the given parameter and all required ones.
+/// Builds a request line for `operation`, with the query parameter `name` and all required query
+/// parameters.
 fn line(operation: &Operation<'_>, name: &str) -> String {
     let path = named_7(operation.path);
     let value = |name: &str| match name {
@@ -316,7 +317,7 @@ async fn example_requests_are_accepted() {
     }
 }
 
-/// The table of error codes in `docs/http-api.md` equals the list in the document.
+/// The table of error codes in `docs/http-api.md` equals the list in the OpenAPI document.
 #[tokio::test]
 async fn the_manual_and_the_document_list_the_same_error_codes() {
     let document = Document::of(&Server::new()).await;

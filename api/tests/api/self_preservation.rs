@@ -90,8 +90,8 @@ async fn the_status_shows_the_worst_scopes_and_counts_the_others() {
     assert_eq!(rates().await, (0.0, 0.0));
 }
 
-/// Regression test: a watch whose initial state lacked alarms could never learn of them, because
-/// the following changes do not repeat them.
+/// A watch that starts while an alarm is active must get the alarm in its initial state, because no
+/// later event repeats it.
 #[tokio::test]
 async fn the_initial_state_of_a_watch_contains_active_alarms() {
     let server = Server::new();

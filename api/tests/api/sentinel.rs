@@ -221,7 +221,8 @@ async fn a_process_that_restarts_at_the_same_address_gets_a_new_incarnation() {
         instance["incarnation"].as_u64().expect("a number")
     };
     let first = incarnation("").await;
-    // The first heartbeat with a process id adds it to the record, without a new incarnation.
+    // The first heartbeat that has a process id only adds that id to the instance. It does not
+    // count as a restart, so the incarnation number stays the same.
     assert_eq!(incarnation("&pid=10").await, first);
     assert_eq!(incarnation("&pid=10&start_time=500").await, first);
     let written = server.registry.written();
@@ -262,8 +263,8 @@ async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     let names = server.get("/app/names.json").await.json();
     assert_eq!(names["data"], serde_json::json!(["a", "b"]));
 
-    // The removed machine comes back, so both are alive and share the address, as behind a NAT.
-    // From now on neither removes the other.
+    // The machine of app `a`, which the machine of `b` displaced, comes back. So both are alive and
+    // share the address, as behind a NAT. From now on neither displaces the other.
     let written = server.registry.written();
     for _ in 0..3 {
         machine(&server, "a", 1).await;
@@ -305,10 +306,11 @@ async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_ap
     let stale = observe.replace("incarnation=1", "incarnation=9");
     assert_eq!(server.call(&stale, "").await.problem(), (409, "stale-incarnation".into()));
 
-    // The server refuses `observed` heartbeats if an instance of another app has the same IP
-    // address and port. Of the machines of app `a`, only the one at port 3 has such a twin, which
-    // registers last. Once its heartbeat is refused, the server has seen all registrations, and
-    // must still accept the heartbeat for port 1.
+    // The server refuses heartbeats on behalf of a machine (`observed=true`) if an instance of
+    // another app has the same IP address and port. Below, that is true only for the machine at
+    // port 3, and the instance that conflicts with it registers last. So once the heartbeat for
+    // port 3 is refused, the server has seen all registrations. It must still accept the heartbeat
+    // for port 1.
     machine(&server, "a", 3).await;
     for (other, port) in [("a", 1), ("b", 2), ("b", 3)] {
         let body = format!(r#"{{"ip":"10.0.0.9","port":{port}}}"#);

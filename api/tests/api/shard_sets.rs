@@ -545,7 +545,8 @@ async fn scaling_returns_the_number_of_workers_and_which_to_stop() {
         "scaling":{"shards_per_worker":2,"min":1,"max":5,"cooldown":"0s"}}"#;
     put_set(&server, body).await;
     insta::assert_snapshot!(server.get(&path).await.text(), @r#"{"desired":3,"current":4,"min":1,"max":5,"reason":"6 shards at 2 per worker need 3; within the limits","victims":["f3"],"shards":6,"history":[{"since":"2026-11-21T20:36:17.350Z","desired":2}]}"#);
-    // `victims` does not list a draining worker.
+    // A draining worker does not count in `current`, and is not among the workers to stop
+    // (`victims`).
     let drained = "PUT /v1/apps/fetchers/instances/f1/override";
     server.call(drained, r#"{"state":"draining"}"#).await;
     let three = server.get(&path).await.json();

@@ -13,7 +13,8 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../ui")
 }
 
-/// Returns the paths of all files relative to the folder, with `/` as the separator.
+/// Returns the paths of all files of the dashboard, relative to `ui/` and with `/` as the
+/// separator.
 fn files() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut folders = vec![folder()];

@@ -382,8 +382,8 @@ async fn cursors_of_the_history_count_only_visible_events() {
     // This creates an app, a session, an instance and a shard.
     register(&server, "pay", "a", BODY).await;
     let page = server.get("/v1/events?order=asc&limit=1").await.json();
-    // The session's event is hidden from clients and does not count. So the cursor points to the
-    // second event, which is the instance's.
+    // The first page has the app's event. The session's event is hidden from clients and does not
+    // count, so the cursor points to the second visible event, the instance's.
     let second = base64::Engine::encode(&base64::prelude::BASE64_URL_SAFE_NO_PAD, "a/1/1");
     assert_eq!(page["next_cursor"], second);
 }

@@ -98,7 +98,8 @@ impl Figure {
         }
     }
 
-    /// Returns the name, without the number of instances.
+    /// Returns the figure's name in the results table. The number of instances is a separate
+    /// column.
     pub fn what(self) -> &'static str {
         self.facts().0
     }

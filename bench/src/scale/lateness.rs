@@ -31,11 +31,11 @@ const HEARTBEATS: Range<u32> = 2..5;
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the delays of all evictions in seconds, sorted. Negative delays mean early evictions.
-pub async fn evictions(servers: &Servers, tries: usize) -> Result<Vec<f64>, String> {
+pub async fn evictions(servers: &Servers, count: usize) -> Result<Vec<f64>, String> {
     let mut late = Vec::new();
-    while late.len() < tries {
+    while late.len() < count {
         let first = fastrand::usize(1..1 << 30);
-        let numbers = first..first + AT_ONCE.min(tries - late.len());
+        let numbers = first..first + AT_ONCE.min(count - late.len());
         late.extend(round(servers, numbers).await?);
     }
     late.sort_by(f64::total_cmp);

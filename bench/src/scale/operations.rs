@@ -34,9 +34,8 @@ pub struct Backup {
 /// Runs `roster backup` while [`MANY`] clients write. They also write for `duration` before and after
 /// it.
 ///
-/// The nodes restart without periodic snapshots first. A snapshot slows writes more than a backup
-/// does, and would distort whichever period it happened to fall into: before, during or after the
-/// backup.
+/// First restarts the nodes with periodic snapshots turned off. A snapshot slows writes more than a
+/// backup does, so it would distort the write rate measured before, during or after the backup.
 pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup, String> {
     for node in 0..NODES {
         servers.kill(node).await?;

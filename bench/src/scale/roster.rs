@@ -155,8 +155,8 @@ impl Roster {
         line.contains("initial-state-end")
     }
 
-    /// Returns the number of the instance whose deletion this line of a watch reports; empty for
-    /// any other line.
+    /// If this line of a watch reports the deletion of an instance, returns that instance's numeric
+    /// id as the only element. Returns an empty list for any other line.
     pub fn evictions(&self, line: &str) -> Vec<usize> {
         let event = serde_json::from_str(line).ok().filter(|event: &Event| event.event == "delete");
         event.and_then(|event| event.id.parse().ok()).into_iter().collect()

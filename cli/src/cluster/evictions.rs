@@ -20,35 +20,43 @@ pub(super) struct Evictions {
 
 #[derive(Debug, clap::Subcommand)]
 enum EvictionsCommand {
-    /// Show whether evictions are slowed down, and the overrides set by `allow` and `suspend`
+    /// Show whether the removal of expired instances is slowed down, allowed or suspended
     #[command(after_help = "Example: roster cluster evictions show")]
     Show(Target),
-    /// Evict expired instances at the normal rate, even if many expire together
+    /// Remove expired instances at the normal rate, even if many expire together
+    ///
+    /// Normally the cluster slows such a mass removal down (self-preservation), because a network
+    /// failure may be the cause. This command turns that protection off for one hour, or until
+    /// --expires. Use it when the instances are really gone.
     #[command(
         after_help = "Example: roster cluster evictions allow --app pay --reason 'scaled down'"
     )]
     Allow(SetOverride),
-    /// Suspend evictions: keep expired instances registered
+    /// Keep instances registered even after their heartbeats have stopped
+    ///
+    /// Such instances get the state `suspect`, and keep their locks and shards. This lasts until
+    /// --expires, or until you run `roster cluster evictions clear`.
     #[command(
         after_help = "Example: roster cluster evictions suspend --reason 'network work' --expires 2h"
     )]
     Suspend(SetOverride),
-    /// Undo `allow` or `suspend`: the cluster decides again when to evict expired instances
+    /// Undo `allow` or `suspend`: the cluster again decides by itself when to remove expired
+    /// instances
     #[command(after_help = "Example: roster cluster evictions clear --app pay")]
     Clear(Clear),
 }
 
 #[derive(Debug, clap::Args)]
 struct SetOverride {
-    /// App whose evictions are allowed or suspended [default: all apps]
+    /// Apply this only to the instances of this app [default: all apps]
     #[arg(long, value_name = "APP")]
     app: Option<String>,
     /// Reason, shown to other operators
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
-    /// Duration (2h) or time (2026-11-21T20:00:00Z) after which this override of the normal
-    /// behaviour ends [default: 1h for `allow`, never for `suspend`]
-    #[arg(long, value_name = "DURATION")]
+    /// Return to the normal behaviour after this duration (2h) or at this time
+    /// (2026-11-21T20:00:00Z)
+    #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
     #[command(flatten)]
     target: Target,
@@ -56,8 +64,8 @@ struct SetOverride {
 
 #[derive(Debug, clap::Args)]
 struct Clear {
-    /// App for which to undo `allow` or `suspend` [default: undo the one that was run without
-    /// --app]
+    /// Undo the setting for this app. Without --app, only the setting for the whole cluster is
+    /// undone
     #[arg(long, value_name = "APP")]
     app: Option<String>,
     #[command(flatten)]
@@ -92,8 +100,8 @@ const PATH: &str = "/v1/cluster/evictions";
 struct Status {
     settings: Settings,
     scopes: Vec<Value>,
-    /// The number of further scopes (such as apps) with active self-preservation, which the node
-    /// omitted from `scopes`.
+    /// The number of entries that the node omitted from `scopes`. A scope is a group of instances,
+    /// such as an app, whose evictions self-preservation slows down.
     #[serde(default)]
     more: u64,
     overrides: Vec<Value>,

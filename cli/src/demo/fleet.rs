@@ -294,7 +294,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns the holder of each shard according to the cluster, and the number of pending moves.
+    /// Returns the holder of each shard according to the cluster, and the number of shards that
+    /// have no holder or are about to move to another worker.
     pub async fn holders(&self) -> Result<(Holders, usize), Error> {
         let (mut holders, mut pending) = (Holders::new(), 0);
         let call = Call::get(path(&["v1", "shard-sets", self.set(), "shards"])?);

@@ -33,7 +33,7 @@ const DIE_TOGETHER: usize = 3;
 const DEATHS_MAX: usize = 8;
 const DEATHS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Limits for the number of ring members.
+/// Limits for the number of members of the demo's ring, which the demo calls caches.
 const CACHES_MIN: usize = 3;
 const CACHES_MAX: usize = 8;
 
@@ -259,7 +259,7 @@ impl<'a> Life<'a> {
         Ok(format!("{id} now has weight {weight} on the ring"))
     }
 
-    /// Drains a random cache, worker or instance.
+    /// Drains a random ring member (the demo calls them caches), worker or service instance.
     async fn drain(&mut self) -> Result<String, Error> {
         let Some((app, id)) = self.pick_to_drain() else {
             return self.move_services().await;

@@ -36,7 +36,7 @@ const BYTES_MAX: usize = 2 << 20;
 /// only counted.
 const REFUSALS_SHOWN_MAX: u64 = 20;
 
-/// Default TTL of the session that `register --file --keep` opens for its instances.
+/// Default TTL of the session that `register --file --keep-alive` opens for its instances.
 const KEPT_TTL: Duration = Duration::from_secs(15);
 
 /// Options of a single instance, which conflict with --file.
@@ -48,13 +48,13 @@ pub(super) struct Register {
     /// App of the instance; or app and id as APP/ID
     #[arg(value_name = "APP", required_unless_present = "file")]
     app: Option<String>,
-    /// Id of the instance
+    /// Id of the instance, unique within its app; required unless you give APP/ID or --file
     #[arg(value_name = "ID")]
     id: Option<String>,
     /// File with instances to register, one JSON object per line; - for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = SINGLE_INSTANCE_OPTIONS)]
     file: Option<PathBuf>,
-    /// IP address on which the instance serves
+    /// IP address or host name at which the instance is reached [default: none]
     #[arg(long, default_value = "", value_name = "ADDRESS", hide_default_value = true)]
     ip: String,
     /// Port on which the instance serves; 0 for none
@@ -63,28 +63,28 @@ pub(super) struct Register {
     /// Name of the machine on which the instance runs
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     hostname: String,
-    /// Version of the software
+    /// Version of the instance's software
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     version: String,
     /// Zone or data centre of the instance
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     zone: String,
-    /// Share of the work relative to other instances, 1 to 1,024 [default: 1]
+    /// Relative share of hash ring keys and shards that the instance gets, 1 to 1,024 [default: 1]
     #[arg(long, value_name = "NUMBER")]
     weight: Option<u16>,
     /// Metadata entry; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
-    /// Time without heartbeats after which the instance is evicted, 1s to 24h [default: that of the
-    /// app]
+    /// Time without heartbeats after which the instance is removed, 1s to 24h unless the app has
+    /// narrower limits. Not allowed with --session [default: the app's TTL]
     #[arg(long, value_name = "DURATION", conflicts_with = "session")]
     ttl: Option<Span>,
     /// Existing session (see `roster session`) whose heartbeats keep the instance registered
     /// [default: a new session for this instance]
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// If the id is already registered, end that registration and start a new one instead of
-    /// updating it; implied by --keep
+    /// If the id is registered already, end that registration instead of updating it. The process
+    /// that registered it is told to stop
     #[arg(long, conflicts_with = "create_only")]
     takeover: bool,
     /// Fail if the instance exists already
@@ -92,12 +92,12 @@ pub(super) struct Register {
     create_only: bool,
     /// Fail if the app does not exist, instead of creating it
     #[arg(long)]
-    known_app: bool,
-    /// Send heartbeats until Ctrl-C, then deregister the instance. Exits with code 4 if another
-    /// process takes over the id; do not restart the command then, or the two processes will keep
-    /// replacing each other
+    no_create_app: bool,
+    /// Send heartbeats until Ctrl-C, then deregister the instance. Implies --takeover, unless you
+    /// give --create-only. Exits with code 4 if another process takes over the id; do not restart
+    /// the command then, or the two processes will keep replacing each other
     #[arg(long)]
-    keep: bool,
+    keep_alive: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -107,22 +107,22 @@ pub(super) struct Deregister {
     /// App of the instance; or app and id as APP/ID, as printed by `-o name`
     #[arg(value_name = "APP", required_unless_present = "file")]
     app: Option<String>,
-    /// Id of the instance
+    /// Id of the instance, unique within its app; required unless you give APP/ID or --file
     #[arg(value_name = "ID")]
     id: Option<String>,
     /// File with instances to deregister, one JSON object with `app` and `id` per line; - for
     /// standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["app", "id", "reason", "incarnation"])]
     file: Option<PathBuf>,
-    /// Deregister only this incarnation (the number that `register` printed), never a newer
-    /// registration of the same id
-    #[arg(long, value_name = "REVISION")]
+    /// Fail unless the instance has this incarnation: the number that identifies one registration
+    /// of its id, as shown by `roster instance show`
+    #[arg(long, value_name = "NUMBER")]
     incarnation: Option<Incarnation>,
-    /// Reason, which records the removal as an operator's action; without it, the history shows
-    /// that the instance deregistered itself
+    /// Reason for the removal. With it, `roster events` shows that an operator removed the
+    /// instance; without it, that the instance deregistered itself
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Do not ask for confirmation of --file
+    /// With --file, do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -131,10 +131,11 @@ pub(super) struct Deregister {
 
 impl Register {
     pub async fn run(self) -> Result<(), CommandError> {
-        match (&self.file, self.keep) {
+        match (&self.file, self.keep_alive) {
             (Some(file), false) => self.register_all(file, None).await,
             (Some(_), true) if self.session.is_some() => {
-                let problem = "--keep with --file creates its own session; leave out --session";
+                let problem =
+                    "--keep-alive with --file creates its own session; leave out --session";
                 Err(Error::Invalid(problem.into()).into())
             }
             (Some(file), true) => self.keep_all(file).await,
@@ -160,7 +161,7 @@ impl Register {
             session: self.session.clone(),
             takeover: self.takeover,
             only_if_absent: self.create_only,
-            only_in_known_app: self.known_app,
+            only_in_known_app: self.no_create_app,
             ..Registration::default()
         }
     }
@@ -231,7 +232,7 @@ impl Register {
         let client = self.target.client()?;
         let given = self.session.as_deref().or(session).map(str::to_owned);
         let ttl = self.ttl.map(|Span(ttl)| format!("{}ms", ttl.as_millis()));
-        let (takeover, known_app) = (self.takeover, self.known_app);
+        let (takeover, no_create_app) = (self.takeover, self.no_create_app);
         let complete = |item: &mut Map<String, Value>| {
             item.insert("op".into(), "register".into());
             if let Some(session) = &given {
@@ -243,7 +244,7 @@ impl Register {
             if takeover {
                 item.insert("takeover".into(), true.into());
             }
-            if known_app {
+            if no_create_app {
                 item.insert("create_app".into(), false.into());
             }
         };

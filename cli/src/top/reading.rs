@@ -108,7 +108,7 @@ pub(super) struct Reading {
     /// True if the cluster has more apps, or more shard sets, than were read.
     pub more_apps: bool,
     pub more_sets: bool,
-    /// Newest first.
+    /// The cluster's latest events, newest first.
     pub events: Vec<Event>,
     /// The reason why the data is old or incomplete.
     pub problem: Option<String>,
@@ -163,7 +163,8 @@ impl NodeAnswers {
     }
 }
 
-/// The nodes to poll, and earlier answers.
+/// Polls one node at a time. Keeps the state hashes and instance events of earlier polls, to
+/// compare the nodes and to count each app's recent changes.
 pub(super) struct Poller {
     nodes: Vec<(String, Client)>,
     at: usize,
@@ -393,7 +394,8 @@ impl Health {
     }
 }
 
-/// Returns the number of scopes (apps, nodes, or all) in which self-preservation is active.
+/// Returns the number of scopes in which self-preservation slows evictions down. A scope is one
+/// app, one node, or the whole cluster.
 pub(super) fn preserved_scopes(cluster: &ClusterStatus) -> u64 {
     let Some(self_preservation) = &cluster.self_preservation else { return 0 };
     let shown = self_preservation["scopes"].as_array().map_or(0, Vec::len) as u64;

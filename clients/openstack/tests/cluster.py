@@ -128,14 +128,15 @@ def cluster(folder: Path) -> Iterator[Cluster]:
 
 
 def free_rows() -> tuple[int, int]:
-    """Returns the first ports of two rows of three consecutive free ports."""
+    """Finds two ranges of three consecutive free ports, and returns the first port of each."""
     first = _free_row(set())
     return first, _free_row(set(range(first, first + 3)))
 
 
 def _free_row(taken: Set[int]) -> int:
     while True:
-        # Below the ports that the system gives to outgoing connections and to other tests.
+        # Stay below the ephemeral ports, which the system gives to outgoing connections and to
+        # other tests.
         first = random.randrange(20_000, 32_000)
         row = set(range(first, first + 3))
         if not row & taken and all(_is_free(port) for port in row):

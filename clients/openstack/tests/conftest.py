@@ -1,4 +1,4 @@
-"""Sorts the tests."""
+"""Sets the order in which pytest runs the tests."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ import pytest
 
 
 def pytest_collection_modifyitems(items: List[pytest.Item]) -> None:
-    """Runs the longest test first, because tests run in parallel."""
+    """Starts the slowest test file first, so that a parallel run finishes sooner."""
     items.sort(key=lambda item: item.path.name != "test_tooz_suite.py")

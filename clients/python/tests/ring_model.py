@@ -1,5 +1,5 @@
-"""A minimal model of the replicated ring. It computes the descriptions of rings that the test
-vectors only define by their operations."""
+"""A minimal model of the server's hash ring. Some test vectors give only the operations that build
+a ring, such as joins and leaves. The model computes the ring's description from them."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Request:
     raw_body: bytes
     target: str
     connection: int
-    """The client's port."""
+    """The client's TCP port, which identifies the connection that carried the request."""
 
     @property
     def body(self) -> Any:

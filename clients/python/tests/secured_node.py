@@ -65,8 +65,8 @@ class SecuredNode:
         self._process.wait(TIMEOUT_SECONDS)
 
     def write_token(self, file: Path, name: str, *grants: str) -> None:
-        """Creates a token with these grants and writes it to a file. If there is one of this name,
-        it gets another secret, and the earlier one ends."""
+        """Creates a token with these grants and writes it to a file. If a token of this name
+        exists, it gets a new secret, and its earlier secret becomes invalid."""
         token = f"rst_{name}_{secrets.token_urlsafe(32)}"
         # Write the file first, so that clients that are refused find the new token there.
         file.write_text(f"{token}\n")

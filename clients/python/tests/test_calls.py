@@ -125,7 +125,7 @@ def test_a_node_gets_its_share_of_the_timeout_and_a_single_address_three_attempt
         with pytest.raises(LookupError):
             transport.send(Call("PUT", "/", repeatable=repeatable))
         assert given.pop() == node_timeout
-        # The wait of a long poll is added to the time for a node, but at most 10 seconds of it.
+        # A long poll extends the timeout per node by its wait time, but by at most 10 seconds.
         for wait, trusted in ((7.0, 7.0), (30.0, 10.0)):
             with pytest.raises(LookupError):
                 transport.send(Call("GET", "/", repeatable=repeatable, wait=wait))

@@ -113,7 +113,7 @@ def test_an_instance_with_heartbeats_outlives_its_ttl_and_returns_after_a_deregi
         if event.event == "put" and event.incarnation != first:
             break
     watch.close()
-    # The instance outlived its TTL and returned with another incarnation.
+    # The only deletion is the deregistration, so the instance did not expire before it.
     assert [event.reason for event in seen if event.event == "delete"] == ["deregistered"]
     wait_until(lambda: keep.safe_incarnation() == seen[-1].incarnation, "the next incarnation")
     keep.leave()
@@ -248,7 +248,8 @@ def test_an_epoch_is_stable_when_all_workers_have_acked_it(client: Client, app: 
 def test_an_acked_epoch_becomes_stable_before_the_next_regular_heartbeat(
     client: Client, app: str
 ) -> None:
-    # The heartbeat interval is 20 minutes.
+    # With this TTL, regular heartbeats are 20 minutes apart. So the test passes only if acks are
+    # sent without waiting for one.
     first = client.keep_alive(app, "w1", instance_at(1, ttl=3_600))
     client.put_ring(app)
     second = client.keep_alive(app, "w2", instance_at(2, ttl=3_600))
@@ -287,7 +288,7 @@ def test_instances_of_one_session_ack_epochs_separately(client: Client, app: str
     )
     second.ack_epoch(app, epoch)
     wait_until(lambda: second.stable_epochs.get(app) == epoch, "the stable epoch")
-    # A heartbeat of the session acks the epoch for both of its instances.
+    # A heartbeat of the session acks the ring's new version (epoch) for both of its instances.
     client.register(app, "w3", instance_at(3, ttl=600))
     epoch = client.ring(app).epoch
     assert client.session_heartbeat(session, {app: epoch}).stable_epochs == {app: epoch}
@@ -338,7 +339,8 @@ class Member:
         self.keep.leave()
 
     def crash(self) -> None:
-        """Stops the heartbeats, like a crash. The work stops when the lease ends."""
+        """Stops the worker's heartbeats, like a crash. The worker stops its shards by itself when
+        its TTL runs out."""
         self.keep.stop()
 
 
@@ -382,8 +384,8 @@ def test_a_worker_leaves_its_shards_to_a_process_that_takes_over_its_id(
     tokens: Dict[str, Set[Tuple[str, int]]] = {"old": set(), "new": set()}
 
     def work(process: str) -> Tuple[KeepAlive, ShardWorker]:
-        # Heartbeats are so rare that the old process learns of the takeover from its assigned
-        # shards.
+        # With this TTL, heartbeats are 20 minutes apart. So the old process must notice the
+        # takeover when it polls its assigned shards, not from a refused heartbeat.
         keep = client.keep_alive(workers, "w1", instance_at(1, ttl=3_600))
         shards = ShardWorker(
             client,

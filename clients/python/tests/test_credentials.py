@@ -40,7 +40,7 @@ SESSION = {"session": "3", "instances": []}
 
 
 class Node:
-    """Serves calls with one valid token, as a script of a :class:`ScriptedServer`."""
+    """A request handler for :class:`ScriptedServer` that acts as a node with one valid token."""
 
     def __init__(self, valid: str) -> None:
         self.valid = valid
@@ -52,7 +52,8 @@ class Node:
 
 
 def plain(*nodes: ScriptedServer) -> List[str]:
-    """Returns endpoints that get a token without TLS."""
+    """Returns endpoints with an explicit ``http://``, so that a client with a token does not
+    default to TLS."""
     return [f"http://{node.endpoint}" for node in nodes]
 
 
@@ -115,7 +116,7 @@ def test_a_node_of_a_new_ca_is_trusted_as_soon_as_the_file_has_that_ca(
             client.session("3")
         assert "No such file" in caplog.text
         file.write_text(old + new)
-        # The first attempt succeeds, without the retries of a call.
+        # Send directly to the node, bypassing the client's retries: the first attempt must succeed.
         answer = client._transport.current().send(Call("GET", "/v1/sessions/3"), TIMEOUT_SECONDS)
         assert answer.json() == client.session("3") == SESSION
 
@@ -210,7 +211,8 @@ def test_a_watch_resumes_once_with_the_next_token(token_file: Path) -> None:
     def script(request: Request) -> Any:
         tokens.append(request.headers["authorization"][-1])
         revision = int(request.one("from") or 0) + 1
-        # The first change of the next revision is not delivered before its last one has arrived.
+        # Send only a part of the next revision (`more` is true). The client must not deliver it,
+        # because the rest never arrives.
         part = {**CHANGE, "revision": revision + 1, "more": True}
         lines = [{**CHANGE, "revision": revision}, part] if revision < 7 else []
         token_file.write_text(NEW)

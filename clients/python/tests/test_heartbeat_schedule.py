@@ -81,7 +81,8 @@ def test_clients_are_spread_again_after_an_outage(refused: bool) -> None:
     schedule = going()
     if refused:
         schedule.failed()
-    # After an outage, all waiting requests are answered at the same moment.
+    # When an outage ends, all clients get their answers at the same moment. Their next heartbeats
+    # must still be spread over the interval.
     schedule.answered(INTERVAL, SOON if refused else 2.0)
     assert are_spread(pauses(schedule), INTERVAL)
 

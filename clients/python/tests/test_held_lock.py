@@ -1,4 +1,5 @@
-"""Locks and leaderships that keep their own session, against scripted nodes."""
+"""Tests of the client's held locks and leaderships, each of which keeps its own session alive. The
+nodes are fakes with scripted answers."""
 
 from __future__ import annotations
 
@@ -33,7 +34,8 @@ class Node:
 
 
 class Clock:
-    """The clock of leases. Tests add time in which the machine was suspended."""
+    """A replacement for the clock that measures leases. :meth:`suspend` moves it forward, as if the
+    machine had slept for a minute."""
 
     suspended = 0.0
 
@@ -90,7 +92,8 @@ def test_the_holder_learns_that_the_lock_may_be_lost(
     with ScriptedServer(node) as server:
         with pytest.raises(LockLost):
             with client_of(server).lock("l") as lock:
-                # Not earlier, since a slow machine could not acquire the lock within a short lease.
+                # Shorten the TTL only after acquiring the lock: on a slow machine, a short lease
+                # could expire during the acquisition.
                 node.lease["ttl"] = f"{ttl_ms}ms"
                 wait_until(lambda: lock.safe_for() * 1_000 < ttl_ms, "the TTL")
                 node.answers = {path: answer, "release": problem(409, "stale-fencing-token")}

@@ -50,7 +50,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
 
 
 class App:
-    """Responses about the instances of an app. Tests change them."""
+    """The fake node's responses to registrations, heartbeats and deregistrations. Tests replace
+    them as needed."""
 
     def __init__(self, interval: str = "10ms") -> None:
         self.register: Any = Reply({**REGISTERED, "heartbeat_interval": interval}, 201)
@@ -120,7 +121,7 @@ def test_a_lease_starts_when_the_last_acknowledged_heartbeat_was_sent(clock: Clo
         sent_at = clock.now
         keep = keep_alive(node)
         wait_until(lambda: keep.error is not None, "a heartbeat without a response")
-        # The margin is a fifth of the TTL.
+        # The client's lease ends a fifth of the TTL (3 of 15 s) early, as a safety margin.
         assert keep.safe_for() == pytest.approx(sent_at + 15 - 3 - clock.now)
         clock.now = sent_at + 12.1
         assert not keep.is_safe()
@@ -148,7 +149,7 @@ def test_a_process_takes_over_from_the_one_that_has_its_id() -> None:
         (request.headers.get("if-none-match"), request.headers.get("if-match"))
         for request in registrations(node)
     ]
-    # The last one is the repetition of a request without a response.
+    # The node dropped the third registration without a response, so the fourth one repeats it.
     assert sent == [("*", None), (None, '"r5"'), (None, '"r6"'), (None, '"r6"')]
     takeovers = [request.one("takeover") for request in registrations(node)]
     assert takeovers == [None, "true", "true", "true"]
@@ -314,7 +315,8 @@ def test_only_heartbeats_of_this_instance_carry_the_acked_epoch() -> None:
         keep.stop()
     assert keep.stable_epochs == {"pay": 41}
     assert set(acked_epochs(node)) == {"42"}
-    # A heartbeat of the session would ack the epoch for all of its instances.
+    # The client must use the instance's heartbeat path. A heartbeat for the whole session would ack
+    # the ring's version (epoch) for all instances of that session.
     assert not node.received("PUT", "/v1/sessions/3/heartbeat")
 
 
@@ -345,7 +347,8 @@ def test_retry_after_is_obeyed_within_the_lease(clock: Clock) -> None:
         assert keep._pause(clock.now) == pytest.approx(keep.safe_for() / 2)
         clock.now += 15
         assert keep.safe_for() <= 0
-        # The heartbeat interval is a third of the TTL, so this limit is half of the TTL.
+        # Even after the lease has run out, the pause is at most half of the TTL. That is 1.5
+        # heartbeat intervals, since an interval is a third of the TTL.
         assert keep._pause(clock.now) <= keep.registered.heartbeat_interval * 1.5
         keep.stop()
 
@@ -424,7 +427,8 @@ def test_an_epoch_acked_during_a_new_registration_is_not_lost() -> None:
 
         def slow(request: Request) -> Any:
             if request.path.endswith("/instances/a"):
-                # The new ring is read and acked before the response arrives.
+                # The worker acks a new version (epoch) of the ring while its registration still
+                # waits for this response.
                 keep.ack_epoch("pay", 42)
                 app.heartbeat = Reply(RENEWED)
                 return Reply({**REGISTERED, "incarnation": 9, "heartbeat_interval": "10ms"}, 201)

@@ -20,7 +20,8 @@ pytestmark = pytest.mark.skipif(not ENDPOINT, reason="ROSTER_ENDPOINT is not set
 
 HERE = Registration(ip="10.0.0.1", port=1, ttl=600)
 
-# Longer than any step takes, and shorter than the waits of the calls.
+# Time limit for a blocked call to return once the test unblocks it. Shorter than the calls' own
+# ``wait=600``, so that a call cannot pass by merely waiting until its end.
 TIMEOUT_SECONDS = 60.0
 
 
@@ -48,7 +49,8 @@ def test_waits_outlast_a_load_balancer_that_ends_silent_connections(name: str) -
         wait_until(lambda: nodes.get_lock(name).waiting == 2, "the second waiter")
         campaigned = pool.submit(client.campaign, name, first, wait=600)
         changed = pool.submit(client.ring, name, index=ring.epoch, wait=600)
-        # With the default timeout of the client, its calls would end after 10 seconds.
+        # The balancer cuts each of the four waiting calls every 3 seconds. Four cuts each take
+        # longer than the client's default timeout of 10 seconds, which must not end the calls.
         wait_until(lambda: balancer.silenced >= 16, "the fourth end of each wait")
         assert not any(f.done() for f in (acquired_first, acquired_second, campaigned, changed))
 
@@ -73,8 +75,8 @@ def test_calls_outlast_idle_connections_that_a_firewall_drops_without_notice(nam
     ):
         first = client.register(name, "a", HERE)
         wait_until(lambda: balancer.silenced == 1, "the end of the idle connection")
-        # A takeover cannot be retried, so the client must not send it on a connection that may be
-        # dead.
+        # A registration with ``takeover`` replaces the live instance and is not idempotent. The
+        # client cannot retry it, so it must not send it on a connection that may be dead.
         second = client.register(name, "a", HERE, takeover=True)
         assert second.incarnation > first.incarnation
         assert [one["id"] for one in client.instances(name)] == ["a"]

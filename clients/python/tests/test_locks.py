@@ -101,7 +101,8 @@ def test_a_wait_continues_if_an_interrupted_request_has_taken_the_owner_out_of_t
     with ScriptedServer(lambda _: replies.pop(0)) as node:
         assert client_of(node).acquire_lock("l", "17", wait=60).fencing_token == 813
     assert len(node.requests) == 3
-    # If no request was interrupted, the refusal is final: another thread may have ended the wait.
+    # Without an interrupted request, the client does not retry after `lock-held`: another thread
+    # may have taken the owner out of the queue on purpose.
     with ScriptedServer(lambda _: problem(409, "lock-held")) as node:
         with pytest.raises(LockHeld):
             client_of(node).acquire_lock("l", "17", wait=60)
@@ -232,7 +233,7 @@ def test_a_cancelled_wait_ends_at_once_without_a_retry() -> None:
 
         first.script = waits
         client = client_of(first, second)
-        # This call leaves an idle connection in the pool, which must not be closed.
+        # This call leaves an idle connection in the pool. The cancellation below must not close it.
         client.acquire_lock("l", "17")
         with ThreadPoolExecutor(1) as pool:
             acquired = pool.submit(

@@ -43,7 +43,7 @@ class Ring:
             self._changed.notify_all()
 
     def wait_for_poll(self) -> None:
-        """Waits until a long poll waits for a change of the present answer."""
+        """Waits until the client has seen the current ring and is blocked in its next long poll."""
         with self._changed:
             assert self._changed.wait_for(lambda: self._polled == self._version, 20)
 

@@ -33,7 +33,7 @@ def test_jumps_match_the_vectors() -> None:
 
 
 def steps_of(ring: Dict[str, Any]) -> Iterator[Any]:
-    """Yields each step with the model after it."""
+    """Applies the steps of a test vector to a ``RingModel``; yields (step, model) after each."""
     model = RingModel(ring["group"], ring["seed"], ring["replicas"])
     for step in ring["steps"]:
         changed = model.apply(step["index"], step["ops"])

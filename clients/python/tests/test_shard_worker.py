@@ -30,7 +30,8 @@ class FakeLease:
 
 
 class Shards:
-    """The shards of a scripted worker. Tests change them."""
+    """A fake node's script that serves the shards assigned to one worker. Tests change the
+    shards."""
 
     def __init__(self) -> None:
         self.revision = 10
@@ -199,7 +200,7 @@ def test_all_work_stops_before_that_of_the_next_incarnation_starts(scene: Scene)
 
 def test_all_work_restarts_with_another_incarnation_even_if_the_lease_never_looked_unsafe() -> None:
     shards, lease = Shards(), FakeLease()
-    # The lease is checked as rarely as possible.
+    # With this much time left, the worker checks its lease as rarely as possible.
     lease.left = 1_000.0
     held = {"s1": (5, False), "s2": (5, False)}
     shards.set(**held)
@@ -362,7 +363,7 @@ def test_a_failed_stop_after_the_end_of_the_lease_is_retried_with_backoff(
     scene.wait_for_running(s1=5)
     wait_until(lambda: scene.work.calls.count("stop s1") >= 4, "the fourth attempt")
     at = [at for call, at in zip(scene.work.calls, scene.work.called_at) if call == "stop s1"]
-    # The pauses are at least 0.2 s, 0.4 s and 0.8 s.
+    # The three pauses between the four attempts are at least 0.2 s, 0.4 s and 0.8 s.
     assert at[3] - at[0] >= 1.4
     [raised] = [record for record in caplog.records if record.exc_info]
     assert "stop of shard s1 failed" in raised.getMessage()
@@ -373,7 +374,8 @@ def test_a_failed_stop_after_the_end_of_the_lease_is_retried_with_backoff(
 
 
 def test_a_delayed_retry_does_not_delay_the_stop_of_other_shards(scene: Scene) -> None:
-    """One shard waits for its retry while another lease begins and ends."""
+    """The failed ``stop`` of s1 waits for its retry. Meanwhile s9 appears, as if the worker had got
+    a new lease and lost it again. s9 must be stopped without that wait."""
     scene.work.broken.add("stop s1")
     scene.lease.incarnation = None
     scene.wait_for_running(s1=5)
@@ -402,7 +404,7 @@ def test_each_type_of_exception_is_logged_once(
     def logged_types() -> List[Any]:
         return [record.exc_info[0] for record in caplog.records if record.exc_info]
 
-    # While the lock is held, no attempt runs.
+    # Hold the worker's mutex, so that it calls no `start` between these two changes.
     with scene.worker._lock:
         scene.work.on_start = fail
         scene.work.broken.clear()
@@ -427,7 +429,8 @@ def test_an_outdated_view_of_the_same_incarnation_is_ignored(scene: Scene) -> No
         scene.shards.revision = 50
     scene.shards.set(s2=(5, False), s5=(49, False))
     scene.wait_for_running(s2=5, s5=49)
-    # The first view of another incarnation may have any epoch.
+    # After the worker has registered again (a new incarnation), it must accept the first list of
+    # shards even if that list's version (epoch) is lower than the last one.
     with scene.shards.changed:
         scene.shards.revision = 4
         scene.shards.held = {"s1": (4, False)}

@@ -33,7 +33,8 @@ pub enum Error {
     /// No response: the connection failed or broke, or the node took too long.
     #[error("{endpoint}: {detail}")]
     NoAnswer {
-        /// The node that was asked; all of them, if none answered.
+        /// The address of the node that was asked. If the call tried several nodes, lists those
+        /// that failed in the same way.
         endpoint: String,
         /// The cause of the last failure.
         detail: String,
@@ -44,7 +45,8 @@ pub enum Error {
     /// TLS.
     #[error("{endpoint}: {detail}")]
     Untrusted {
-        /// The node that was asked; all of them, if none is trusted.
+        /// The address of the node that was asked. If the call tried several nodes, lists those
+        /// that failed in the same way.
         endpoint: String,
         /// The problem, and what to change.
         detail: String,
@@ -67,10 +69,10 @@ pub enum Error {
          with it; retry when the cluster answers"
     )]
     Unacknowledged {
-        /// The number of the session, which is its id without the secret.
+        /// The number of the session. A session id has the form `<number>.<secret>`.
         session: String,
     },
-    /// No node has kept the changes after the requested revision.
+    /// All nodes have compacted (discarded) changes that follow the requested revision.
     #[error(
         "the requested changes have been compacted ({detail}); list again and watch \
          from revision {restart_from}"
@@ -265,7 +267,8 @@ pub struct Problem {
     pub retryable: bool,
     /// The node's revision when it refused the call.
     pub revision: Option<Revision>,
-    /// For `stale-incarnation`: the incarnation that replaced the one in the request.
+    /// For the code `stale-incarnation`, which means that the instance was registered anew: the
+    /// incarnation that identifies the new registration.
     pub incarnation: Option<Incarnation>,
     /// For `compacted`: the revision from which to list again.
     pub restart_from: Option<Revision>,

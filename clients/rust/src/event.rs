@@ -21,9 +21,15 @@ pub enum Action {
 pub struct Event {
     /// The kind of change.
     pub action: Action,
-    /// The kind of object: `app`, `instance`, `shard`, `document`; `ring`, the ring of an app;
-    /// `worker`, a shard that is assigned to a worker; `lock`, a lock request; `election`, a
-    /// candidacy; or a kind that is newer than this client.
+    /// The kind of object:
+    ///
+    /// - `app`, `instance`, `shard` or `document`
+    /// - `ring`: the ring of an app
+    /// - `worker`: the assignment of a shard to a worker
+    /// - `lock`: a lock request
+    /// - `election`: a candidacy
+    ///
+    /// A newer node may send kinds that this client does not know.
     pub kind: String,
     /// The revision of the change. In the initial state: the revision in which the object last
     /// changed.
@@ -33,27 +39,36 @@ pub struct Event {
     pub time: Option<String>,
     /// The app of the object; empty for locks and elections.
     pub app: String,
-    /// The id of the object within its kind. The id of an app or a ring is the app's name; the id
-    /// of a shard begins with its app's name. The id is not always unique: events of one worker
-    /// differ in `set` and `shard`, and events of one lock or election differ in `value`.
+    /// The id of the object within its kind. The id of an app or a ring is the app's name. The id
+    /// of a shard begins with its app's name.
+    ///
+    /// Several objects can share an id. All `worker` events of one worker have its id, and differ
+    /// in `set` and `shard`. All events of one lock or election have its name, and differ in
+    /// `value`.
     pub id: String,
-    /// The incarnation of the instance.
+    /// The incarnation of the instance: the revision at which its registration began.
     pub incarnation: Option<Incarnation>,
-    /// For a worker: the shard set. For a deleted shard: the first shard set that contained it.
+    /// For a `worker` event: the shard set of the assignment. For a deleted shard: the first shard
+    /// set that contained it; `also_held` has the others.
     pub set: Option<String>,
-    /// For a worker: the shard that is or was assigned to it.
+    /// For a `worker` event: the shard that is or was assigned to the worker.
     pub shard: Option<String>,
-    /// For a worker: the fencing token of the assignment.
+    /// For a `worker` event: the fencing token of the shard's assignment to the worker.
     pub fencing_token: Option<Revision>,
     /// For a deleted shard: the worker that held it in `set`, if any.
     pub holder: Option<String>,
     /// For a deleted shard: the other shard sets that contained it.
     pub also_held: Vec<FormerHolder>,
-    /// The reason for the change. A deletion has `deregistered`, `expired`, `replaced` or
-    /// `operator`. A `worker` event may also have `released`, or `worker-left` if the worker's
-    /// registration ended. A lock or election has `released` also when a waiter leaves the queue.
-    /// `unmatched` means that the object still exists but no longer matches the filter of this
-    /// watch. A put has the reason `operator` if an operator's override changed the state.
+    /// The reason for the change.
+    ///
+    /// - Any deletion may have `deregistered`, `expired`, `replaced` or `operator`.
+    /// - The deletion of a `worker` assignment may also have `released`, or `worker-left` if the
+    ///   worker's registration ended.
+    /// - The deletion of a lock request or candidacy may also have `released`, even if it was only
+    ///   waiting in the queue.
+    /// - `unmatched` means that the object still exists but no longer matches this watch's filter.
+    /// - A put has `operator` if an operator's override, such as draining, changed an instance's
+    ///   state.
     pub reason: Option<String>,
     /// An explanation, for people. A put has a detail only if it has a `reason`; the detail then
     /// names the new state and the previous one.

@@ -22,7 +22,7 @@ enum FailureKind {
     Untrusted,
     /// A program other than Roster answered.
     NotRoster,
-    /// The node answered with a reason.
+    /// The node answered with an error response that says why it refused the call.
     Refused,
 }
 
@@ -47,8 +47,8 @@ impl Failures {
             && self.0.iter().enumerate().all(|(other, error)| other == at || is_gone(error))
     }
 
-    /// Returns whether no node has a certificate that the client trusts. Further attempts would not
-    /// change that.
+    /// Returns true if the client rejected the TLS certificate of every node. Retrying would not
+    /// help.
     pub fn are_all_untrusted(&self) -> bool {
         self.0.iter().all(|error| matches!(error, Some(Error::Untrusted { .. })))
     }

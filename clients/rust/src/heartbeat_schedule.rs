@@ -38,9 +38,10 @@ const FIRST_RETRY_MAX: Duration = Duration::from_secs(1);
 /// lease ends.
 const SAFE_PARTS: u32 = 2;
 
-/// Longest pause between attempts after the lease has ended, in halves of the heartbeat interval.
-/// The interval is a third of the TTL, so three halves are half a TTL. A new leader gives every
-/// lease a full TTL, so the heartbeat after such a pause still arrives in time.
+/// Longest pause between failed heartbeats once the client's lease has run out, in halves of the
+/// heartbeat interval. Three halves are half a TTL. If the cluster had lost its leader, the
+/// registration still exists, and the new leader gives it a full TTL. So the heartbeat after such a
+/// pause still arrives in time.
 const FAILING_HALVES_MAX: u32 = 3;
 
 /// An answer counts as late if it took longer than the heartbeat interval divided by this number.
@@ -121,8 +122,9 @@ impl HeartbeatSchedule {
     }
 
     /// Returns the next pause without jitter, normally the interval. Right after the interval has
-    /// grown, returns a random multiple of the old interval, up to the new one. Otherwise all
-    /// instances would skip the same heartbeats, and the load would come in waves.
+    /// grown, returns a random multiple of the old interval, up to the new one. If all instances
+    /// switched to the longer interval at once, they would all be silent for a while, and their
+    /// heartbeats would then come in waves.
     fn base_pause(&self, chance: f64) -> Duration {
         let turns =
             (self.interval.as_secs_f64() / self.previous_interval.as_secs_f64()).ceil().max(1.0);
@@ -250,7 +252,8 @@ mod tests {
         schedule.failed(None);
         schedule.answered(INTERVAL, SOON);
         let after_a_refusal = tenths(&pauses(schedule, SAFE), INTERVAL);
-        // After an outage, all waiting requests are answered at the same moment.
+        // A slow answer must spread the heartbeats, too: when an outage ends, all waiting requests
+        // are answered at the same moment.
         let mut schedule = going(INTERVAL);
         schedule.answered(INTERVAL, Duration::from_secs(2));
         for tenths in [after_a_refusal, tenths(&pauses(schedule, SAFE), INTERVAL)] {

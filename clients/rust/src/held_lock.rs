@@ -32,7 +32,8 @@ pub struct LockSettings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// The session has ended, or no heartbeat was acknowledged for most of the TTL. In the second
-    /// case, the cluster keeps the session for at least another fifth of the TTL.
+    /// case, the cluster keeps the session for at least another fifth of the TTL, which leaves time
+    /// to stop work.
     LeaseExpired,
     /// The cluster has ended the lock or leadership. The text is the reason, such as `operator`.
     Ended(String),

@@ -31,11 +31,11 @@ pub struct EventsRequest {
     pub instance: Option<String>,
     /// Only changes made with the token of this name.
     pub by: Option<String>,
-    /// Only these locks. If `locks` or `elections` is set, no other locks or elections are
-    /// included.
+    /// Only events of these locks. If this list or `elections` is not empty, locks and elections
+    /// that are in neither list are left out.
     pub locks: Vec<String>,
-    /// Only these elections. If `elections` or `locks` is set, no other locks or elections are
-    /// included.
+    /// Only events of these elections. If this list or `locks` is not empty, locks and elections
+    /// that are in neither list are left out.
     pub elections: Vec<String>,
     /// Only these kinds of objects; all if empty.
     pub kinds: Vec<String>,
@@ -56,13 +56,14 @@ pub struct EventsRequest {
 pub struct Page {
     /// The events in the requested order.
     pub events: Vec<Event>,
-    /// The ranges of revisions in the node's history, both ends included. Revisions between the
-    /// ranges are missing on that node.
+    /// The ranges of revisions for which the answering node has stored the events, both ends
+    /// included. The node lacks the events of the revisions between these ranges.
     pub covered: Vec<(Revision, Revision)>,
-    /// The requested revisions that are missing in the node's history, as ranges with both ends
-    /// included; events may have happened in them. The client cannot map times to revisions. So if
-    /// `since` is a time, all revisions from the first count as requested; if `until` is a time,
-    /// all up to the newest do.
+    /// The gaps in the result: requested revisions that the node's history lacks, as ranges with
+    /// both ends included. Events may have happened in them.
+    ///
+    /// The client cannot map times to revisions. So if `since` or `until` is a time, this list
+    /// ignores that bound, and may include gaps outside the requested period.
     pub missing: Vec<(Revision, Revision)>,
 }
 
@@ -122,8 +123,8 @@ impl Events {
         self.given += events.len();
         self.over = next_cursor.is_none() || self.left() == 0;
         self.cursor = next_cursor;
-        // The response carries the node's current revision. Later revisions do not exist on that
-        // node yet, so they do not count as missing.
+        // `Page::missing` lists the gaps in the node's history only up to the node's current
+        // revision, which the response carries. Later revisions do not exist on that node yet.
         let newest = answer.revision.or(covered.last().map(|(_, to)| *to)).unwrap_or_default();
         let missing = self.request.asked(first_revision, newest).missing_in(&covered);
         Ok(Page { events, covered, missing })
@@ -217,7 +218,8 @@ mod tests {
         missing_since(1, since, until, covered)
     }
 
-    /// Returns the missing ranges in a cluster with this first revision.
+    /// Returns the requested revision ranges that are not in `covered`, for a cluster whose
+    /// revisions begin at `first`.
     fn missing_since(
         first: u64,
         since: Option<&str>,

@@ -79,7 +79,8 @@ pub struct Registered {
     pub app: String,
     /// The id of the instance.
     pub id: String,
-    /// The incarnation that the registration created or updated.
+    /// Identifies this lifetime of the instance: the revision at which it began. A registration
+    /// that only updates a live instance keeps the incarnation.
     pub incarnation: Incarnation,
     /// The session that keeps the instance alive.
     pub session: String,
@@ -89,7 +90,7 @@ pub struct Registered {
     /// Interval at which to send heartbeats, a third of the TTL.
     #[serde(deserialize_with = "span")]
     pub heartbeat_interval: Duration,
-    /// The revision of the response.
+    /// The cluster's revision at which the registration was applied.
     pub revision: Revision,
 }
 
@@ -100,12 +101,12 @@ pub(super) struct Renewed {
     pub ttl: Duration,
     #[serde(deserialize_with = "span")]
     pub heartbeat_interval: Duration,
-    /// For each app, the newest ring epoch that all workers have acknowledged. Only present if the
-    /// heartbeat request carried an `acked_epoch`.
+    /// For each app, the newest epoch (version) of its ring that all instances on the ring have
+    /// acknowledged. Empty unless the heartbeat itself acknowledged an epoch.
     #[serde(default)]
     pub stable_epochs: BTreeMap<String, Revision>,
-    /// The revision at which the instance's record last changed; 0 if the node did not know it, and
-    /// for heartbeats of a session.
+    /// The revision at which the instance's record last changed. 0 if the answering node did not
+    /// know it, or if the heartbeat was sent for a session instead of an instance.
     #[serde(default)]
     pub record_revision: Revision,
 }
@@ -119,7 +120,8 @@ pub struct Instance {
     pub id: String,
     /// `up`, `suspect`, `draining` or `maintenance`.
     pub state: String,
-    /// The number of this registration. A later process with the same id has a higher one.
+    /// Identifies this lifetime of the instance. A later process that registers the same id anew
+    /// gets a higher incarnation.
     pub incarnation: Incarnation,
     /// The revision of the instance's last change.
     pub revision: Revision,
@@ -259,9 +261,9 @@ impl Client {
     /// Lists the instances of an app whose state is one of `states`, or all instances if `states`
     /// is empty. All of them are as of one revision.
     ///
-    /// Send requests to instances that are `up` or `suspect`. A suspect instance has missed its
-    /// heartbeats, but so have many others at the same time, so a network failure is more likely
-    /// than a dead instance.
+    /// To find the instances that should get traffic, ask for both `up` and `suspect`. A suspect
+    /// instance has missed its heartbeats, but so have many others at the same time, so a network
+    /// failure is more likely than a dead instance.
     ///
     /// # Errors
     /// See [`Client::send`]. `unknown-app` if the app does not exist.
@@ -303,7 +305,8 @@ impl Client {
         self.send(Call::get(instance(app, id)?).within(timeouts)).await?.json()
     }
 
-    /// Deregisters an instance. With `incarnation`, a newer incarnation stays registered.
+    /// Deregisters an instance. If `incarnation` is given, only that lifetime of the instance ends:
+    /// a newer one with the same id stays registered.
     ///
     /// # Errors
     /// See [`Client::send`]. `unknown-instance` if the instance does not exist, unless an earlier
@@ -321,8 +324,8 @@ impl Client {
         self.delete(call, "unknown-instance").await
     }
 
-    /// Sends a heartbeat. `acked_epoch` is the epoch of the app's ring that this instance
-    /// acknowledges, 0 for none.
+    /// Sends a heartbeat. `acked_epoch` tells the cluster which epoch (version) of the app's ring
+    /// this instance has applied; 0 for none.
     pub(super) async fn heartbeat(
         &self,
         registered: &Registered,

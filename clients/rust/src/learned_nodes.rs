@@ -29,7 +29,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct MemberRefreshTimer {
     created: Instant,
-    /// The due time, in milliseconds since `created`.
+    /// The time of the next read of the member list, in milliseconds since `created`.
     at_ms: AtomicU64,
 }
 
@@ -114,8 +114,9 @@ impl Client {
     /// Records that an endpoint has not answered.
     pub(super) fn unanswered(&self, at: usize) {
         if self.endpoints.unanswered(at) {
-            // The client has just fallen back to learned endpoints. Read the member list after the
-            // next answer, which also checks whether a configured endpoint is back.
+            // No configured endpoint answers, so the client has just fallen back to addresses that
+            // it learned from the cluster. Read the member list after the next answer. That read
+            // also checks whether a configured endpoint is back.
             self.member_refresh.make_due();
         }
     }
@@ -126,7 +127,8 @@ impl Client {
         if let Ok(cluster) = self.read::<Cluster>(&source, "/v1/cluster").await {
             let found = cluster.nodes.iter().map(|member| self.reach(&cluster, member));
             let mut found: Vec<_> = join_all(found).await.into_iter().flatten().collect();
-            // The clients of a dead load balancer should not all choose the same node.
+            // Shuffle, so that clients do not all fall back to the same node when their configured
+            // endpoint, such as a load balancer, dies.
             fastrand::shuffle(&mut found);
             if !found.is_empty() {
                 self.endpoints.learn(found);

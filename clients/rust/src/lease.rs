@@ -53,13 +53,15 @@ impl BootTime {
 /// The result of the last acknowledged heartbeat or registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseState {
-    /// The incarnation that was acknowledged.
+    /// The incarnation that the cluster acknowledged. It identifies one registration of an
+    /// instance: registering again after an eviction starts a new incarnation.
     pub incarnation: Incarnation,
     /// The end of the lease, at which work must stop.
     pub safe_until: BootTime,
     /// Time between the end of the lease and the earliest possible eviction.
     pub margin: Duration,
-    /// The newest epoch of the app's ring that all workers have acknowledged, 0 if none is known.
+    /// The newest epoch (version) of the app's ring that all workers have acknowledged, so that its
+    /// owners may start work on their keys. 0 if none is known.
     pub stable_epoch: Revision,
 }
 
@@ -90,9 +92,9 @@ impl Lease {
         Self { state, now: BootTime::now }
     }
 
-    /// Returns whether the instance is certainly registered, so that the cluster cannot have
-    /// evicted it. This becomes true again after an eviction and a new registration. Shards and
-    /// keys that the instance had before may then belong to others.
+    /// Returns whether the lease has time left, so that the instance is certainly registered. The
+    /// result also becomes true again if the instance is evicted and registers anew. So it does not
+    /// prove that the instance still has its earlier shards and ring keys.
     pub fn is_safe(&self) -> bool {
         !self.left().is_zero()
     }
@@ -108,8 +110,9 @@ impl Lease {
         state.safe_until.0.saturating_sub((self.now)().0)
     }
 
-    /// Returns whether this incarnation is certainly registered, so that its shards and keys still
-    /// belong to it.
+    /// Like [`Self::is_safe`], but only for one registration of the instance, identified by
+    /// `incarnation`. If true, the instance has not been evicted since, so it has not lost its
+    /// shards and ring keys that way.
     pub(super) fn is_safe_in(&self, incarnation: Incarnation) -> bool {
         let state = self.state();
         state.incarnation == incarnation && !self.left_of(&state).is_zero()
@@ -126,7 +129,8 @@ impl Lease {
         }
     }
 
-    /// Waits until the lease has time left, and returns the incarnation that it covers.
+    /// Waits until the lease has time left, and returns the incarnation, which identifies the
+    /// instance's current registration.
     pub(super) async fn safe(&mut self) -> Incarnation {
         loop {
             let state = *self.state.borrow_and_update();
@@ -137,7 +141,8 @@ impl Lease {
         }
     }
 
-    /// Waits until the lease of this incarnation has ended.
+    /// Waits until the lease has run out, or a new registration has replaced the one that
+    /// `incarnation` identifies.
     pub(super) async fn ended(&mut self, incarnation: Incarnation) {
         loop {
             let state = *self.state.borrow_and_update();
@@ -190,7 +195,7 @@ mod tests {
             async move { lease.ended(incarnation).await }
         });
         tokio::task::yield_now().await;
-        // The runtime's clock does not notice the suspension.
+        // Simulate a suspension of the machine: the lease's clock jumps ahead, Tokio's does not.
         SUSPENDED.set(TTL);
         assert!(
             !watching.is_safe() && !watching.is_safe_in(incarnation) && watching.left().is_zero()

@@ -112,9 +112,11 @@ pub struct Options {
     /// The token with which the client authenticates itself.
     pub token: Option<Token>,
     /// Maximum time for one node to answer a call. The default is longer than the node's own
-    /// timeout. While there is time left for another attempt, an idempotent call fails over sooner:
-    /// each node must begin its answer within an equal share of `retry_timeout`, but gets at least
-    /// 2 s.
+    /// timeout.
+    ///
+    /// An idempotent call fails over sooner, as long as there is time for another attempt. The node
+    /// must then begin its answer within `retry_timeout` divided by the number of nodes, but gets
+    /// at least 2 s.
     pub call_timeout: Duration,
     /// Time for which a call, or the start of a watch, is retried on one node after the other
     /// before its error is returned. Each node is asked at least once, and the last attempt may
@@ -125,7 +127,8 @@ pub struct Options {
     /// Minimum time that one node gets to answer a heartbeat. With a long TTL it gets half of the
     /// heartbeat interval, up to 5 s.
     pub heartbeat_timeout_min: Duration,
-    /// Time without any data after which a watch reconnects. Nodes send a bookmark every 10 s.
+    /// Time without any data after which a watch reconnects. Even without changes, nodes send a
+    /// progress message (bookmark) every 10 s.
     pub idle_timeout: Duration,
     /// Initial maximum of the random pause between attempts. The maximum doubles each time all
     /// nodes have been tried.

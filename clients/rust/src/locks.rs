@@ -34,7 +34,7 @@ pub struct AcquiredLock {
     pub fencing_token: Revision,
     /// The mode in which it is held.
     pub mode: LockMode,
-    /// The revision of the response.
+    /// The cluster's revision at which the node found the lock to be held by the caller.
     pub revision: Revision,
 }
 
@@ -46,10 +46,13 @@ struct Campaigned {
 impl Client {
     /// Acquires a lock for a session, and waits up to `wait` for it, at most 10 minutes. Waiters
     /// get the lock in the order of their requests. `owner` distinguishes several holders within
-    /// one session. A repeated call with the same session and owner keeps its place in the queue,
-    /// and returns the same fencing token if the lock is already held. The client relies on this to
-    /// repeat the call when a connection breaks. If you drop the future, this process soon leaves
-    /// the queue. Closing the session releases the lock.
+    /// one session. Closing the session releases the lock.
+    ///
+    /// A repeated call with the same session and owner keeps its place in the queue. If that owner
+    /// already holds the lock, the call returns the same fencing token. The client relies on this
+    /// to repeat the call when a connection breaks.
+    ///
+    /// If you drop the future, the request soon leaves the queue.
     ///
     /// # Errors
     /// See [`Client::send`]. `lock-held` if the lock was not free in time; `unknown-session`, also

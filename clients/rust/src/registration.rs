@@ -15,10 +15,10 @@ use crate::lease::{BootTime, Lease, LeaseState};
 use crate::timeouts::Timeouts;
 use crate::{Client, Options};
 
-/// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch.
-/// The interval is short because only responses to heartbeats report that the epoch is stable. It
-/// applies for [`TTLS_UNTIL_EVICTED`] TTLs at most: by then a dead worker has been evicted, and a
-/// live worker could delay the epoch forever.
+/// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch
+/// (a version of the ring). The interval is short because only responses to heartbeats report that
+/// all have done so. It applies for [`TTLS_UNTIL_EVICTED`] TTLs at most: by then a dead worker has
+/// been evicted, and a live worker might never acknowledge.
 const UNSETTLED_EVERY: Duration = Duration::from_millis(200);
 
 /// Maximum random delay before an evicted instance registers again, so that instances that were
@@ -29,7 +29,7 @@ const REREGISTRATION_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Longest time that one node gets to answer a heartbeat.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// An incarnation without heartbeats is evicted within this many TTLs plus [`ELECTION_TIME_MAX`]:
+/// An instance without heartbeats is evicted within this many TTLs plus [`ELECTION_TIME_MAX`]:
 /// after one TTL normally, and after a second one if the leader changes in the meantime.
 const TTLS_UNTIL_EVICTED: u32 = 2;
 
@@ -62,12 +62,12 @@ pub enum Ended {
     /// register again, because the two processes would replace each other again and again. Give
     /// each its own id, or stop one of them.
     Replaced {
-        /// The new incarnation, if the node reported it.
+        /// The incarnation (registration number) of the other process, if the node reported it.
         by: Option<Incarnation>,
         /// The node's explanation, which has the address of the other process.
         detail: String,
     },
-    /// The cluster refuses this instance.
+    /// The cluster refused a heartbeat or a new registration with an error that retries cannot fix.
     Refused(Error),
 }
 
@@ -88,8 +88,9 @@ impl Client {
     /// asks for. A heartbeat that one node does not acknowledge goes to the next node. Needs a
     /// Tokio runtime, like the rest of this client.
     ///
-    /// Each process gets its own incarnation. If another process has the id, this process replaces
-    /// it immediately, so a restarted process need not wait until its predecessor has expired. With
+    /// Each process gets its own incarnation, a number that tells its registration from others of
+    /// the same id. If another process has the id, this process replaces it immediately, so a
+    /// restarted process need not wait until its predecessor has expired. With
     /// [`Registration::only_if_absent`], the registration fails instead. A replaced process gets
     /// [`Ended::Replaced`] with its next heartbeat at the latest.
     ///
@@ -145,8 +146,9 @@ impl KeepAlive {
         self.lease.clone()
     }
 
-    /// Acknowledges a ring epoch: work has stopped on all keys that belong to other workers at this
-    /// epoch. Sends a heartbeat with the epoch immediately; later heartbeats repeat it.
+    /// Acknowledges an epoch (a version of the app's ring). The caller must have stopped work on
+    /// all keys that belong to other workers at this epoch. Sends a heartbeat with the epoch
+    /// immediately; later heartbeats repeat it.
     pub(super) fn ack_epoch(&self, epoch: Revision) {
         self.acked_epoch.send_replace(epoch);
     }
@@ -172,9 +174,9 @@ impl KeepAlive {
         }
     }
 
-    /// Stops the heartbeats and deregisters the instance, but never a newer incarnation. Succeeds
-    /// if the instance no longer exists. If a recent registration had an unknown outcome, its
-    /// incarnation may remain until it expires.
+    /// Stops the heartbeats and deregisters the instance, but never a newer registration of the
+    /// same id. Succeeds if the instance no longer exists. If a recent attempt to register again
+    /// had an unknown outcome, the instance that it may have created remains until it expires.
     ///
     /// # Errors
     /// See [`Client::send`]. The instance may still be registered then, until it expires.
@@ -217,13 +219,13 @@ struct HeartbeatTask {
     again: Registration,
     record_revision: Revision,
     registered: Registered,
-    /// Set after a registration with an unknown outcome, which may have created an incarnation that
-    /// gets no heartbeats. Such an incarnation has expired by this time. If the id is still taken
-    /// then, another process has it.
+    /// Set after an attempt to register again had an unknown outcome. The attempt may have created
+    /// an instance that gets no heartbeats, and this is the time by which that instance will have
+    /// expired. If the id is still taken then, another process has it.
     unknown_outcome_until: Option<Instant>,
     status_sender: watch::Sender<Status>,
     lease_sender: watch::Sender<LeaseState>,
-    /// The newest epoch of the app's ring that this instance has acknowledged, 0 if none.
+    /// The newest epoch (version) of the app's ring that this instance has acknowledged, 0 if none.
     acked_epoch: watch::Receiver<Revision>,
     acked_at: Option<Instant>,
     schedule: HeartbeatSchedule,
@@ -268,8 +270,8 @@ impl HeartbeatTask {
         }
     }
 
-    /// Returns whether this instance has recently acknowledged a ring epoch and still waits for the
-    /// other workers to acknowledge it. See [`UNSETTLED_EVERY`].
+    /// Returns whether this instance has recently acknowledged an epoch (a version of the ring) and
+    /// still waits for the other workers to acknowledge it. See [`UNSETTLED_EVERY`].
     fn waits_for_stable_epoch(&self) -> bool {
         self.acked_at.is_some_and(|at| {
             at.elapsed() < self.registered.ttl * TTLS_UNTIL_EVICTED
@@ -304,8 +306,8 @@ impl HeartbeatTask {
 
     fn renewed(&mut self, sent: BootTime, renewed: &Renewed) {
         let Registered { app, incarnation, .. } = &self.registered;
-        // Keep the highest stable epoch (the newest ring that all workers have acknowledged),
-        // because a new leader may report an older one for a while.
+        // Keep the highest stable epoch (the newest version of the ring that all workers have
+        // acknowledged), because a new leader may report an older one for a while.
         let stable_epoch = renewed.stable_epochs.get(app).copied().unwrap_or_default();
         let stable_epoch = stable_epoch.max(self.lease_sender.borrow().stable_epoch);
         self.lease_sender.send_replace(LeaseState {
@@ -332,7 +334,8 @@ impl HeartbeatTask {
         }
     }
 
-    /// Ends the lease immediately, because the cluster has ended this incarnation.
+    /// Ends the local [`Lease`] immediately, so that this process stops acting for the instance.
+    /// Called when the cluster has removed, replaced or refused the instance.
     fn lost(&self) {
         self.lease_sender.send_modify(|state| state.safe_until = BootTime::now());
     }

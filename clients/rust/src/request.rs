@@ -282,13 +282,15 @@ impl Client {
         }
     }
 
-    /// Sends a long poll: a call that a node may leave unanswered for up to `wait`. `call` builds
-    /// the request from the remaining wait, which is 0 only if `wait` is 0. The request must be
-    /// idempotent, because it is sent again when the connection breaks, and after
-    /// [`LONG_POLL_WAIT`] in any case. An attempt that lasted longer than
-    /// [`HEALTHY_CONNECTION_MIN`] resets the time limit for retries. With `checks_node`, the client
-    /// polls the node's `/livez` during the wait, and stays with that node for as long as it
-    /// responds.
+    /// Sends a long poll: a call that a node may leave unanswered for up to `wait`.
+    ///
+    /// `call` builds each attempt's request from the remaining wait, which is 0 only if `wait` is
+    /// 0. The request must be idempotent: it is sent again when the connection breaks, and at the
+    /// latest after [`LONG_POLL_WAIT`]. An attempt that lasted longer than
+    /// [`HEALTHY_CONNECTION_MIN`] resets the time limit for retries.
+    ///
+    /// With `checks_node`, the client polls the node's `/livez` during the wait, and stays with
+    /// that node for as long as it responds.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -301,7 +303,8 @@ impl Client {
         let begun = Instant::now();
         let until = begun + wait;
         let mut failover = Failover::new(self, self.timeouts());
-        // The first request asks for the whole wait, even if this thread is delayed.
+        // The first attempt uses `begun` as the current time, so that it asks for exactly `wait`
+        // even if this thread is delayed.
         let mut first = Some(begun);
         loop {
             let asked = first.take().unwrap_or_else(Instant::now);
@@ -336,8 +339,9 @@ impl Client {
                 failover.reset();
                 let was_sent = matches!(error, Error::NoAnswer { outcome: Outcome::Unknown, .. });
                 if checks_node && was_sent {
-                    // Retry on the same node, which is alive. A disconnected waiter keeps its place
-                    // in the queue for only 2 s, and another node might hang for longer than that.
+                    // Retry on the same node, which is alive. A client that waits for a lock keeps
+                    // its place in the queue for only 2 s after a disconnect, and another node
+                    // might hang for longer than that.
                     failover.unknown = true;
                     continue;
                 }

@@ -21,7 +21,7 @@ use crate::watch::wait_text;
 pub(super) const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 
 impl Client {
-    /// Reads the ring of an app. Lookups in it are local.
+    /// Reads the ring of an app. Looking up keys in the returned ring sends no requests.
     ///
     /// # Errors
     /// See [`Client::send`]. `no-ring` if the app has none; [`Error::NotRoster`] if the description
@@ -30,8 +30,8 @@ impl Client {
         parse_ring(&self.send(ring_request(app)?).await?, app)
     }
 
-    /// Waits up to [`LONG_POLL_WAIT`] for the ring's epoch to differ from `epoch`, and returns the
-    /// current ring.
+    /// Waits up to [`LONG_POLL_WAIT`] for the ring to differ from the version `epoch`, and returns
+    /// the current ring.
     async fn next_ring(&self, app: &str, epoch: Revision) -> Result<View, Error> {
         let poll = ring_request(app)?.query("index", epoch);
         let call = |left| Ok(poll.clone().query("wait", wait_text(left)));
@@ -71,14 +71,15 @@ fn parse_ring(answer: &Answer, app: &str) -> Result<View, Error> {
 
 struct Shared {
     view: ArcSwap<View>,
-    /// The epoch of `view`. Wakes the callers of [`RingFollower::changed`].
+    /// The epoch (version) of the ring in `view`. A change wakes the callers of
+    /// [`RingFollower::changed`].
     newest_epoch: watch::Sender<Revision>,
     /// The last failure to read the ring; `None` after a success.
     error: watch::Sender<Option<Error>>,
 }
 
-/// The ring of an app, kept up to date in the background. The epoch never decreases. Clones share
-/// the same background task, which ends when the last one is dropped.
+/// The ring of an app, kept up to date in the background. It never goes back to an older version
+/// (epoch). Clones share the same background task, which ends when the last clone is dropped.
 #[derive(Clone)]
 pub struct RingFollower {
     shared: Arc<Shared>,

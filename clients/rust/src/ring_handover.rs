@@ -1,10 +1,10 @@
 //! Decides on which keys a ring member may start work. Pure logic, without sockets and clocks.
 //!
-//! A worker may start work on a key once no other worker is still busy with it. To decide this, the
-//! member looks for the first epoch since which it has owned the key without interruption. Work may
-//! start once this epoch is stable, which means that all workers have acknowledged it, and so have
-//! stopped their work on the key. To find the epoch, the member keeps all rings since the newest
-//! stable one.
+//! A worker may start work on a key once no other worker is still busy with it. Each version of the
+//! ring has a number, its epoch. The worker looks for the first epoch since which it has owned the
+//! key without interruption. Work may start once this epoch is stable, which means that all workers
+//! have acknowledged it, and so have stopped their work on the key. To find the epoch, the worker
+//! keeps all versions of the ring since the newest stable one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use std::sync::Arc;
 use roster_registry::names::{Incarnation, Revision};
 use roster_registry::ring::View;
 
-/// Maximum number of rings to keep. The limit is reached only if another worker fails to
-/// acknowledge epochs for a long time. Dropping the oldest ring may delay the start of work, but
-/// never lets work start too early.
+/// Maximum number of versions of the ring to keep. The limit is reached only if another worker
+/// fails to acknowledge new versions for a long time. Dropping the oldest version may delay the
+/// start of work, but never lets work start too early.
 const VIEWS_MAX: usize = 256;
 
 /// The recent versions of the ring that a worker has seen since its lease began. They determine on
@@ -22,7 +22,7 @@ const VIEWS_MAX: usize = 256;
 #[derive(Clone, Debug)]
 pub(super) struct RingHandover {
     id: Arc<str>,
-    /// The incarnation of the worker. Another incarnation may own other keys.
+    /// The number of the worker's registration. If it registers anew, it may own other keys.
     incarnation: Incarnation,
     /// Versions of the ring, oldest first: the newest one that all workers have acknowledged, if
     /// this worker has read it, and all later ones.
@@ -31,9 +31,9 @@ pub(super) struct RingHandover {
 }
 
 impl RingHandover {
-    /// Starts with the ring `view`. The worker must not be busy with any key. No work may start
-    /// until all workers have acknowledged the epoch of `view`, even on keys that this worker owned
-    /// before.
+    /// Starts with the ring `view`. Call this only while the worker is busy with no key. No work
+    /// may start until all workers have acknowledged this version of the ring, even on keys that
+    /// this worker owned before.
     pub fn new(id: &str, incarnation: Incarnation, view: Arc<View>) -> Self {
         Self {
             id: id.into(),
@@ -43,7 +43,7 @@ impl RingHandover {
         }
     }
 
-    /// Returns the incarnation of the worker.
+    /// Returns the number of the worker's registration for which these rings were read.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
@@ -53,7 +53,8 @@ impl RingHandover {
         self.views.back()
     }
 
-    /// Returns the newest stable epoch, 0 if none is known.
+    /// Returns the newest ring version (epoch) that all workers have acknowledged; 0 if none is
+    /// known.
     pub fn stable_epoch(&self) -> Revision {
         self.stable_epoch
     }
@@ -67,8 +68,8 @@ impl RingHandover {
         self.prune_rings();
     }
 
-    /// Records that all workers have acknowledged `epoch`. Returns whether it is newer than the
-    /// last epoch recorded.
+    /// Records that all workers have acknowledged the ring version `epoch`. Returns whether it is
+    /// newer than the last one recorded.
     pub fn record_stable_epoch(&mut self, epoch: Revision) -> bool {
         let is_newer = epoch > self.stable_epoch;
         self.stable_epoch = self.stable_epoch.max(epoch);

@@ -33,10 +33,12 @@ pub trait RingWork: Send + Sync + 'static {
     async fn stop_all(&self);
 }
 
-/// A registered worker of a ring. It follows the ring, stops work on lost keys, acknowledges the
-/// new epoch, and knows on which keys work may start. Before you drop it, call
-/// [`RingMember::leave`], which stops all work. Dropping the member without that call is like a
-/// crash: heartbeats end, but no work is stopped.
+/// A registered worker of a ring. When the ring changes, it stops work on the keys that it lost,
+/// then acknowledges the ring's new version (its epoch) to the cluster. It also knows on which keys
+/// work may start.
+///
+/// Before you drop it, call [`RingMember::leave`], which stops all work. Dropping the member
+/// without that call is like a crash: heartbeats end, but no work is stopped.
 #[derive(Debug)]
 pub struct RingMember {
     keep: Arc<KeepAlive>,
@@ -96,8 +98,8 @@ impl RingMember {
     }
 
     /// Returns the state that says which keys this worker owns. Returns `None` if the lease has run
-    /// out, or if the state belongs to an earlier incarnation: the cluster may have reassigned the
-    /// keys in both cases.
+    /// out, or if the state belongs to an earlier registration (incarnation) of this worker: the
+    /// cluster may have reassigned the keys in both cases.
     fn safe_handover(&self) -> Option<Arc<RingHandover>> {
         let handover = self.handover.load_full()?;
         self.lease.is_safe_in(handover.incarnation()).then_some(handover)
@@ -105,7 +107,7 @@ impl RingMember {
 
     /// Waits until the answer of [`RingMember::may_start`] may have changed.
     pub async fn changed(&mut self) {
-        // The sender lives as long as the task, which ends only when `self` is dropped.
+        // This cannot fail: the background task holds the sender, and runs as long as `self` lives.
         let _ = self.changes.changed().await;
     }
 
@@ -115,11 +117,13 @@ impl RingMember {
         self.safe_handover().and_then(|handover| handover.newest().cloned())
     }
 
-    /// Returns the fencing token to send along with every external side effect: the newest stable
-    /// epoch, that is, the newest one that all workers have acknowledged. Later owners of a key
-    /// have a larger token. A process that takes over this worker's id also gets a larger token,
-    /// although the keys do not move. `None` before any epoch is stable, and whenever the lease has
-    /// run out.
+    /// Returns the fencing token to send along with every external side effect. Returns `None`
+    /// whenever the lease has run out, and until all workers have acknowledged a version of the
+    /// ring.
+    ///
+    /// The token is the stable epoch: the revision of the newest ring version that all workers have
+    /// acknowledged. Later owners of a key have a larger token. A process that takes over this
+    /// worker's id also gets a larger token, although the keys do not move.
     pub fn fencing_token(&self) -> Option<Revision> {
         let epoch = self.safe_handover()?.stable_epoch();
         (epoch > Revision(0)).then_some(epoch)
@@ -184,8 +188,9 @@ impl RingMemberTask {
         self.keep.ack_epoch(first.epoch());
         let mut handover = RingHandover::new(&self.id, incarnation, first);
         loop {
-            // Record the newest epoch that all workers have acknowledged, but only if the cluster
-            // reported it to the incarnation that this call serves.
+            // Record the newest ring version (epoch) that all workers have acknowledged. Skip it if
+            // the lease belongs to another registration (incarnation) of this worker than the one
+            // that this call serves.
             let state = lease.state();
             if state.incarnation == incarnation {
                 handover.record_stable_epoch(state.stable_epoch);
@@ -219,7 +224,8 @@ impl RingMemberTask {
         if view.epoch() <= old.epoch() {
             return;
         }
-        // Publish first, so that no new work starts on keys that are about to be lost.
+        // Make the new ring visible to `may_start` before stopping work, so that no new work starts
+        // on keys that are about to be lost.
         handover.add_ring(view.clone());
         self.publish(Some(handover.clone()));
         self.work.stop_lost(&old, &view).await;

@@ -101,8 +101,9 @@ impl Client {
     pub async fn keep_session(&self, settings: &SessionSettings) -> Result<KeptSession, Error> {
         let sent = BootTime::now();
         let opened = self.open_session(settings).await?;
-        // `LeaseState` needs an incarnation, but sessions have none. Use the revision at which the
-        // session was opened.
+        // `LeaseState` also serves instances, so it needs an incarnation: a number that identifies
+        // one registration. Sessions have none, so use the revision at which the session was
+        // opened.
         let incarnation = Incarnation(opened.revision.0);
         let (lease_sender, state) = watch::channel(LeaseState::new(incarnation, sent, opened.ttl));
         let id = opened.session.clone();

@@ -35,10 +35,12 @@ pub trait ShardWork: Send + Sync + 'static {
     /// Starts the work on a shard in a task or thread of its own. Must not block.
     fn start(&self, shard: &ShardToken);
 
-    /// Stops the work on a shard and returns when it has stopped. Must take less than a fifth of
-    /// the TTL, because the cluster may reassign the shard afterwards. Called once for each start,
-    /// for many shards concurrently. A slow stop delays only its own shard, which stays with this
-    /// worker until the stop returns.
+    /// Stops the work on a shard and returns when it has stopped. Called once for each start, for
+    /// many shards concurrently.
+    ///
+    /// Must take less than a fifth of the TTL: if heartbeats fail, only that much time remains
+    /// before the cluster may evict the worker and reassign the shard. While heartbeats succeed, a
+    /// slow stop delays only its own shard, which stays with this worker until the stop returns.
     async fn stop(&self, shard: &ShardToken);
 }
 
@@ -51,16 +53,20 @@ pub struct ShardWorkerSettings {
     pub app: String,
     /// The instance id of this worker.
     pub id: String,
-    /// The registration of this worker.
+    /// The instance data that this worker registers with, such as its address.
     pub registration: Registration,
 }
 
 /// A registered worker of a shard set. It starts work on shards that are assigned to it, and stops
-/// and releases shards that are revoked. When its lease ends it stops all work, before the cluster
-/// can reassign the shards, and starts again with the shards that it has under the next lease. A
-/// shard is never released or started again before its work has stopped. Before you drop the
-/// worker, call [`ShardWorker::leave`], which stops all work. Dropping the worker without that call
-/// is like a crash: heartbeats end, but no work is stopped.
+/// and releases shards that are revoked. A shard is never released or started again before its work
+/// has stopped.
+///
+/// If heartbeats fail for so long that the worker's [`Lease`] ends, the worker stops all work
+/// before the cluster can reassign the shards. Once it has a lease again, it starts the shards that
+/// are assigned to it then.
+///
+/// Before you drop the worker, call [`ShardWorker::leave`], which stops all work. Dropping the
+/// worker without that call is like a crash: heartbeats end, but no work is stopped.
 #[derive(Debug)]
 pub struct ShardWorker {
     keep: KeepAlive,
@@ -109,13 +115,14 @@ impl Client {
 }
 
 impl ShardWorker {
-    /// Returns the shards in progress, including those that have not stopped yet, ordered by name.
+    /// Returns the shards in progress, ordered by name. A shard is listed until its
+    /// [`ShardWork::stop`] has returned.
     pub fn running(&self) -> Vec<ShardToken> {
         self.running.borrow().clone()
     }
 
-    /// Returns whether this worker's shards are certainly still its own. If not, all work must
-    /// stop, even where [`ShardWork::stop`] has not been called yet.
+    /// Returns whether this worker's shards are certainly still its own. If not, stop the work on
+    /// all shards at once, without waiting for the calls of [`ShardWork::stop`].
     pub fn is_safe(&self) -> bool {
         self.served.borrow().is_some_and(|incarnation| self.lease.is_safe_in(incarnation))
     }
@@ -153,7 +160,8 @@ struct ShardSetClient {
 }
 
 impl ShardSetClient {
-    /// Long-polls the shards assigned to this incarnation and publishes changes.
+    /// Long-polls the shards that are assigned to this worker, and sends changes to `views`.
+    /// `incarnation` identifies the worker's current registration.
     async fn follow(
         self: Arc<Self>,
         incarnation: Incarnation,
@@ -188,7 +196,8 @@ impl ShardSetClient {
     }
 
     /// Releases the shards in one call and returns those whose release the cluster has confirmed.
-    /// [`AssignmentState::steps`] returns the remaining shards again for a retry.
+    /// Does not retry: the next call of [`AssignmentState::steps`] lists the unconfirmed shards for
+    /// release again.
     async fn release(self: Arc<Self>, shard_tokens: Vec<ShardToken>) -> Vec<ShardToken> {
         match self.client.release_shards(&self.set, &self.id, &shard_tokens).await {
             Ok(results) => {
@@ -218,7 +227,7 @@ impl ShardSetClient {
 }
 
 /// Publishes the worker's assigned shards. Wakes the receivers only if the shards have changed, not
-/// for a new epoch alone.
+/// if only `epoch`, the revision of the shard set's last assignment change, is new.
 fn publish_if_changed(views: &watch::Sender<Option<WorkerView>>, view: WorkerView) {
     views.send_if_modified(|known| {
         let other = known.as_ref().is_none_or(|known| known.shards != view.shards);
@@ -227,8 +236,8 @@ fn publish_if_changed(views: &watch::Sender<Option<WorkerView>>, view: WorkerVie
     });
 }
 
-/// Returns whether an error means that this incarnation holds no shards, because it has ended or
-/// the shard set was deleted.
+/// Returns whether an error means that this worker holds no shards, because its registration has
+/// ended or the shard set was deleted.
 fn is_no_worker(error: &Error) -> bool {
     let codes = ["unknown-instance", "unknown-app", "unknown-shard-set", "stale-incarnation"];
     codes.contains(&error.code())
@@ -263,8 +272,9 @@ struct WorkerTask {
     running_sender: watch::Sender<Vec<ShardToken>>,
     /// Shards whose stop has taken longer than the lease's margin, a fifth of the TTL.
     late: watch::Sender<BTreeSet<ShardToken>>,
-    /// The incarnation whose shards are being processed. All work for earlier incarnations has been
-    /// told to stop.
+    /// The incarnation (one registration of this worker) whose shards are being processed. A worker
+    /// that registers again gets a new one. All work for earlier incarnations has been told to
+    /// stop.
     served: watch::Sender<Option<Incarnation>>,
 }
 
@@ -294,8 +304,8 @@ impl WorkerTask {
                 () = lease.ended(incarnation) => {}
                 () = self.serve(incarnation, view) => {}
             }
-            // Keep `state` for the next lease: it remembers the shards whose release may still be
-            // in flight, which must not be started again.
+            // Stop the work on all shards, but do not reset `state`. It remembers the shards whose
+            // release may still be in flight, which must not be started under the next lease.
             self.begin_stops(&self.state.not_stopping().collect::<Vec<_>>());
         }
         while !self.stops.is_empty() {

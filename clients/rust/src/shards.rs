@@ -34,8 +34,8 @@ pub(super) struct WorkerShard {
 /// The shards that are assigned to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct WorkerView {
-    /// The revision of this list of assignments. `shards` shows the state at this revision or a
-    /// later one.
+    /// The revision of the last change of any assignment in the shard set. `shards` shows the state
+    /// at this revision or a later one.
     pub epoch: Revision,
     /// The shards in the order of their names.
     pub shards: Vec<WorkerShard>,
@@ -77,8 +77,8 @@ fn worker_path(set: &str, worker: &str, more: &[&str]) -> Result<String, Error> 
 }
 
 impl Client {
-    /// Reads the shards that are assigned to a worker. With `index`, waits up to 10 s for a change
-    /// after that epoch.
+    /// Reads the shards that are assigned to a worker. With `index`, the [`WorkerView::epoch`] of
+    /// an earlier answer, waits up to 10 s for a change since that answer.
     ///
     /// # Errors
     /// See [`Client::send`]. `unknown-shard-set`; `unknown-instance` if there is no such worker in

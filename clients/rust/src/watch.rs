@@ -33,9 +33,12 @@ const REASONS_REPORTED_MAX: usize = 16;
 pub struct WatchRequest {
     /// Only these apps; all if empty.
     pub apps: Vec<String>,
-    /// Only these locks. If `locks` or `elections` is set, no other locks or elections are
-    /// included, and other kinds of objects only if `apps` or `kinds` asks for them. If `locks` and
-    /// `elections` are both empty, the names in `apps` also select locks and elections.
+    /// Only these locks.
+    ///
+    /// If `locks` or `elections` is set, the watch includes no other locks or elections. It then
+    /// includes other kinds of objects only if `apps` or `kinds` asks for them.
+    ///
+    /// If both are empty, the names in `apps` also select locks and elections.
     pub locks: Vec<String>,
     /// Only these elections; see `locks`.
     pub elections: Vec<String>,
@@ -57,7 +60,7 @@ pub struct WatchRequest {
     pub stale: bool,
 }
 
-/// An item of a watch.
+/// An item that [`Watch::next`] returns: an object, a change, or news about the watch itself.
 #[derive(Clone, Debug)]
 pub enum Item {
     /// The initial state follows, as [`Item::Listed`]. Drop everything known from before, including
@@ -81,17 +84,17 @@ pub enum Item {
     Changed(Event),
     /// Everything up to this revision has been delivered.
     Bookmark {
-        /// The revision.
+        /// The revision up to which all changes have been delivered.
         revision: Revision,
         /// The line as the node sent it.
         line: Box<str>,
     },
     /// Some changes have been compacted, or are too large to buffer. The initial state follows,
-    /// because `restart` was requested.
+    /// because `restart` was requested or the previous initial state was not complete yet.
     Compacted {
         /// The initial state will have this revision or a later one.
         restart_from: Revision,
-        /// The explanation.
+        /// The reason why the changes are unavailable, as text for people.
         detail: String,
         /// The line as the node sent it, if it was part of the stream.
         line: Option<Box<str>>,
@@ -101,7 +104,7 @@ pub enum Item {
     Interrupted {
         /// The node that ended the stream or cannot be reached.
         endpoint: String,
-        /// The reason.
+        /// The reason for the interruption, as text for people.
         why: String,
     },
     /// The watch has reconnected.
@@ -220,7 +223,8 @@ struct WatchConnection {
     /// Failures since the first attempt.
     failures: Failures,
     compaction: Option<Compaction>,
-    /// True if a node ended the last stream because the caller may no longer see the changes.
+    /// True if a node ended the last stream because the caller's token was revoked or lost its
+    /// grant.
     is_forbidden: bool,
     /// Reasons already reported as [`Item::Interrupted`] since the stream ended; `None` while
     /// connected.
@@ -305,10 +309,13 @@ impl WatchConnection {
         }
     }
 
-    /// Returns how long the next node gets to begin its stream. When a watch resumes, this includes
-    /// `wait`, the time for a lagging node to catch up. When a watch first starts, it is better to
-    /// try another node, which may be further ahead. So the time to catch up is then included only
-    /// if the request sets `wait` explicitly, or if no other node will be asked.
+    /// Returns the timeout for the next node to begin its stream.
+    ///
+    /// When a watch resumes, the timeout includes `wait`, the time for a lagging node to catch up.
+    ///
+    /// When a watch first starts, trying another node is better than waiting for a lagging one. The
+    /// timeout then includes `wait` only if the request sets `wait` explicitly, or if no other node
+    /// will be asked.
     fn limit(&mut self) -> Duration {
         let (wait, nodes) = (self.wait(), self.client.endpoints.count());
         let Timeouts { failover, attempt, total } = self.client.timeouts();

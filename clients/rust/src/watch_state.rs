@@ -13,8 +13,8 @@ use crate::event::{Event, Message};
 use crate::watch::Item;
 
 /// Maximum size of the buffered events of one revision, in bytes on the wire. That is enough for
-/// some 150,000 instances, but a revision can be larger: deleting an app deletes all of its
-/// instances.
+/// the events of some 150,000 instances. A revision can still exceed it, because deleting an app
+/// deletes all of its instances in one revision.
 const BUFFERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The action that the watch takes after a message.
@@ -72,7 +72,7 @@ impl WatchState {
         self.clear_buffer();
     }
 
-    /// Starts over with the initial state.
+    /// Forgets the resume position, so that the watch starts over with the initial state.
     pub fn start_over(&mut self) {
         self.broken();
         self.position = None;
@@ -114,8 +114,8 @@ impl WatchState {
                 self.broken();
                 Ok(Next::Compacted { restart_from, detail, line })
             }
-            // The node may not have sent all changes up to the revision in this message, so the
-            // watch must not resume from that revision.
+            // `position` stays as it is: unlike `bye` and `lagging`, a `forbidden` message does not
+            // guarantee that all changes up to its revision were sent.
             Message::Forbidden { detail } => Ok(Next::Forbidden(detail)),
             Message::Unknown => Ok(Next::Continue),
         }

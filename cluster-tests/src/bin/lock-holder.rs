@@ -21,7 +21,8 @@ use tokio::time::interval;
 /// Longest wait for the lock before the next attempt.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// Interval between two logged pieces of work while the lock is held.
+/// Interval between two `Work` lines, which this program logs to simulate work while it holds the
+/// lock.
 const WORKS_EVERY: Duration = Duration::from_millis(10);
 const PIECES: usize = 8;
 
@@ -65,7 +66,8 @@ struct WorkState {
 
 impl WorkState {
     async fn work_under(&mut self, mut held: HeldLock) -> Result<(), String> {
-        // Check the lease: the process may have been frozen since it acquired the lock.
+        // The process may have been frozen since it acquired the lock, so check that its session
+        // cannot have expired meanwhile.
         if !held.lease().is_safe() {
             return Ok(());
         }

@@ -1,7 +1,9 @@
-//! A worker of a shard set. It holds a lock file for each of its shards and logs all its work. The
-//! process ends with the test that started it.
+//! A worker process for tests of shard sets. It holds a lock file for each of its shards, which
+//! reveals two workers on the same shard, and logs all its work. The process ends with the test
+//! that started it.
 //!
-//! Arguments: nodes, set, app, id, zone, folder of the lock files, log.
+//! Arguments: node addresses, shard set, the worker's app, id and zone, folder of the lock files,
+//! log file.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};

@@ -1,8 +1,9 @@
-//! Checks that all observations of a test fit one history (S10).
+//! Checks that everything the clients of a test saw (watch streams, lists and acknowledged writes)
+//! fits one history of changes. This is invariant S10 in ARCHITECTURE.md.
 //!
-//! No stream is trusted more than another: two streams must report the same events for the same
-//! revisions, lists and initial states must equal the result of all changes up to their revision,
-//! and every acknowledged write must have an event.
+//! No stream is trusted more than another. Two streams must report the same events for the same
+//! revisions. Lists and the initial states of watches must equal the result of all changes up to
+//! their revision. Every acknowledged write must have an event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
@@ -44,7 +45,7 @@ pub struct Write {
     pub event: &'static str,
 }
 
-/// Counts of the compared items.
+/// Statistics of [`Chronicle::check`]: the number of observations of each kind that it compared.
 #[derive(Clone, Debug, Default)]
 pub struct Checked {
     /// Range of revisions `(after, up to]` for which all changes are known.
@@ -154,7 +155,8 @@ impl Changes {
         self.covered = merged;
     }
 
-    /// Checks that a run of events equals the known events of the revisions that it covers.
+    /// Checks that the events that one stream delivered (`run`) equal the events already known for
+    /// the same revisions.
     fn hold_against(&self, run: &EventRun) {
         for (after, upto) in &self.covered {
             let (from, to) = ((*after).max(run.after), (*upto).min(run.upto));
@@ -199,8 +201,9 @@ impl Changes {
     }
 }
 
-/// Applies all changes to the first initial state. Compares each list, and each other initial
-/// state, with the result at its revision.
+/// Replays all changes on top of `first`, the oldest initial state that an unfiltered watch
+/// received. Each recorded list and each other initial state must match the replayed state at its
+/// revision.
 fn replay(seen: &Seen, changes: &Changes, first: &Snapshot, checked: &mut Checked) {
     let (after, upto) = checked.covered;
     let within = |revision: u64| (after..=upto).contains(&revision);
@@ -288,8 +291,8 @@ impl State {
             .filter(|(key, _)| of_app(key))
             .map(|(_, event)| &event["value"])
             .collect();
-        // Only lists have the field `override`, with the override's reason and expiry. Remove it to
-        // compare them with events.
+        // Instances in lists have the field `override` (the reason and expiry of a drain or
+        // maintenance), which instances in events lack. Remove it before comparing the two.
         let mut listed = list.instances.clone();
         listed.iter_mut().filter_map(Value::as_object_mut).for_each(|instance| {
             instance.remove("override");

@@ -111,12 +111,14 @@ impl Listener {
         }
     }
 
-    /// Returns the last complete revision, or `None` before the initial state is complete.
+    /// Returns the revision up to which the stream has delivered all events, or `None` before the
+    /// initial state is complete.
     pub fn upto(&self) -> Option<u64> {
         self.run.as_ref().map(|run| run.upto)
     }
 
-    /// Returns the current run; panics before the initial state is complete.
+    /// Returns the gapless sequence of events that the stream is currently delivering. Panics
+    /// before the initial state is complete.
     pub fn run(&self) -> &EventRun {
         self.run.as_ref().unwrap_or_else(|| panic!("{} has no run", self.who))
     }
@@ -136,7 +138,8 @@ impl Listener {
         self.over || self.compacted
     }
 
-    /// Returns true if the last line said that the next revisions are compacted.
+    /// Returns true if the stream's last message was `compacted`: the node no longer has the next
+    /// revisions.
     pub fn is_compacted(&self) -> bool {
         self.compacted
     }
@@ -147,7 +150,8 @@ impl Listener {
         assert!(announced, "S10: {}: the stream ended unannounced", self.who);
     }
 
-    /// Returns all runs of events, and all initial states that were received completely.
+    /// Returns all gapless sequences of events that the stream delivered, and all initial states
+    /// that it delivered completely.
     pub fn told(mut self) -> (Vec<EventRun>, Vec<Snapshot>) {
         self.runs.extend(self.run);
         (self.runs, self.snapshots)

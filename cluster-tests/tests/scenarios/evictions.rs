@@ -105,8 +105,8 @@ async fn a_deregistered_instance_disappears_with_its_shard_and_is_not_evicted_la
         assert!(revision >= left.revision);
         assert_eq!(shown, (false, false), "node {node}");
     }
-    // Repeating the deregistration has no effect. And when the TTL of the old incarnation runs out,
-    // the new incarnation must not be evicted.
+    // Repeating the deregistration has no effect. The instance then registers again, and must not
+    // be evicted when the TTL of its first registration runs out.
     let again = client.at(followers[1]).delete(&path).await.expect_err("is refused");
     assert_eq!(again.code(), "unknown-instance");
     let next = client.at(leader).register("pay", "leaves", "1m").await.expect("registered again");

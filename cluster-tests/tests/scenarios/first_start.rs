@@ -15,8 +15,8 @@ use crate::three_nodes;
 /// complete it.
 const KILLS: usize = 8;
 
-/// Maximum number of milliseconds from starting the nodes to killing them. A first start takes less
-/// time, so a kill can come before, during or just after the creation of the cluster.
+/// Maximum number of milliseconds from starting the nodes to killing them. Creating the cluster
+/// takes less than this, so a kill can come before, during or just after the creation.
 const KILLED_WITHIN_MS: usize = 900;
 
 #[tokio::test]

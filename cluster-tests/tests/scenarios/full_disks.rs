@@ -1,5 +1,6 @@
-//! Nearly full disks. The tests need not write much: they set the reserve (`--disk-reserve-mib`)
-//! just below the free space.
+//! Nearly full disks. A node refuses writes when its free disk space falls below
+//! `--disk-reserve-mib`. The tests set that limit just below the free space, so they need not write
+//! much to reach it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::{newest_snapshot, three_nodes};
 
 const MIB: u64 = 1 << 20;
 
-/// Difference between the free space and the reserve at the start, in bytes.
+/// Bytes by which the free disk space initially exceeds `--disk-reserve-mib`, the limit below which
+/// a node refuses writes.
 const ROOM: u64 = 64 * MIB;
 
 /// Locked by a test while it depends on the free space, since the tests share a filesystem.
@@ -32,7 +34,7 @@ fn quiet_filesystem() -> PathBuf {
     if usable { memory.to_owned() } else { std::env::temp_dir() }
 }
 
-/// Fills the disk until no more than the reserve is free.
+/// Fills the disk until the free space is below `--disk-reserve-mib`, so that nodes refuse writes.
 fn fill(disk: &Path) -> Filler {
     let path = disk.join(format!("roster-filler-{}", std::process::id()));
     Filler::new(path, ROOM + 8 * MIB).expect("a file of that size")
@@ -49,8 +51,8 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     let _alone = FREE_SPACE.lock().await;
     let mut seed = Seed::from_env("a_nearly_full_disk");
     let disk = quiet_filesystem();
-    // Only node 1 has a reserve. The other nodes accept writes however little space is free, so one
-    // of them can take over as the leader.
+    // Only node 1 refuses writes when free space runs low (`--disk-reserve-mib`). The other nodes
+    // accept writes however little space is free, so one of them can take over as the leader.
     let reserve = (free_bytes(&disk) - ROOM) / MIB;
     let cluster = three_nodes()
         .set_at(1, "--disk-reserve-mib", reserve)
@@ -94,7 +96,8 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     let not_ready = client.at(1).ready().await.expect_err("it is not ready");
     assert!(not_ready.problem().detail.contains("disk"), "{not_ready}");
     for node in [1, 2, 3] {
-        // If node 1 was the leader, there may be no new leader yet, which is an alarm too.
+        // Search for `disk-full` among the alarms, since there may be others: if node 1 was the
+        // leader, the cluster may have no new leader yet.
         let alarms = alarms(&client, node).await;
         let full = alarms.iter().find(|alarm| alarm["code"] == "disk-full");
         let detail = full.and_then(|full| full["detail"].as_str()).unwrap_or_default();
@@ -207,16 +210,17 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
         let refused = client.at(node).register("pay", "refused", "1m").await.expect_err("refused");
         assert_eq!((refused.status(), refused.code()), (Some(503), "read-only"), "{refused}");
         assert!(!refused.is_unknown(), "{refused}");
-        // Reads continue, except on a node whose disk was full before it had the last changes.
+        // Reads still succeed, except on a node that lacks the last changes because its disk was
+        // too full to store them.
         if let Err(e) = client.at(node).list("pay").await {
             let why = e.problem().detail.clone();
             assert!(node != 3 && e.code() == "not-ready" && why.contains("its disk is"), "{e}");
         }
     }
 
-    // While no node is ready, load balancers may keep heartbeats from reaching the cluster. So this
-    // time must not count towards TTLs: `kept` now stays silent for longer than its TTL, and has to
-    // be still registered when writes resume.
+    // While no node is ready, load balancers may keep heartbeats from reaching the cluster, so TTLs
+    // must not run out. To check that, the instance `kept` stays silent for longer than its TTL. It
+    // must still be registered when writes resume.
     client.at(1).heartbeat("pay", "kept", kept.incarnation).await.expect("heartbeats continue");
     holds_throughout("nothing is written", Duration::from_secs(5), async || {
         match client.at(3).register("pay", "refused", "1m").await {

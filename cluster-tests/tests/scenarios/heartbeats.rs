@@ -12,7 +12,7 @@ use crate::three_nodes;
 const JSON: &str = "application/json";
 const MSGPACK: &str = "application/msgpack";
 
-/// Sends a batch; returns the undecoded answer.
+/// Sends a batch of heartbeats with the content type `kind`. Returns the raw body of the answer.
 async fn heartbeat(node: NodeClient<'_>, kind: &str, body: Vec<u8>) -> Result<Vec<u8>, CallError> {
     let request = node.request(Method::POST, "/v1/heartbeats");
     let response = node.begin(request.header("content-type", kind).body(body)).await?;

@@ -81,7 +81,7 @@ async fn cluster_events_are_logged_with_term_and_index() {
     client.at(leader).register("pay", "a", "1h").await.expect("registered");
     cluster.stop(leader).await;
     let next = cluster.leader().await;
-    // A node may answer as the leader before it has logged its election.
+    // Poll the log, because a node may answer as the leader before it has logged its election.
     let told = async |node: u64, message: &str| {
         until(&format!("node {node} logs: {message}"), READY_WITHIN, async || {
             let lines = lines(&cluster, node);

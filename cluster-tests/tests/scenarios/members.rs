@@ -62,7 +62,7 @@ async fn a_cluster_grows_from_one_node_to_three_and_outlives_the_first() {
     cluster.ready().await;
     let client = cluster.client();
     wait_for_voters(&client, 2, &[1]).await;
-    // A standby serves all requests.
+    // Node 3 is a standby (a node without a vote), but still serves all requests.
     register(&client, 3, &history, "through-a-standby").await;
 
     client.at(2).put("/v1/cluster/voters", &json!({"count": 3})).await.expect("it is set");
@@ -93,7 +93,7 @@ async fn a_standby_takes_the_place_of_a_lost_voter() {
     let voters: Vec<u64> = (1..=4).filter(|id| *id != lost).collect();
     wait_for_voters(&client, leader, &voters).await;
 
-    // The lost node returns as a standby, since there are enough voters.
+    // The lost node returns as a standby (without a vote), since there are enough voters.
     cluster.start(lost, &[]);
     cluster.ready().await;
     wait_for_voters(&client, lost, &voters).await;
@@ -313,7 +313,8 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
     let remove = async |id: u64| {
         change(&client, leader, Method::DELETE, &format!("/v1/cluster/nodes/{id}")).await
     };
-    // The standby can take the place of one removed voter, but not of two.
+    // The standby (the node without a vote) can take the place of one removed voter, but not of
+    // two.
     let (first, second) = tokio::join!(remove(others[0]), remove(others[1]));
     let (refused, left) = match first {
         Ok(()) => (second, others[1]),
@@ -325,9 +326,9 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
     wait_for_voters(&client, leader, &voters).await;
 }
 
-/// A new node first receives the cluster's first snapshot, in which it is not a member. A node that
-/// is cut off from the leader does not know the new member either. When the two talk to each other,
-/// the outdated node must not answer that the new node was removed.
+/// A new node first receives the cluster's initial snapshot, which does not list it as a member. An
+/// old node that is cut off from the leader has not heard of the new member either. When the new
+/// node contacts that outdated node, it must not get the answer that it was removed.
 #[tokio::test]
 async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
     let plan = three_nodes().apart(Duration::from_millis(200)).set("--election-timeout", "2s");

@@ -191,7 +191,7 @@ async fn names_given_by_clients_never_become_labels() {
     let after = Metrics::read(&after);
     let series = |metrics: &Metrics| metrics.samples.len();
     // The requests above use three routes, each with `GET` and with unknown methods. Each of these
-    // six combinations may add at most 25 series.
+    // six combinations may add up to 25 time series, however many different paths were requested.
     assert!(series(&after) < series(&before) + 6 * 25, "{}", series(&after));
     let unmatched = [("route", "unmatched"), ("status", "4xx")];
     assert_eq!(after.value("roster_http_requests_total", &unmatched), 334.0);

@@ -1,6 +1,6 @@
 //! A new cluster at the addresses of an earlier one, whose disks were emptied, while the clients
-//! still run. Revisions, ids and tokens that clients have from the earlier cluster must not be
-//! valid in the new one.
+//! still run. Revisions, ids and fencing tokens that clients have from the earlier cluster must not
+//! be valid in the new one.
 
 use std::process::Stdio;
 use std::time::Duration;

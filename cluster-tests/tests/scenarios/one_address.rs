@@ -66,9 +66,9 @@ async fn waits_outlast_a_load_balancer_that_ends_silent_connections() {
     let second = session(&at, "second", "10m").await;
     let waits = waits_for_lock(client, second.clone());
     wait_for_queue_length(&at, PATH, 2).await;
-    // Three requests are waiting: two for the lock and one for a change of the ring. Wait until the
-    // load balancer has closed nine more idle connections, so that it has interrupted each of the
-    // three at least twice.
+    // Three requests are waiting: two for the lock and one for a change of the ring. The load
+    // balancer closes their connections whenever they have been silent for 3 s. Wait for nine more
+    // such closings, so that each request is interrupted at least twice.
     wait_until_silenced(&balancer, balancer.silenced() + 9).await;
     assert!(follower.error().is_none(), "{:?}", follower.error());
     release(&at, LOCK, fencing_token).await.expect("released");
@@ -132,8 +132,8 @@ async fn calls_and_waits_outlast_connections_that_a_firewall_drops_without_notic
     let (balancer, client) = firewall().await;
     client.register("pay", "a", &instance()).await.expect("registered");
     wait_until_silenced(&balancer, 1).await;
-    // A takeover cannot be retried, so the client must not send it on a connection that may be
-    // dead.
+    // A takeover replaces the live instance with the same id, so it is not idempotent and cannot be
+    // retried. The client must therefore not send it on a connection that may be dead.
     let takeover = Registration { takeover: true, ..instance() };
     client.register("pay", "a", &takeover).await.expect("registered");
     client.send(Call::get("/v1/apps/pay/instances".into())).await.expect("a list");

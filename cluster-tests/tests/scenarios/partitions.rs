@@ -22,7 +22,8 @@ const ELECTION_TIMEOUT: &str = "1s";
 /// timeout.
 const SPAN: Duration = Duration::from_millis(1_300);
 
-/// Connections between nodes, as pairs with the lower number first. Number 0 is the leader.
+/// The links that still work in a partition, as pairs of node indexes with the lower index first.
+/// Index 0 is the node that was the leader when the partition began.
 type Links = Vec<(usize, usize)>;
 
 #[tokio::test]
@@ -55,7 +56,8 @@ fn five_nodes() -> Plan {
     three_nodes().nodes(NODES as u64).apart(Duration::ZERO)
 }
 
-/// Heals the network, waits for a leader that all nodes know, and then leaves only these links.
+/// Heals the network, waits for a leader that all nodes know, and then cuts all links between nodes
+/// except `links`.
 async fn cut_to(cluster: &Cluster, links: &Links) {
     cluster.network().cut([]);
     let (leader, others) = cluster.leader_and_followers().await;

@@ -22,8 +22,8 @@ const WAITING_HEARTBEATS: usize = 20;
 /// resumes.
 const WAITING_READS: usize = 20;
 
-/// openraft's election timer alone would replace a leader that is silent for two election timeouts.
-/// Roster waits for four, so the leader has to survive a pause of two and a half.
+/// A leader that is paused for 2.5 election timeouts has to stay the leader. openraft's election
+/// timer alone would replace it after two timeouts, but Roster waits for four.
 #[tokio::test]
 async fn a_leader_that_pauses_for_a_moment_is_kept() {
     let cluster = three_nodes().set("--election-timeout", "1s").start().await;

@@ -1,4 +1,5 @@
-//! Heartbeats and internal traffic take priority over lists, searches and watches (L3).
+//! Tests that heartbeats and traffic between nodes take priority over lists, searches and watches
+//! (invariant L3 in ARCHITECTURE.md).
 
 use std::future::Future;
 use std::sync::Arc;
@@ -73,7 +74,7 @@ impl Crowd {
         self.answered.load(Ordering::Relaxed)
     }
 
-    /// Waits until each task has completed its current request.
+    /// Stops the tasks, and waits until each has completed its current request.
     async fn stop(mut self) {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {

@@ -11,8 +11,8 @@ use crate::{three_nodes, wait_until_voter};
 
 const INSTANCES: usize = 200;
 
-/// Plans nodes that write snapshots early and keep few log entries, so that a new disk needs a
-/// snapshot.
+/// Returns the plan of a cluster whose nodes write snapshots often and keep few log entries. A node
+/// with a new disk can then catch up only from a snapshot.
 fn few_entries_kept() -> Plan {
     three_nodes().snapshot_every(50, 10)
 }

@@ -1,5 +1,5 @@
-//! Rings: each epoch has one assignment, the same on all nodes, and no two instances work on one
-//! key.
+//! Tests of rings: each version (epoch) of a ring assigns the keys in the same way on all nodes,
+//! and no two instances work on one key.
 
 mod busy;
 mod polling;
@@ -19,9 +19,9 @@ async fn switch_on(at: &NodeClient<'_>, app: &str) -> u64 {
     epoch_of(&ring.json())
 }
 
-/// Waits until all nodes have the same epoch; returns the ring. Checks that all nodes return the
-/// same owners for 1,000 keys, and that these equal the owners computed from the ring's
-/// description.
+/// Waits until all nodes have the same version (epoch) of the app's ring; returns the ring. Checks
+/// that all nodes return the same owners for 1,000 keys, and that these equal the owners computed
+/// from the ring's description.
 async fn same_everywhere(client: &Client, nodes: &[u64], app: &str) -> Value {
     let keys = keys(1_000);
     until("all nodes have the same epoch of the ring", READY_WITHIN, async || {

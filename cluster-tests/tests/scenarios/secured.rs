@@ -139,8 +139,8 @@ async fn an_open_cluster_is_secured_and_gets_new_certificates_and_cas_under_load
     stop.store(true, Ordering::Relaxed);
     heartbeats.await.expect("no heartbeat failed");
 
-    // The existing connections between the nodes keep using the old certificates. The restarted
-    // node opens new connections.
+    // Existing connections between the nodes still use the old certificates. Restart a node to
+    // check that the nodes can also open new connections to each other.
     cluster.stop(3).await;
     cluster.start(3, &["--certs", &certs(&live, 3)]);
     cluster.ready().await;
@@ -321,7 +321,8 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     }
     let renewed = cluster.client().at(1).heartbeat("pay", "a", one.incarnation).await;
     renewed.expect("there is room for others");
-    // The node may close this connection to make room for newer ones. Retry, as a real peer would.
+    // A peer must still get through. The node may close the peer's connection to make room for
+    // newer ones, so retry, as a real peer would.
     let answer = until("a node gets an answer", Duration::from_secs(10), async || {
         ask_as_node(peer, &ca_file, Some(&node), tls13).await
     })

@@ -1,5 +1,6 @@
 //! Self-preservation: when many instances expire together, they become suspect and are evicted
-//! slowly or recover. Single expired instances are still evicted immediately (invariant L2).
+//! slowly or recover. Single expired instances are still evicted immediately (invariant L2 in
+//! ARCHITECTURE.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,10 +26,12 @@ const HEARTBEAT_EVERY: Duration = Duration::from_millis(400);
 /// Time limit until effects of self-preservation are visible, on a busy machine.
 const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Value of `--self-preservation-evict-within` with which nothing is evicted within a test.
+/// Value for `--self-preservation-evict-within` that is so long that self-preservation evicts no
+/// instance during a test.
 const NO_EVICTIONS: &str = "24h";
 
-/// Plans three nodes with a short self-preservation window.
+/// Configures three nodes whose self-preservation counts expired instances over only 2 s, and
+/// evicts them within `evict_within`.
 fn with_eviction_time(evict_within: &str) -> Plan {
     three_nodes()
         .set("--self-preservation-window", "2s")
@@ -130,7 +133,7 @@ async fn wait_for(at: &NodeClient<'_>, app: &str, up: usize, suspect: usize) {
     .await;
 }
 
-/// Returns the scopes in self-preservation, for example `app pay`.
+/// Returns the groups of instances that are in self-preservation, for example `app pay` or `all`.
 async fn preserved_scopes(at: &NodeClient<'_>) -> Result<Vec<String>, String> {
     let status = at.get("/v1/cluster/evictions").await.map_err(|e| e.to_string())?.json();
     let scope = |self_preservation: &Value| {
@@ -149,7 +152,8 @@ async fn wait_for_preserved_scopes(at: &NodeClient<'_>, wanted: &[&str]) {
     .await;
 }
 
-/// Sets an operator's override for an app.
+/// Overrides self-preservation for an app, as an operator would. `mode` is `allow` (evict at the
+/// normal rate) or `suspend` (evict nothing).
 async fn set_override(at: &NodeClient<'_>, app: &str, mode: &str) {
     let body = json!({"scope": "app", "app": app, "mode": mode, "reason": "a test"});
     at.put("/v1/cluster/evictions", &body).await.expect("the override is set");

@@ -186,7 +186,7 @@ async fn containers_beat(cluster: &Cluster, hostnames: &[&str]) {
     }
 }
 
-/// Returns the details of the alarms about shared ids.
+/// Returns the texts of the alarms that say that several processes use the same instance id.
 async fn shared_ids(client: &Client, node: u64) -> Vec<String> {
     let cluster = client.at(node).get("/v1/cluster").await.expect("answered").json();
     let alarms = cluster["alarms"].as_array().expect("alarms").iter();
@@ -219,8 +219,8 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
         }
     }
 
-    // Once only one machine still sends heartbeats, the record has to show its hostname, and the
-    // alarm has to end.
+    // Once only one machine still sends heartbeats, the instance has to show that machine's
+    // hostname, and the alarm about the shared instance id has to end.
     until("one machine is left", ttl * 3, async || {
         containers_beat(&cluster, &hostnames[2..3]).await;
         let record = client.at(1).get("/v1/apps/pay/instances/172.17.0.2:8719").await;
@@ -248,8 +248,9 @@ async fn observe(client: &Client, node: u64) -> Result<u16, String> {
     }
 }
 
-/// Returns the timestamp in milliseconds of the last heartbeat that the machine sent itself, and
-/// whether only heartbeats with `observed=true` keep the machine registered.
+/// Returns the timestamp in milliseconds of the last heartbeat that the machine sent itself. Also
+/// returns whether the machine stays registered only because others send heartbeats on its behalf,
+/// with `observed=true`.
 async fn last_heartbeat(client: &Client, node: u64) -> Result<(u64, bool), String> {
     let machine = client.at(node).get(MACHINE).await.map_err(|e| e.to_string())?.json();
     let listed = client.at(node).get("/app/gateway/machines.json").await;
@@ -277,8 +278,9 @@ async fn heartbeats_by_others_keep_a_machine_registered_and_are_told_apart_by_ev
     })
     .await;
     let (at, is_observed) = last_heartbeat(&client, followers[0]).await.expect("it is registered");
-    // A new leader reports the time of its election as the last heartbeat, so the time may have
-    // moved a little.
+    // The machine has sent no heartbeat itself, so its last heartbeat time should be unchanged.
+    // Allow a small difference: if the leader changed meanwhile, the new leader reports the time of
+    // its election instead.
     let moved = at.saturating_sub(registered.0);
     assert!(is_observed && moved < TTL.as_millis() as u64, "{moved} ms after its registration");
 

@@ -1,6 +1,6 @@
 //! Soak test: many sessions send heartbeats while leaders are killed again and again. Some sessions
 //! fall silent, one by one or many together. No session with heartbeats may be evicted, and each
-//! silent one has to be evicted exactly once (S4, S6, S10).
+//! silent one has to be evicted exactly once (invariants S4, S6 and S10 in ARCHITECTURE.md).
 //!
 //! A short version runs with the other tests. The long one has 200,000 sessions, takes about 13
 //! minutes and needs a `dist` build, at least of the nodes:
@@ -68,9 +68,9 @@ struct Soak {
 }
 
 impl Soak {
-    /// Returns the settings of the short version. The first leader is killed while the instances of
-    /// the crowd app are silent, the second while they are being evicted. More than a TTL remains
-    /// after the last kill, because each new leader gives every session a full TTL.
+    /// Returns the settings of the short version. The first leader is killed while most instances
+    /// of the app [`CROWD`] are silent, the second while they are being evicted. More than a TTL
+    /// remains after the last kill, because each new leader gives every session a full TTL.
     fn short() -> Self {
         Self {
             binary: env!("CARGO_BIN_EXE_roster-under-test").into(),
@@ -116,7 +116,7 @@ impl Soak {
     }
 
     /// Returns the time limit for the last evictions. It is generous, because each leader change
-    /// delays the eviction of the crowd app, and the machine may be busy.
+    /// delays the slow mass eviction in the app [`CROWD`], and the machine may be busy.
     fn gone_within(&self) -> Duration {
         self.ttl * 4 + self.self_preservation_evict_within * 2 + Duration::from_secs(60)
     }
@@ -156,10 +156,11 @@ fn given<T: FromStr>(variable: &str, usual: T) -> T {
 /// self-preservation.
 const CROWD: &str = "crowd";
 
-/// One in this many instances of the crowd keeps sending heartbeats.
+/// One in this many instances of the app [`CROWD`] keeps sending heartbeats.
 const CROWD_BUT_ONE_OF: usize = 5;
 
-/// Interval between two checks for evicted instances that may register again.
+/// Interval at which [`Reregistrations`] looks for newly evicted instances, to register some of
+/// them again.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Number of missing instances named in a failure message.
@@ -250,8 +251,8 @@ fn stop_some_heartbeats(
     })
 }
 
-/// A task that registers some of the evicted instances again. Their new incarnations send
-/// heartbeats and must not be evicted.
+/// A task that registers some of the evicted instances again. These instances then send heartbeats,
+/// and must not be evicted a second time.
 struct Reregistrations {
     enough: Arc<AtomicBool>,
     task: JoinHandle<()>,

@@ -15,13 +15,14 @@ use crate::three_nodes;
 /// Number of time slots per second in which the fleet counts heartbeats; see [`SLOT`].
 const SECOND: usize = (1_000 / SLOT.as_millis()) as usize;
 
-/// Number of sessions in the outage, each with a heartbeat every 10 s.
+/// Number of sessions whose heartbeats the test interrupts with an outage of the cluster. Each
+/// sends a heartbeat every 10 s.
 const SESSIONS: usize = 1_500;
 const SESSIONS_TTL: &str = "30s";
 const ROUND: usize = 10 * SECOND;
 
-/// Duration of the outage. It is longer than a heartbeat waits for a leader before the node refuses
-/// it.
+/// Time for which the cluster has no majority. A node holds a heartbeat for a shorter time while it
+/// waits for a leader, so clients see their heartbeats refused.
 const OUTAGE: Duration = Duration::from_secs(6);
 
 /// Number of concurrent registrations.
@@ -38,8 +39,8 @@ async fn sessions_return_from_an_outage_without_a_thundering_herd() {
     wait_for_heartbeats(&fleet, SESSIONS as u64).await;
     let (_, followers) = cluster.leader_and_followers().await;
 
-    // Without its followers, the leader has no majority and refuses heartbeats. The paused
-    // followers do not answer.
+    // Start the outage by pausing both followers. The leader then has no majority and refuses
+    // heartbeats, and the followers do not answer at all.
     followers.iter().for_each(|id| cluster.pause(*id));
     holds_throughout("no majority is left", OUTAGE, async || Ok::<_, String>(())).await;
     followers.iter().for_each(|id| cluster.resume_node(*id));
@@ -106,8 +107,8 @@ async fn wait_for_heartbeats(fleet: &Fleet, more: u64) {
     .await;
 }
 
-/// Value of `--max-heartbeats-per-second`. The sessions below send twice as many heartbeats, which
-/// starts TTL scaling.
+/// Value of `--max-heartbeats-per-second`. The sessions below send twice as many heartbeats. That
+/// makes the leader lengthen all TTLs and heartbeat intervals (TTL scaling).
 const RATE: u64 = 50;
 const BUSY_SESSIONS: usize = 300;
 const BUSY_TTL: &str = "9s";
@@ -141,7 +142,7 @@ async fn scaled_ttls_are_respected_across_a_leader_change() {
     assert!(before > SILENT_TTL, "{before:?}");
     let since = Instant::now();
 
-    // The new leader has to respect the TTLs that the old one advertised.
+    // The old leader has told clients lengthened TTLs. The new leader must not evict them sooner.
     let old = cluster.leader().await;
     cluster.kill(old);
     let leader = cluster.leader().await;

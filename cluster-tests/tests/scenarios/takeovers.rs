@@ -111,8 +111,9 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
     };
     let mut old = settings.start("w", "east", 0);
     works(old.pid()).await;
-    // The old process is not really frozen. Marking it as frozen allows the new process to take
-    // over its lock files. Equal fencing tokens still count as a violation.
+    // The lock files report two running processes on one shard as a violation, but here a short
+    // overlap is expected. Marking the old process as frozen, although it keeps running, permits
+    // the overlap. Equal fencing tokens still count as a violation.
     lock_files.will_be_frozen(old.pid());
     let mut new = settings.start("w", "east", 1);
     let held = works(new.pid()).await;

@@ -70,7 +70,7 @@ async fn roll(cluster: &mut Cluster, binary: &Path, history: &History) {
     }
 }
 
-/// Sends calls of several kinds until `ends` is set or one fails. Returns their number.
+/// Sends calls of several kinds until `ends` is set or a call fails. Returns how many it sent.
 async fn calls(client: Client, ends: &AtomicBool) -> Result<usize, Error> {
     let instance = Registration { ip: "192.0.2.1".into(), port: 1, ..Registration::default() };
     let mut count = 0;

@@ -34,7 +34,8 @@ async fn next(stream: &mut Stream) -> Line {
     }
 }
 
-/// Reads until `revision` is complete or the node ends the stream; returns true if it is complete.
+/// Reads until the listener has all events up to `revision` (returns true), or until the node ends
+/// the stream (returns false).
 async fn listen_up_to(stream: &mut Stream, listener: &mut Listener, revision: u64) -> bool {
     let listening = async {
         while listener.upto().is_none_or(|upto| upto < revision) {
@@ -59,9 +60,9 @@ async fn listen_up_to(stream: &mut Stream, listener: &mut Listener, revision: u6
     }
 }
 
-/// Waits until a node has written a revision to its history. Tests with a tiny watch cache call
-/// this before they write more. Otherwise, on a busy disk, the cache could drop a change before it
-/// is in the history.
+/// Waits until a node has written a revision to its history on disk. Tests that let a node keep
+/// only very few recent changes in memory (a tiny watch cache) call this before they write more.
+/// Otherwise, on a busy disk, the node could drop a change from memory before it is in the history.
 async fn written_to_history(client: &Client, node: u64, revision: u64) {
     until("the history has the revision", COMES_WITHIN, async || {
         let metrics = Metrics::of(&client.at(node)).await.map_err(|e| e.to_string())?;
@@ -80,7 +81,8 @@ pub async fn reference(client: &Client, node: u64, chronicle: &Chronicle) -> Ref
     Reference { upto, task }
 }
 
-/// A running watch of everything.
+/// A running watch of all changes, started by [`reference()`]. It records the changes, so that a
+/// test can compare other watches with it.
 pub struct Reference {
     upto: watch::Sender<u64>,
     task: JoinHandle<()>,

@@ -1,5 +1,6 @@
-//! Apps with their policies, and overrides of instance states. An override belongs to an instance
-//! id, so it survives restarts of the instance.
+//! Apps with their policies, and overrides. An override is an operator's order that sets an
+//! instance to `draining` or `maintenance`. It belongs to the instance id, so it survives restarts
+//! of the instance.
 
 use std::sync::Arc;
 
@@ -79,8 +80,8 @@ impl Catalog {
         Ok(Reply::AppDeleted { instances })
     }
 
-    /// Deletes an app that has been without instances for its `remove_when_empty_after_ms`. There
-    /// are no documents or ring to remove, since that timer is not set for an app that has any.
+    /// Deletes an app that has been without instances for its `remove_when_empty_after_ms`. An app
+    /// with documents or a ring is never deleted this way, so there are none to remove here.
     pub(super) fn end_empty_app(&mut self, name: &AppName, events: &mut Vec<Event>) {
         self.forget_overrides(name);
         self.forget_self_preservation(name, &Reason::Empty, events);
@@ -134,15 +135,16 @@ impl Catalog {
         Ok(Reply::OverrideCleared)
     }
 
-    /// Removes an override that has expired.
+    /// Removes an override (an operator's `draining` or `maintenance`) whose time has run out.
     pub(super) fn end_override(&mut self, at: At, key: &InstanceKey, events: &mut Vec<Event>) {
         let before = self.state_of(key);
         self.remove_override(key);
         self.override_changed(at, key, before, "", events);
     }
 
-    /// Updates the ring and the shard sets after an instance's override changed, and emits the
-    /// event. `before` is the instance's previous state.
+    /// Updates the ring and the shard sets after an instance's override (`draining` or
+    /// `maintenance`) was set or removed, and emits the event. `before` is the instance's previous
+    /// state.
     fn override_changed(
         &mut self,
         at: At,
@@ -157,7 +159,7 @@ impl Catalog {
     }
 
     /// Emits an event for the changed state of an instance, if the instance is live. `reason` is
-    /// the operator's reason for an override, or empty.
+    /// the text that an operator gave for setting it to `draining` or `maintenance`, or empty.
     pub(super) fn emit_state_change(
         &mut self,
         at: At,

@@ -56,8 +56,9 @@ pub struct CatalogBuilder {
 }
 
 impl CatalogBuilder {
-    /// Adds the next record. Records that it refers to must have come before it, and it must not
-    /// repeat. [`Catalog::verify`] checks whether each instance has its session.
+    /// Adds the next record. Fails if the record is a duplicate, is out of order, or refers to a
+    /// record that has not been added. An instance whose session is missing is not detected here,
+    /// only by [`Catalog::verify_records`].
     pub fn add(&mut self, record: Record) -> Result<(), Inconsistent> {
         self.add_all(HashedRecords::new(vec![record]))
     }
@@ -90,7 +91,8 @@ impl CatalogBuilder {
             Record::Instance { key, value } => self.place_instance(key, value),
             Record::Clock(clock) => {
                 let is_first = catalog.clock == Clock::default();
-                // The TTL scale is inserted separately, since that also sets its timer.
+                // The TTL scale (the factor by which a busy cluster lengthens TTLs) goes through
+                // `insert_ttl_scale`, which also sets the timer for a pending decrease.
                 catalog.clock = Clock { ttl_scale: TtlScale::default(), ..clock };
                 catalog.insert_ttl_scale(clock.ttl_scale);
                 is_first
@@ -191,8 +193,8 @@ impl CatalogBuilder {
         is_next
     }
 
-    /// Ends a block of session or instance records: notes which sessions are suspect, and inserts
-    /// the collected instances into their app.
+    /// Ends a block of session or instance records: notes which sessions are suspect (expired, but
+    /// not evicted yet), and inserts the collected instances into their app.
     fn settle(&mut self) {
         let catalog = &mut self.catalog;
         if !self.has_all_sessions && !self.sessions.is_empty() {
@@ -213,7 +215,8 @@ impl CatalogBuilder {
         }
     }
 
-    /// Returns the catalogue. [`Catalog::verify`] checks whether it is complete.
+    /// Returns the catalogue, even if records are missing. The caller can detect references to
+    /// missing records with [`Catalog::verify_records`].
     pub fn finish(mut self) -> Catalog {
         self.settle();
         self.held.sort_unstable();

@@ -39,7 +39,8 @@ impl Catalog {
         let taken = known.map_or(0, |app| app.document_bytes) - old.map_or(0, |old| old.counted());
         check_documents_room(taken + document.counted())?;
 
-        // The checks end here: a command that has changed the state must not be refused.
+        // Do all checks above this line. The code below changes the state, and a refused command
+        // must leave the state unchanged.
         if known.is_none() {
             self.make_app(at, &c.app, AppPolicy::default());
             let policy = AppPolicy::default();
@@ -126,9 +127,9 @@ impl App {
     /// Returns the revision of the last change to the list of documents. A client that read the
     /// list at this revision or later is up to date.
     ///
-    /// If the app never had documents, the result is not 0 but a revision at or after the app's
-    /// creation. A deleted app of the same name may have had documents, and a client that still has
-    /// those must see a change.
+    /// For an app that never had documents, returns a revision at or after the app's creation
+    /// instead of 0. A client may still hold the documents of a deleted app of the same name, and 0
+    /// would tell it that they are up to date.
     pub fn documents_changed(&self) -> Revision {
         match self.record.documents_changed {
             Revision(0) => self.record.revision.min(self.record.members_changed),

@@ -1,4 +1,6 @@
-//! Suspect sessions, self-preservation and TTL scaling. The leader makes these decisions, and
+//! Commands that control evictions. They mark sessions as suspect (expired, but not evicted yet),
+//! set self-preservation (slower evictions while many instances expire at once), and set the TTL
+//! scale (longer TTLs while there are too many heartbeats). The leader makes these decisions, and
 //! replicates them so that the next leader and watchers know them. Operators can override
 //! self-preservation.
 
@@ -14,14 +16,15 @@ use crate::eviction::{Scope, SelfPreservation, TtlScale};
 use crate::limits::{SCALE_PERCENT_MAX, SCALED_TTL_MS_MAX};
 use crate::names::SessionId;
 
-/// Safety margin for lowering the TTL scale. Clients may still rely on the longer TTLs that they
-/// were given, so deadlines keep the old scale for `SCALED_TTL_MS_MAX` plus this margin. The margin
-/// covers differences between the clocks of successive leaders.
+/// Safety margin for lowering the [`TtlScale`], the factor by which a busy cluster lengthens TTLs.
+/// Clients may still rely on the longer TTLs that they were given, so sessions expire by the old
+/// scale for another `SCALED_TTL_MS_MAX` plus this margin. The margin covers differences between
+/// the clocks of successive leaders.
 const TTL_SCALE_MARGIN_MS: u64 = 10_000;
 
 impl Catalog {
-    /// Marks sessions as suspect, or clears that mark. Their instances keep their shards, locks and
-    /// places on rings.
+    /// Marks sessions as suspect (expired, but not evicted yet), or clears that mark. Their
+    /// instances keep their shards, locks and places on rings.
     pub(super) fn suspect(&mut self, at: At, c: &Suspect, events: &mut Vec<Event>) -> Reply {
         let (mut changed, mut dropped) = (0, 0);
         for suspicion in &c.sessions {
@@ -41,8 +44,9 @@ impl Catalog {
         Reply::Suspected { changed, dropped }
     }
 
-    /// Emits an event for every instance of a session that became suspect or is no longer suspect.
-    /// Instances with an override are skipped, since clients see the state that the override sets.
+    /// Emits an event for every instance of a session that became suspect (expired, but not evicted
+    /// yet) or is no longer suspect. Skips instances whose state an operator has overridden, such
+    /// as with `draining`, since clients keep seeing that state.
     pub(super) fn emit_suspect_changes(
         &mut self,
         at: At,
@@ -94,7 +98,8 @@ impl Catalog {
         Reply::SelfPreservationSet
     }
 
-    /// Ends self-preservation of a scope. Returns true if it was active.
+    /// Ends self-preservation for `scope`: all instances, one app or one node. Returns true if it
+    /// was active.
     pub(super) fn end_self_preservation(
         &mut self,
         scope: &Scope,
@@ -119,7 +124,8 @@ impl Catalog {
         Ok(Reply::EvictionOverridePut)
     }
 
-    /// Returns an override that begins now.
+    /// Builds the record of an operator's override that begins now. `state` is the instance state
+    /// or the eviction mode that the operator sets.
     pub(super) fn new_override<S>(
         &self,
         at: At,
@@ -144,9 +150,9 @@ impl Catalog {
         }
     }
 
-    /// Sets the TTL scale. A higher scale lengthens lease deadlines immediately. A lower scale is
-    /// advertised to clients immediately, but shortens deadlines only once no client can still rely
-    /// on a longer TTL.
+    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. A higher scale
+    /// postpones the expiry of sessions immediately. A lower scale appears in responses
+    /// immediately, but sessions expire by it only once no client can still rely on a longer TTL.
     pub(super) fn set_ttl_scale(&mut self, at: At, c: SetTtlScale) -> Reply {
         let advertised_percent = c.percent.clamp(100, SCALE_PERCENT_MAX);
         if c.term != at.term || advertised_percent == self.clock.ttl_scale.advertised_percent {
@@ -162,8 +168,9 @@ impl Catalog {
         Reply::TtlScaleSet
     }
 
-    /// Shortens the deadlines to the advertised TTL scale. Called when no client can still rely on
-    /// a longer TTL that was advertised before.
+    /// Completes a lowering of the [`TtlScale`]: from here on, sessions expire after the shorter
+    /// TTLs that responses already state. Called when no client can still rely on a longer TTL from
+    /// an earlier response.
     pub(super) fn end_ttl_scale(&mut self) {
         let advertised_percent = self.clock.ttl_scale.advertised_percent;
         self.insert_ttl_scale(TtlScale {
@@ -173,8 +180,9 @@ impl Catalog {
         });
     }
 
-    /// Returns false if the scope names an app that does not exist. A scope that names a node is
-    /// always accepted, since the catalogue does not know the cluster's members.
+    /// Returns whether the target of a self-preservation exists: all instances, one app or one
+    /// node. Only an app can be missing. Any node is accepted, since the catalogue does not know
+    /// the cluster's members.
     pub(super) fn has_scope(&self, scope: &Scope) -> bool {
         scope.app().is_none_or(|app| self.apps.contains_key(app))
     }

@@ -1,5 +1,5 @@
-//! The life cycle of instances: registration, updates, takeover, removal. An instance's shard is
-//! created and deleted in the same entry as the instance.
+//! The life cycle of instances: registration, updates, replacement by a restarted process, removal.
+//! An instance's shard is created and deleted in the same log entry as the instance.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,9 +34,9 @@ impl Catalog {
         let policy = known.map_or(&default_policy, |app| &app.record.policy);
         let live = known.and_then(|app| app.instances.get(&c.key.id)).cloned();
         // An instance restored from a backup is only a placeholder until its process registers
-        // again, which begins a new incarnation. The process registers after its heartbeat was
-        // refused, and sends `If-None-Match: *`. That condition must succeed, so the placeholder
-        // counts as absent.
+        // again. The process does so after its heartbeat was refused, and sends `If-None-Match: *`
+        // (create only if absent). That registration must succeed and replace the placeholder, so
+        // the placeholder counts as absent.
         let is_restored = live.as_ref().is_some_and(|live| self.is_restored(live));
         let is_absent = is_restored && c.condition == Condition::Absent;
         let current = live.as_ref().filter(|_| !is_absent).map(|live| live.revision);
@@ -53,7 +53,8 @@ impl Catalog {
             self.check_session_room(c.session, live.as_ref().map(|old| old.session))?;
         }
 
-        // The checks end here: a command that has changed the state must not be refused.
+        // Do all checks above this line. The code below changes the state, and a refused command
+        // must leave the state unchanged.
         let app = known.map(|app| app.name.clone());
         if known.is_none() {
             self.make_app(at, &c.key.app, default_policy.clone());
@@ -72,10 +73,14 @@ impl Catalog {
         Ok(registered)
     }
 
-    /// Begins a new incarnation, on the session that the command names or on a new private one. The
-    /// app must exist. `app` is the `Arc` in which the app stores its name, or `None` if this
-    /// command created the app. Emits no [`Event::SessionPut`], since the leader also renews the
-    /// session's lease when it sees the [`Event::InstancePut`].
+    /// Creates the instance as a new incarnation (one life of its id, from registration to
+    /// removal). The instance joins the session that the command names, or gets its own.
+    ///
+    /// The caller must have created the app. `app` is the `Arc` in which the app stores its name,
+    /// or `None` if this command created the app.
+    ///
+    /// Emits no [`Event::SessionPut`], since the leader also renews the session's lease when it
+    /// sees the [`Event::InstancePut`].
     fn begin(
         &mut self,
         at: At,
@@ -112,8 +117,9 @@ impl Catalog {
         Registered { created: true, incarnation, session, ttl_ms }
     }
 
-    /// Handles a repeated registration: updates the profile of the live incarnation and renews its
-    /// session. A requested TTL applies only if the session is private.
+    /// Handles a repeated registration of a live instance: updates its profile (address, metadata
+    /// and so on) and renews its session. A requested TTL applies only if the session is private,
+    /// which means that it was created for this instance alone.
     fn renew(
         &mut self,
         at: At,
@@ -195,8 +201,8 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> Vec<ApplyResult> {
         // Reserve the capacity up front: one event per registration, plus one in case an app is
-        // created. The watch cache keeps this vector, and growing it step by step could leave half
-        // of its capacity unused.
+        // created. The node keeps this vector in memory so that watches can resume, and growing it
+        // step by step could leave half of its capacity unused.
         events.reserve_exact(items.len() + 1);
         items
             .into_iter()
@@ -290,8 +296,8 @@ impl Catalog {
         self.store_renewed_session(at, session, value, events);
     }
 
-    /// Stores a renewed session. If the session was suspect, clears that mark and emits the state
-    /// changes of its instances.
+    /// Stores a renewed session. If the session was marked as suspect (expired, but not evicted
+    /// yet), clears the mark and emits the state changes of its instances.
     fn store_renewed_session(
         &mut self,
         at: At,
@@ -317,9 +323,9 @@ impl Catalog {
         match wanted {
             None => Ok(live),
             Some(wanted) if wanted == live.incarnation => Ok(live),
-            // The incarnations differ only because a restore from a backup renumbered the instance.
-            // `StaleIncarnation` would tell the client that another process has taken over, and the
-            // client would stop for good. `UnknownInstance` makes it register again instead.
+            // A restore from a backup gave the instance a new incarnation number, so the client's
+            // number differs although no other process has taken over. On `StaleIncarnation` the
+            // client would stop for good. `UnknownInstance` makes it register again.
             Some(_) if self.is_restored(live) => Err(unknown()),
             Some(_) => Err(Refusal::StaleIncarnation { current: live.incarnation }),
         }
@@ -346,9 +352,9 @@ impl Catalog {
     }
 }
 
-/// Refuses to end an incarnation in the log entry that began it, which a later item of the same
-/// batch might try. An incarnation's number is the revision of its start, so a successor that began
-/// in the same entry would get the same number.
+/// Refuses to remove or replace an instance in the same log entry that registered it, as a later
+/// item of a batch might try. A registration is identified by its incarnation number, which is the
+/// revision of its entry. A successor in the same entry would get the same number.
 fn may_end(at: At, live: &Instance) -> Result<(), Refusal> {
     if live.incarnation == Incarnation::from(at.revision) {
         return Err(Refusal::StaleIncarnation { current: live.incarnation });

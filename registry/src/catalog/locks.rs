@@ -219,7 +219,8 @@ impl Catalog {
         self.touched.locks.insert(lock.clone());
     }
 
-    /// Called at the end of an entry: grants the locks that the entry freed to the next waiters.
+    /// Grants each lock that a log entry has freed to its next waiters. Called at the end of the
+    /// entry.
     pub(super) fn settle_locks(&mut self, at: At, events: &mut Vec<Event>) {
         for key in std::mem::take(&mut self.touched.locks) {
             let Some(lock) = self.locks.get(&key) else { continue };

@@ -1,6 +1,7 @@
-//! Idempotency keys (invariant S13). The first response to a request is cached for `IDEMPOTENCY_MS`
-//! of cluster time, and retries get that response instead of being applied. The cached responses
-//! are part of the replicated state, so a retry may go to any node.
+//! Idempotency keys: a repeated request takes effect only once (invariant S13). The first response
+//! to a request is cached, and retries get that response instead of being applied. It is cached for
+//! `IDEMPOTENCY_MS`, not counting time in which the cluster has no leader. The cached responses are
+//! part of the replicated state, so a retry may go to any node.
 
 use super::{ApplyResult, At, CachedResponse, Catalog};
 use crate::command::{Outcome, Refusal, Request};

@@ -92,7 +92,8 @@ impl Restorer {
     /// Returns the state. [`Catalog::verify_records`] checks whether it is complete.
     ///
     /// # Errors
-    /// The backup comes from a cluster whose level is too high for this binary.
+    /// The backup needs a newer binary: its cluster level (the version of the formats of commands
+    /// and records) is higher than this binary supports.
     pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
         let Restore { began_after, session_key, .. } = self.restore;
         let last_session = began_after.0 + self.sessions.len() as u64;

@@ -1,4 +1,5 @@
-//! Rings: enabled per app, and changed in the same entry as the app's instances (invariant S11).
+//! Commands for hash rings. An app may have one ring. The log entry that changes an instance also
+//! updates the ring, so each version of a ring has exactly one assignment of keys (invariant S11).
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use crate::names::{AppName, InstanceKey};
 use crate::ring::{Joined, Ring};
 
 impl Catalog {
-    /// Creates a ring with the live instances in ascending order of their ids, or changes the
-    /// existing one.
+    /// Creates an app's ring and adds the instances that are in service, in the order of their ids.
+    /// If the ring exists, changes only its number of replicas.
     pub(super) fn put_ring(&mut self, at: At, c: &PutRing) -> ApplyResult {
         let app = self.known_app(&c.app)?;
         let current = app.ring.as_ref().map(|ring| ring.epoch());
@@ -65,9 +66,9 @@ impl Catalog {
         if old == wanted {
             return;
         }
-        // This change frees slots. If the ring had fewer free slots than the largest weight, an
-        // instance may have been left out for lack of room, so try to add it at the end of the
-        // entry.
+        // An instance needs one slot per unit of weight, and this change frees slots. If the ring
+        // was nearly full, other instances may have been left out for lack of room. `settle_rings`
+        // tries to add them at the end of the log entry.
         if wanted < old && held(ring) + usize::from(WEIGHT_MAX) > RING_SLOTS_MAX {
             self.touched.rings_with_room.insert(key.app.clone());
         }
@@ -90,8 +91,9 @@ impl Catalog {
         }
     }
 
-    /// Called at the end of an entry: sets the epoch of the rings that the entry changed, and emits
-    /// their events.
+    /// Finishes the rings after a log entry was applied. Adds instances that were waiting for room
+    /// on a full ring. Then sets the epoch (version) of each changed ring to the entry's revision,
+    /// and emits its event.
     pub(super) fn settle_rings(&mut self, at: At, events: &mut Vec<Event>) {
         for name in std::mem::take(&mut self.touched.rings_with_room) {
             self.fill_ring(&name);
@@ -115,7 +117,7 @@ impl Catalog {
     }
 }
 
-/// Returns the number of occupied slots: the total weight of the workers on the ring.
+/// Returns the number of occupied slots on the ring. Each worker holds one slot per unit of weight.
 pub(super) fn held(ring: &Ring) -> usize {
     ring.slots() - ring.vacant()
 }

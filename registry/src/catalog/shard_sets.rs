@@ -1,6 +1,6 @@
-//! Keeps each shard set in sync with the live instances (invariants S6, S11): those of the apps
-//! that the set covers are its shards, and those of the workers' app are its workers.
-//! [`crate::shards`] assigns the shards to the workers.
+//! Keeps each shard set in sync with the live instances (invariants S6 and S11 in ARCHITECTURE.md).
+//! The instances of the apps that the set covers are its shards. The instances of the app `workers`
+//! in its configuration are its workers. [`crate::shards`] assigns the shards to the workers.
 //!
 //! [`Catalog::settle_shard_sets`] updates the state hash and emits the events once, at the end of
 //! each log entry.
@@ -40,8 +40,9 @@ impl Catalog {
             let record = ShardSetRecord {
                 config: config.clone(),
                 revision: at.revision,
-                // The epoch does not begin at 0: an earlier set may have had this name, and clients
-                // must not see epochs go back.
+                // The epoch is the revision of the last change of the assignments. It does not
+                // begin at 0: an earlier set may have had this name, and clients must not see
+                // epochs go back.
                 epoch: at.revision,
                 scaling: None,
                 without_workers_since_ms: None,
@@ -68,9 +69,9 @@ impl Catalog {
         let revision = self.known_shard_set(&c.set)?.record.revision;
         check(c.condition, Some(revision), || Refusal::ShardSetExists(c.set.clone()))?;
         self.touched.shard_sets.remove(&c.set);
-        // `remove_shard_set` subtracts the current shards from the state hash, so the hash must be
-        // up to date. Changed shards are rehashed only at the end of a log entry, but that is safe
-        // here: this entry has changed no shard.
+        // `remove_shard_set` subtracts the hash of each current shard from the hash of the whole
+        // state. That would be wrong for a shard that this log entry has changed, because shards
+        // are rehashed only at the end of an entry. But this entry has changed no shard.
         let Some(deleted) = self.remove_shard_set(&c.set) else {
             return Ok(Reply::ShardSetDeleted);
         };
@@ -127,9 +128,9 @@ impl Catalog {
         self.update_in_shard_sets(key);
     }
 
-    /// Applies a changed profile to the shard of an instance. If the metadata changed, shard sets
-    /// may gain or lose the shard. If the address changed, the worker that holds the shard is
-    /// notified.
+    /// Updates the shard of an instance whose profile (address, metadata and so on) has changed. If
+    /// the metadata changed, shard sets may gain or lose the shard. If the address changed, the
+    /// worker that holds the shard is notified.
     pub(super) fn change_shard(
         &mut self,
         key: &InstanceKey,
@@ -162,7 +163,7 @@ impl Catalog {
         addresses.entry(key.clone()).or_insert_with(|| Address::of(profile));
     }
 
-    /// Returns the shards whose instances changed their address in this entry.
+    /// Returns the shards whose instances changed their address in the current log entry.
     fn take_moved(&mut self) -> BTreeSet<ShardId> {
         let addresses = std::mem::take(&mut self.touched.addresses);
         let has_moved = |(key, before): &(InstanceKey, Address)| {
@@ -185,7 +186,8 @@ impl Catalog {
         }
     }
 
-    /// Removes an instance and its shards from all sets. Returns the holders of the shards.
+    /// Removes an instance from all shard sets, both as a shard and as a worker. Returns each set
+    /// in which it was a shard, with the worker that held that shard.
     pub(super) fn remove_from_shard_sets(
         &mut self,
         at: At,
@@ -210,9 +212,10 @@ impl Catalog {
         held
     }
 
-    /// Called at the end of an entry: sets the epoch of the shard sets that the entry changed.
+    /// Finishes the shard sets that a log entry has changed; called at the end of the entry.
     /// Compares each changed shard with its state before the entry, and emits the events for the
-    /// difference.
+    /// difference. Also updates each set's epoch, the revision of the last change of its
+    /// assignments.
     pub(super) fn settle_shard_sets(&mut self, at: At, by_operator: bool, events: &mut Vec<Event>) {
         let ended = std::mem::take(&mut self.touched.ended);
         let previous_workers = std::mem::take(&mut self.touched.previous_workers);
@@ -271,7 +274,7 @@ impl Catalog {
         Some(scaling::next(policy, set.record.scaling.as_ref(), shards, self.clock.cluster_ms))
     }
 
-    /// Makes [`Self::settle_shard_sets`] process the set at the end of the entry.
+    /// Makes [`Self::settle_shard_sets`] process the set at the end of the current log entry.
     pub(super) fn touch_shard_set(&mut self, set: &ShardSetName) {
         self.touched.shard_sets.insert(set.clone());
     }

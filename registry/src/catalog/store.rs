@@ -1,5 +1,6 @@
-//! The low-level writes to the catalogue's maps. Each write keeps the state hash, the indexes and
-//! the counts consistent with the records. Also converts the state to the records of a snapshot.
+//! The low-level writes to the catalogue's maps. Each write keeps the state hash (a checksum over
+//! all records), the indexes and the counts consistent with the records. Also converts the state to
+//! the records of a snapshot.
 
 use std::sync::Arc;
 
@@ -86,8 +87,8 @@ impl Catalog {
     }
 
     /// Inserts or replaces an instance, and applies `change` to its app's record. Returns `None` if
-    /// the app does not exist. For a new instance on a session that is not private, call
-    /// [`Self::attach_to_session`], too.
+    /// the app does not exist. If the instance is new and its session may be shared with other
+    /// instances, call [`Self::attach_to_session`], too.
     pub(super) fn insert_instance(
         &mut self,
         key: &InstanceKey,
@@ -116,9 +117,9 @@ impl Catalog {
         Some(inserted)
     }
 
-    /// Attaches an instance to a shared session. Renew the session first: renewing a suspect
-    /// session lowers `App::suspects` for every attached instance, and the new instance was never
-    /// counted there.
+    /// Attaches an instance to a shared session. The caller must renew the session first. If the
+    /// session is suspect (expired, but not evicted yet), renewing it decrements `App::suspects`
+    /// for each attached instance, and that count does not include the new instance.
     pub(super) fn attach_to_session(&mut self, session: SessionId, key: &InstanceKey) {
         self.held.insert((session, key.clone()), ());
     }
@@ -162,8 +163,8 @@ impl Catalog {
         });
     }
 
-    /// Changes an app's ring, if it has one. The change is hashed and emitted at the end of the
-    /// entry. Returns true if anything changed.
+    /// Changes an app's ring, if it has one. Returns true if anything changed. The state hash and
+    /// the ring's event follow later, in `settle_rings`, once the whole log entry has been applied.
     pub(super) fn change_ring(
         &mut self,
         name: &AppName,
@@ -246,7 +247,8 @@ impl Catalog {
         self.move_timer(due_before, due_after, || Timer::Scaling(set.clone()));
     }
 
-    /// Updates the state hash for a shard that the table has changed.
+    /// Updates the state hash (the checksum over all records) after a shard has changed in its
+    /// set's `ShardTable`.
     pub(super) fn rehash_shard(
         &mut self,
         set: &ShardSetName,
@@ -299,7 +301,8 @@ impl Catalog {
         Some(old)
     }
 
-    /// Returns the previous override.
+    /// Stores an operator's override of an instance's state, such as `draining`. Returns the
+    /// override that it replaces.
     pub(super) fn insert_override(
         &mut self,
         key: InstanceKey,
@@ -319,7 +322,8 @@ impl Catalog {
         Some(old)
     }
 
-    /// Returns the previous override.
+    /// Stores an operator's decision to allow or suspend the evictions in `scope` (all apps or
+    /// one). Returns the decision that it replaces.
     pub(super) fn insert_eviction_override(
         &mut self,
         scope: Scope,
@@ -382,7 +386,8 @@ impl Catalog {
         self.hash.subtract(kind::LOCK, key, &lock.revision);
     }
 
-    /// Stores the self-preservation state of a scope, and returns the previous one.
+    /// Stores the self-preservation state of a scope, which is a group of instances such as one
+    /// app. Returns the scope's previous state.
     pub(super) fn insert_self_preservation(
         &mut self,
         scope: Scope,
@@ -400,8 +405,8 @@ impl Catalog {
         Some(old)
     }
 
-    /// Sets the TTL scale. If a lowered scale does not apply to lease deadlines yet, also sets the
-    /// timer after which it does.
+    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. A lowered scale
+    /// applies to lease deadlines only after a delay, so this also sets the timer for that delay.
     pub(super) fn insert_ttl_scale(&mut self, ttl_scale: TtlScale) {
         let due_before = ttl_scale_due(&self.clock);
         self.clock.ttl_scale = ttl_scale;
@@ -562,22 +567,24 @@ fn drop_document_record(
     app.document_bytes -= old.counted();
 }
 
-/// The hashed parts of a ring: its epoch, and a fingerprint of everything else.
+/// The parts of a ring that enter the state hash: the revision of its last change (its epoch), and
+/// a fingerprint of everything else.
 pub(super) type RingHash = (Revision, u64);
 
 fn hashed(ring: &Ring) -> RingHash {
     (ring.epoch(), ring.fingerprint())
 }
 
-/// Returns the cluster time at which a lowered TTL scale begins to apply to lease deadlines, or
-/// `None` if no such change is pending.
+/// Returns the cluster time at which the leader begins to enforce a lowered TTL scale, or `None` if
+/// no such change is pending. The TTL scale is the factor by which a busy cluster lengthens all
+/// TTLs.
 pub(super) fn ttl_scale_due(clock: &Clock) -> Option<u64> {
     let TtlScale { advertised_percent, enforced_percent, enforced_until_ms } = clock.ttl_scale;
     (advertised_percent != enforced_percent).then_some(enforced_until_ms)
 }
 
-/// Returns the cluster time at which a cool-down ends, so that the recommended number of workers
-/// may fall.
+/// Returns the cluster time at which a shard set's recommended number of workers may fall. The
+/// number falls only after fewer workers have sufficed for a whole cool-down period.
 pub(super) fn scaling_timer(record: &ShardSetRecord) -> Option<u64> {
     scaling::due_ms(record.config.scaling.as_ref()?, record.scaling.as_ref()?)
 }

@@ -1,4 +1,5 @@
-//! Tokens, and the level of the cluster.
+//! Applies the commands that change access tokens, and the command that raises the cluster level
+//! (the version of the commands and records that all nodes can read).
 
 use std::sync::Arc;
 
@@ -11,8 +12,9 @@ use crate::limits::TOKENS_MAX;
 use crate::names::TokenName;
 
 impl Catalog {
-    /// Creates a token, or replaces its grants and its note. If the token already has the given
-    /// secret, its secrets stay as they are, so that the command can be repeated.
+    /// Creates a token, or replaces its grants and its note. A token can have several secrets while
+    /// they are rotated. The given secret is added only if the token does not have it yet, so that
+    /// the command can be repeated.
     pub(super) fn put_token(
         &mut self,
         at: At,
@@ -74,8 +76,9 @@ impl Catalog {
         self.set_token(name, Some(Arc::new(token)));
     }
 
-    /// Raises the cluster's level; a lower level is ignored. Also sets the key that signs session
-    /// ids, if the cluster has none yet.
+    /// Raises the cluster level, the version of the commands and records that all nodes can read.
+    /// Ignores a lower level. Also sets the key that signs session ids, if the cluster has none
+    /// yet.
     pub(super) fn raise_level(&mut self, c: &RaiseLevel) -> Reply {
         self.clock.level = self.clock.level.max(c.level);
         if self.access.session_key.is_none() {

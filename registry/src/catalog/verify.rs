@@ -22,8 +22,9 @@ impl Catalog {
         })
     }
 
-    /// Checks the references between records. This is enough for a catalogue that was just built,
-    /// since the builder has hashed each record and attached each instance to its session.
+    /// Checks the references between records. This is enough for a catalogue that was just loaded
+    /// from a snapshot or backup, since loading hashes each record and attaches each instance to
+    /// its session.
     pub fn verify_records(&self) -> Result<(), Inconsistent> {
         self.verify_sessions()?;
         self.verify_apps()?;
@@ -39,7 +40,7 @@ impl Catalog {
     }
 
     /// Checks that each session counts its instances and lock requests correctly. One pass is
-    /// enough, since all three maps are sorted by session.
+    /// enough, since `sessions`, `held` and `lock_requests` are all sorted by session.
     fn verify_sessions(&self) -> Result<(), Inconsistent> {
         let mut held = self.held.keys().map(|(session, _)| *session).peekable();
         let mut lock_requests = self.lock_requests.keys().map(|(by, _)| by.session).peekable();
@@ -80,8 +81,9 @@ impl Catalog {
             })?;
             live += app.instances.len();
         }
-        // `verify_sessions` has checked that each session counts its attachments correctly. So if
-        // the sums are equal, no session has an attached instance that does not exist.
+        // `verify_sessions` has checked each session's count of attachments (instances and lock
+        // requests). So if the sessions count as many instances as the apps have, no session refers
+        // to an instance that does not exist.
         let attachments: u64 =
             self.sessions.values().map(|session| u64::from(session.attachments)).sum();
         let held = attachments.saturating_sub(self.lock_requests.len() as u64);
@@ -104,8 +106,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Every instance that is in service must be on the ring with its weight, unless the ring is
-    /// full.
+    /// Checks an app's ring. Every instance that is neither draining nor in maintenance must be on
+    /// the ring with its weight, unless the ring is full.
     fn verify_ring(&self, name: &AppName, app: &App, ring: &Ring) -> Result<(), Inconsistent> {
         check(ring.fingerprint() == ring.recomputed_fingerprint(), || {
             format!("the ring of {name} has the wrong fingerprint")
@@ -129,8 +131,9 @@ impl Catalog {
         })
     }
 
-    /// The workers must be the live instances of their app. The shards must be the selected
-    /// instances of the covered apps, plus deleted shards that are still held.
+    /// Checks a shard set. Its workers must be the live instances of the workers' app. It must have
+    /// exactly one shard for each instance that matches its apps and its metadata filter. Shards of
+    /// deleted instances that a worker still holds are not counted.
     fn verify_shard_set(&self, name: &ShardSetName, set: &ShardSet) -> Result<(), Inconsistent> {
         let (record, table) = (&set.record, &set.table);
         table.verify().map_err(|why| Inconsistent(format!("shard set {name}: {why}")))?;
@@ -160,7 +163,9 @@ impl Catalog {
         check(shards == live, || format!("shard set {name} has {} shards", shards.len()))
     }
 
-    /// Every request must belong to a session, and an owner may have only one per lock.
+    /// Checks the queues of locks and elections. Every request in a queue must belong to an
+    /// existing session. An owner (a session and a name within it) may have only one request per
+    /// queue.
     fn verify_locks(&self) -> Result<(), Inconsistent> {
         let mut lock_requests = 0;
         for (key, lock) in &self.locks {

@@ -12,7 +12,8 @@ use crate::names::Revision;
 /// limit bounds that memory.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
-/// The limits of the watch cache. Beyond either, the oldest changes are dropped.
+/// The limits of the [`WatchCache`], which keeps recent changes in memory. If either limit is
+/// exceeded, the cache drops its oldest changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchCacheLimits {
     pub changes_max: usize,
@@ -28,8 +29,8 @@ pub struct Compacted {
     pub floor: Revision,
 }
 
-/// A sequence of changes without gaps: all after [`Self::floor`] up to [`Self::newest`]. Entries
-/// that changed nothing are not stored.
+/// The most recent changes, kept in memory for watches. Has every change after the revision
+/// [`Self::floor`] up to [`Self::newest`]. Log entries that changed nothing are not stored.
 #[derive(Debug)]
 pub struct WatchCache {
     floor: Revision,

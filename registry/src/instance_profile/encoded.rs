@@ -1,6 +1,7 @@
-//! The encoding of a packed profile: a tuple of its two packed strings and its payload, each
-//! exactly as in memory. Decoding checks that a [`super::Writer`] could have written the strings,
-//! and ignores elements that a later version appends to the tuple.
+//! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
+//! other data. It keeps all texts in two strings, and is encoded as a tuple of these strings and
+//! the payload, each exactly as in memory. Decoding checks that a [`super::Writer`] could have
+//! written the strings, and ignores elements that a later version appends to the tuple.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,7 +14,8 @@ use serde_bytes::{ByteBuf, Bytes};
 
 use super::{PackedProfile, Reader, Shape};
 
-/// Number of elements in an encoded profile: the two packed strings and the payload.
+/// Number of elements in an encoded profile: the strings `shape` and `own` of a [`PackedProfile`],
+/// and its payload.
 const PARTS: usize = 3;
 
 impl Serialize for PackedProfile {
@@ -88,8 +90,8 @@ impl Visitor<'_> for ShapeSeed {
     }
 }
 
-/// Returns `None` unless all texts are complete, the metadata keys are sorted and unique, each has
-/// a value, and no bytes are left over.
+/// Validates the two strings of a decoded [`PackedProfile`]. Returns `Some` if no field is cut off,
+/// the metadata keys are sorted and unique, each key has a value, and no bytes are left over.
 fn check(shape: &str, own: &str) -> Option<()> {
     let (mut shape, mut own) = (Reader(shape), Reader(own));
     let (_version, _zone) = (shape.next_text()?, shape.next_text()?);
@@ -116,14 +118,15 @@ mod tests {
         rmp_serde::from_slice(&bytes).map_err(|e| e.to_string())
     }
 
-    /// Version 2, no zone, metadata keys a and b.
+    /// The shared string of a packed profile: version "2", no zone, metadata keys "a" and "b".
     const SHAPE: &str = "\x012\0\x01a\x01b";
-    /// Port 80, weight 1, ip "i", no hostname, two values.
+    /// The per-instance string of a packed profile: port 80, weight 1, ip "i", no hostname,
+    /// metadata values "3" and "4".
     const OWN: &str = "\x50\x01\x01\x01i\0\x013\x014";
 
     #[test]
     fn profiles_decoded_in_a_row_share_a_shape() {
-        // More shapes than are remembered, each decoded twice in a row.
+        // Decode more different shapes than the thread's cache holds, each twice in a row.
         for round in 0..SHAPES_PER_THREAD + 4 {
             let shape = format!("\x01{}\0\x01a\x01b", char::from(b'A' + round as u8));
             let [one, other] = [0; 2].map(|_| read((&shape, OWN, Bytes::new(b""))));

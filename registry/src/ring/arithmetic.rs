@@ -3,8 +3,9 @@
 
 use twox_hash::XxHash64;
 
-/// SplitMix64's increment. Multiples of it are added to a hash to derive further hashes: one for
-/// each slot that a key tries, and one for each unit of a worker's weight.
+/// The increment of the random generator SplitMix64. Adding multiples of it to one hash derives a
+/// series of hashes. A key needs one for each ring slot that its lookup tries, and a worker one for
+/// each unit of its weight.
 pub const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// XXH64 of raw bytes.

@@ -11,8 +11,9 @@ use crate::names::{InstanceId, InvalidName, Revision};
 /// The version of the description's format.
 pub const VERSION: u64 = 1;
 
-/// Everything needed to compute owners, as JSON or as the same map in MessagePack. All numbers are
-/// integers below 2^53. Unknown fields are ignored.
+/// Everything that a client needs to compute which workers of a ring own a key. It is sent as a
+/// JSON object, or as a MessagePack map with the same fields. All numbers are integers below 2^53.
+/// Unknown fields are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
     /// The version of the format, [`VERSION`].
@@ -21,7 +22,7 @@ pub struct Description {
     pub kind: SmolStr,
     /// The name of the app whose ring this is.
     pub group: SmolStr,
-    /// The revision of the last change, 0 if there was none.
+    /// The ring's version: the revision of its last change, 0 if there was none.
     pub epoch: Revision,
     /// The seed for the hashes of keys and ids.
     pub seed: u64,
@@ -29,7 +30,8 @@ pub struct Description {
     pub replicas: u64,
     /// The ids and weights of the workers, by strictly ascending id.
     pub workers: Vec<(SmolStr, u64)>,
-    /// The holder of each slot as an index into `workers`, or -1 for a vacant slot.
+    /// The slots that keys are hashed to. Each has the index in `workers` of the worker that holds
+    /// it, or -1 if it is vacant.
     pub slots: Vec<i64>,
 }
 

@@ -1,5 +1,6 @@
-//! Hashes of the parts of a ring's state. The ring's fingerprint is their wrapping sum, so a change
-//! subtracts the old part and adds the new one.
+//! Hashes of the parts of a ring's state: its settings and each slot. Their wrapping sum is the
+//! ring's fingerprint, a checksum. A change updates it by subtracting the hash of the old part and
+//! adding the hash of the new one.
 
 use super::arithmetic::{GAMMA, mix64};
 

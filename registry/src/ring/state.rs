@@ -9,7 +9,8 @@ use crate::names::InstanceId;
 #[derive(Serialize, Deserialize)]
 pub(super) struct State {
     ring: Description,
-    /// The vacant slots with their last holders, the longest vacant first.
+    /// The ring's vacant slots, each with the worker that last held it. The slot that has been
+    /// vacant longest comes first.
     vacant: Vec<(u32, InstanceId)>,
 }
 

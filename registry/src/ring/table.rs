@@ -1,4 +1,5 @@
-//! The table of slots and workers that look-ups use, in nodes and in clients.
+//! The table that finds the owner of a key on a ring. A key is hashed to a slot (an entry of an
+//! array) and belongs to the worker that holds this slot. Nodes and clients use the same table.
 
 use super::arithmetic::{GAMMA, jump, mix64, token, xxh64};
 use crate::names::InstanceId;
@@ -21,16 +22,17 @@ pub(super) const END: u32 = u32::MAX;
 pub(super) struct Table {
     /// The seed for the hashes of keys and ids.
     pub seed: u64,
-    /// The holder of each slot, or [`VACANT`].
+    /// The slots to which keys are hashed. Each has the worker that owns its keys, or [`VACANT`].
     pub slots: Vec<Handle>,
     /// The workers, indexed by [`Handle`] and not sorted.
     pub workers: Vec<Worker>,
-    /// The hash ([`token`]) of each worker's first virtual node, in the order of `workers`. Ranking
-    /// the workers for a key reads all of these hashes, so they are stored contiguously.
+    /// The hash ([`token`]) of each worker's first virtual node, in the order of `workers`. In
+    /// rendezvous hashing, a worker has one virtual node per unit of weight. Ranking the workers
+    /// for a key reads all of these hashes, so they are stored contiguously.
     first_tokens: Vec<u64>,
 }
 
-/// A worker on the ring. It holds as many slots as its weight.
+/// A worker on the ring. It holds one slot of [`Table::slots`] per unit of its weight.
 #[derive(Clone, Debug)]
 pub(super) struct Worker {
     pub id: InstanceId,
@@ -38,8 +40,8 @@ pub(super) struct Worker {
     pub id_hash: u64,
     /// The number of slots that the worker holds.
     pub weight: u16,
-    /// The head of the linked list of the worker's slots, which [`super::Ring`] keeps. [`END`] if
-    /// the worker holds no slot, and always in a [`super::View`], which has no such lists.
+    /// The first slot in the linked list of this worker's slots, or [`END`] if it holds none. Only
+    /// [`super::Ring`] keeps these lists, so in a [`super::View`] the value is always [`END`].
     pub any_slot: u32,
 }
 

@@ -33,8 +33,8 @@ struct Run {
     vacant: Range<usize>,
 }
 
-/// A vacant slot and the hash of its last holder's id, as the ring's checksum (fingerprint)
-/// includes them.
+/// A vacant slot and the hash of its last holder's id. Both are inputs to the ring's checksum
+/// (fingerprint).
 #[derive(Clone, Copy)]
 struct Mark {
     slot: u32,
@@ -107,8 +107,9 @@ impl VacantSlots {
         Some(taken.slot)
     }
 
-    /// Returns the wrapping sum of [`fingerprint::hole`] over all vacant slots. The sum depends on
-    /// the order of the slots, yet each change updates it incrementally.
+    /// Returns the vacant slots' part of the ring's checksum: the wrapping sum of
+    /// [`fingerprint::hole`] over all of them. Each term includes the preceding slot, so the sum
+    /// covers the order of the slots and can still be updated incrementally.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
     }

@@ -1,4 +1,4 @@
-//! The client's form of a ring.
+//! A client's local copy of a ring, for looking up the owners of keys without a request.
 
 use smol_str::SmolStr;
 
@@ -6,7 +6,8 @@ use super::table::Table;
 use super::{Description, Malformed};
 use crate::names::Revision;
 
-/// An immutable ring at one epoch. Computes the same owners as a node, without asking one.
+/// An immutable copy of a ring as of one revision, its epoch. Computes the same owners as a node,
+/// without asking one.
 #[derive(Clone, Debug)]
 pub struct View {
     group: SmolStr,
@@ -21,7 +22,7 @@ impl View {
         &self.group
     }
 
-    /// The revision of the last change that is included, 0 if there was none.
+    /// The revision of the ring's last change that this copy includes, 0 if there was none.
     pub fn epoch(&self) -> Revision {
         self.epoch
     }

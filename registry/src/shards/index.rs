@@ -14,7 +14,7 @@ pub(super) struct Index {
     pub(super) unassigned: OrdSet<PlanKey>,
     /// Deleted shards that are still held, by id.
     pub(super) deleted: OrdSet<ShardId>,
-    /// The number of shards with a `next` worker.
+    /// The number of shards that wait for a handover from their holder to another worker.
     pub(super) pending: usize,
 }
 
@@ -39,7 +39,8 @@ impl WorkerShards {
             && self.incoming.is_empty()
     }
 
-    /// Returns the set in which a shard that this worker holds belongs, given the shard's state.
+    /// Returns the field (`deleted`, `leaving` or `firm`) that matches the state of a shard that
+    /// this worker holds.
     fn set_for(&mut self, shard: &Shard) -> &mut OrdSet<PlanKey> {
         if shard.deleted {
             &mut self.deleted

@@ -133,9 +133,9 @@ fn keep(seat: &Seat<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
 }
 
 /// Assigns the `unplaced` shards, in order. `room` is the number of shards that each worker can
-/// still take. A shard goes to one of its standby workers if possible; the remaining shards fill up
-/// the workers in the order of their ids. If there are very many shards, standbys are searched only
-/// for the first ones, see [`STANDBY_SEARCH_STEPS_MAX`].
+/// still take. A shard goes to one of its standbys (workers that are prepared to take it over) if
+/// possible. The remaining shards fill up the workers in the order of their ids. If there are very
+/// many shards, standbys are searched only for the first ones, see [`STANDBY_SEARCH_STEPS_MAX`].
 fn place(
     seats: &[Seat<'_>],
     unplaced: Vec<PlanKey>,

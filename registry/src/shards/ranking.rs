@@ -12,7 +12,7 @@ pub(super) fn hash(seed: u64, id: &str) -> u64 {
 
 /// A worker in a ranking.
 struct Candidate {
-    /// The number of the worker's zone, which is faster to compare than its name.
+    /// A numeric id of the worker's zone, which is faster to compare than the zone's name.
     zone: usize,
     /// The hash of the worker's first virtual node; `tokens` has those of the others. A worker has
     /// one virtual node per unit of weight, so a heavier worker ranks first for more shards. Most
@@ -83,7 +83,8 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// The worker with the highest score for which `admits` is true; the first one if scores are equal.
+/// Returns the index of the highest-scoring worker among those that `admits` accepts. The lowest
+/// index wins a tie.
 fn highest(scores: &[u64], admits: impl Fn(&usize) -> bool) -> Option<usize> {
     (0..scores.len())
         .filter(admits)

@@ -6,8 +6,8 @@ use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-/// Headroom for scaling down, in percent: the remaining workers must be enough for this many more
-/// shards, so that a few new shards do not immediately trigger a scale-up again.
+/// Headroom for scaling down: the remaining workers must be enough for this many percent more
+/// shards than there are. So a few new shards do not immediately trigger a scale-up again.
 const HEADROOM_PERCENT: u64 = 10;
 
 /// An operator's settings for computing the desired number of workers of a shard set.
@@ -27,19 +27,21 @@ pub struct ScalingPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScalingState {
     pub desired: u32,
-    /// The cluster time at which the cool-down began: since then, fewer than `desired` workers have
-    /// been enough, headroom included. `None` if no scale-down is pending.
+    /// The time at which the cool-down began; `None` if no scale-down is pending. Since then, fewer
+    /// than `desired` workers have been enough, even for `HEADROOM_PERCENT` percent more shards. In
+    /// cluster time, which advances only while there is a leader.
     pub lower_since_ms: Option<u64>,
-    /// The highest number of workers needed since `lower_since_ms`, headroom included. `desired`
-    /// falls to this number when the cool-down ends. Equal to `desired` while `lower_since_ms` is
-    /// `None`.
+    /// The highest number of workers needed since `lower_since_ms`, counting `HEADROOM_PERCENT`
+    /// percent more shards than there were. `desired` falls to this number when the cool-down ends.
+    /// Equal to `desired` while `lower_since_ms` is `None`.
     pub lower_need: u32,
-    /// The cluster time at which `desired` last changed, in milliseconds.
+    /// The time at which `desired` last changed, in milliseconds of cluster time, which advances
+    /// only while there is a leader.
     pub changed_at_ms: u64,
 }
 
 impl ScalingPolicy {
-    /// The number of workers needed for these shards, within the limits.
+    /// The number of workers needed for this many shards, kept between `min` and `max`.
     pub fn need(&self, shards: u64) -> u32 {
         self.clamped(self.unbounded(shards))
     }
@@ -48,7 +50,8 @@ impl ScalingPolicy {
         shards.div_ceil(u64::from(self.shards_per_worker.max(1)))
     }
 
-    /// The number of workers needed with headroom, within the limits.
+    /// The number of workers needed for [`HEADROOM_PERCENT`] percent more than `shards`, kept
+    /// between `min` and `max`.
     fn need_with_headroom(&self, shards: u64) -> u32 {
         let per_worker = u64::from(self.shards_per_worker.max(1));
         self.clamped(shards.saturating_mul(100 + HEADROOM_PERCENT).div_ceil(per_worker * 100))

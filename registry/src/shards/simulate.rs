@@ -1,4 +1,5 @@
-//! Dry runs: the shards that would move if workers came or went, and the workers to stop first.
+//! Dry runs for a shard set: computes which shards would move if workers joined or left, and which
+//! workers to stop first when scaling down.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +9,14 @@ use crate::names::{InstanceId, ShardId};
 /// The result of a dry run: the effect of a change of workers, without applying it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Simulation {
-    /// The moves, by shard id.
+    /// The moves, sorted by shard id.
     pub moves: Vec<Move>,
-    /// The number of shards that remaining workers would have to give up.
+    /// The number of shards that would be taken from available workers only to even out the load.
+    /// The shards of workers that leave do not count.
     pub voluntary: usize,
     /// The lowest `voluntary` that any equally balanced plan could achieve.
     pub fewest: usize,
-    /// The load of each worker before and after the change, by id.
+    /// The number of shards of each worker before and after the change, sorted by worker id.
     pub loads: Vec<LoadChange>,
 }
 
@@ -26,8 +28,9 @@ pub struct Move {
     pub to: Option<InstanceId>,
 }
 
-/// The number of a worker's shards before and after the change, counting pending handovers as done.
-/// `before` is 0 for a worker that joins, `after` for one that leaves.
+/// The number of a worker's shards before and after the change. A shard that is being handed over
+/// counts for its new worker. `before` is 0 for a worker that joins, and `after` is 0 for one that
+/// leaves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadChange {
     pub worker: InstanceId,

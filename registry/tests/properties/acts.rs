@@ -1,7 +1,9 @@
-//! Random commands with a few names: two apps, three ids, two documents, two shard sets, three
-//! locks, a few sessions and keys. Values that a command must match to have an effect (a session, a
-//! `touched`, an incarnation, a fencing token) are taken from the state when it is applied, and are
-//! usually right.
+//! Generates random commands over a few names: two apps, three ids, two documents, two shard sets,
+//! three locks, a few sessions and keys.
+//!
+//! Some commands have an effect only if a value in them matches the state: a session id, the
+//! revision of a session's last renewal, an instance's incarnation number, or a fencing token.
+//! These values are filled in from the state just before the command is applied, and usually match.
 
 use std::sync::Arc;
 
@@ -41,9 +43,10 @@ const SETS: [&str; 2] = ["S", "T"];
 #[derive(Clone, Debug)]
 pub struct Act {
     kind: Kind,
-    /// Milliseconds of cluster time since the previous entry.
+    /// Milliseconds by which cluster time (the replicated clock) advances from the previous entry.
     pass_ms: u64,
-    /// Milliseconds by which the test of clocks moves the entry's timestamp back.
+    /// Milliseconds by which the test `clocks_never_go_back` moves the entry's timestamp back.
+    /// Other tests ignore this field.
     pub back_ms: u64,
     new_term: bool,
 }
@@ -112,9 +115,9 @@ enum Kind {
     },
     Release {
         set: ShardSetName,
-        /// The worker that releases its shards, or an operator.
+        /// Selects the worker that releases the shards. With `Pick::None`, an operator does.
         worker: Pick,
-        /// Prefers shards that wait to be released.
+        /// If true, selects only shards that their holder must release: moving or deleted ones.
         waiting: bool,
         shards: Vec<(u8, Pick)>,
     },
@@ -566,7 +569,8 @@ impl World {
     }
 }
 
-/// Returns whether the client may release the shard, whatever the fencing token.
+/// Returns whether `by` may release the shard: a worker only if it holds the shard, an operator if
+/// any worker does. Does not check the fencing token.
 pub fn may_release(by: &ReleasedBy, shard: &Shard) -> bool {
     match by {
         ReleasedBy::Worker(worker) => shard.holder.as_ref() == Some(worker),
@@ -593,7 +597,7 @@ fn condition(pick: Pick, current: Option<Revision>) -> Condition {
     }
 }
 
-/// A plain registration that creates its app.
+/// Returns a command that registers an instance, and creates its app if that is missing.
 pub fn register(app: &str, id: &str) -> Register {
     let key = InstanceKey::new(app.parse().expect("a name"), id.parse().expect("an id"));
     Register {
@@ -612,7 +616,7 @@ fn profile(port: u32) -> PackedProfile {
     Profile { port, weight: 1, metadata: Arc::new(metadata), ..Profile::default() }.into()
 }
 
-/// A plain document that creates its app.
+/// Returns a command that writes a minimal document, and creates its app if that is missing.
 pub fn document(app: &str, name: &str) -> PutDocument {
     PutDocument {
         app: app.parse().expect("a name"),
@@ -769,7 +773,8 @@ fn kind_at_work() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Commands of the leader and of operators about evictions, the TTL scale and tokens.
+/// Generates commands of the leader and of operators about evictions, access tokens and the TTL
+/// scale (the factor by which a busy cluster lengthens TTLs).
 fn kind_of_preserved_scopes() -> impl Strategy<Value = Kind> {
     let scope = || {
         prop_oneof![Just(Scope::All), app().prop_map(Scope::App), (1..3_u64).prop_map(Scope::Node)]
@@ -796,7 +801,8 @@ fn kind_of_preserved_scopes() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Commands that change tokens and the level.
+/// Generates commands that change access tokens, set the number of voters, or raise the cluster
+/// level (the version of the commands and records that all nodes can read).
 fn token_kind() -> impl Strategy<Value = Kind> {
     let name =
         || select(vec!["ci", "ops", "anonymous"]).prop_map(|name| name.parse().expect("a name"));

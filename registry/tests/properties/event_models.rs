@@ -71,8 +71,8 @@ impl Lives {
                     assert_eq!(life, instance.incarnation, "{key} was replaced without an end");
                     self.last.insert(key.clone(), now.clone());
                     if event.puts_shard() {
-                        // `puts_shard` is also true for a change of address, so this incarnation
-                        // may already be in the set.
+                        // `puts_shard` is true when an incarnation begins, but also when its
+                        // address changes. So the incarnation may already be in `begun`.
                         self.begun.insert((key.clone(), life));
                     }
                 }
@@ -133,12 +133,13 @@ impl Lives {
 #[derive(Default)]
 pub struct Rings {
     rings: BTreeMap<AppName, Arc<Ring>>,
-    /// The last epoch of each app's ring, kept when the ring is deleted.
+    /// The revision of the last change (the epoch) of each app's ring, kept when the ring is
+    /// deleted.
     epochs: BTreeMap<AppName, Revision>,
 }
 
 impl Rings {
-    /// Adds the events of the entry `at`.
+    /// Updates the model with the events of one log entry, `at`.
     pub fn follow(&mut self, at: At, events: &[Event]) {
         for event in events {
             match event {
@@ -179,18 +180,19 @@ struct Task {
     address: Option<Address>,
 }
 
-/// The shard sets, reconstructed from events, with the epochs seen so far.
+/// The shard sets, reconstructed from events, with the fencing tokens and assignments seen so far.
 #[derive(Default)]
 pub struct Work {
     tasks: BTreeMap<(ShardSetName, ShardId), Task>,
     /// The last fencing token of each shard, kept when the assignment ends.
     fencing_tokens: BTreeMap<(ShardSetName, ShardId), Revision>,
-    /// The last state of each set, kept when it is deleted.
+    /// The last epoch (version) of each shard set, and its shards at that epoch. Kept when the set
+    /// is deleted.
     assigned: BTreeMap<ShardSetName, (Revision, Vec<(ShardId, Shard)>)>,
 }
 
 impl Work {
-    /// Adds the events of the entry `at`.
+    /// Updates the model with the events of one log entry, `at`.
     pub fn follow(&mut self, at: At, events: &[Event]) {
         for event in events {
             match event {
@@ -239,8 +241,9 @@ impl Work {
         self.tasks.insert(key, task);
     }
 
-    /// Checks that the assignments reconstructed from events match the catalogue after the entry
-    /// `at`, that holders are alive, and that each epoch has a single assignment.
+    /// Checks that the assignments reconstructed from events match the catalogue after the log
+    /// entry `at`, and that holders are alive. Also checks that a set's assignments change only
+    /// together with its epoch, which is their version.
     pub fn hold_against(&mut self, at: At, catalog: &Catalog) {
         let mut tasks = BTreeMap::new();
         for (name, set) in catalog.shard_sets() {
@@ -284,7 +287,7 @@ pub struct Locks {
 }
 
 impl Locks {
-    /// Adds the events of the entry `at`.
+    /// Updates the model with the events of one log entry, `at`.
     pub fn follow(&mut self, at: At, events: &[Event]) {
         for event in events {
             match event {

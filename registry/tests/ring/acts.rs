@@ -1,5 +1,5 @@
-//! Random operations on a few workers, so that they leave, come back and take over each other's
-//! slots.
+//! Random operations on a ring, for property tests. They use only a few worker ids, so that workers
+//! often leave, come back and take over each other's slots (the ring's hash buckets).
 
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision};
@@ -43,7 +43,8 @@ pub fn acts(count: usize) -> impl Strategy<Value = Vec<Act>> {
     prop::collection::vec(any_act(), 0..count)
 }
 
-/// A ring after some operations, so that it has vacant slots.
+/// Generates a ring by random operations, so that it may have vacant slots: hash buckets whose
+/// workers have left.
 pub fn any_ring() -> impl Strategy<Value = Ring> {
     (0_u64..3, 1_u8..4, acts(40)).prop_map(|(seed, replicas, acts)| {
         let mut ring = Ring::new(seed, replicas);
@@ -64,8 +65,8 @@ pub fn perform(ring: &mut Ring, act: &Act) -> bool {
     }
 }
 
-/// Applies a log entry: performs its operations in order, and sets the epoch to `index` if any of
-/// them changed the ring. Returns whether the ring changed.
+/// Performs `acts` in order, as the log entry at `index` would. If any of them changes the ring,
+/// sets its epoch (the revision of its last change) to `index`. Returns whether the ring changed.
 pub fn apply(ring: &mut Ring, index: u64, acts: &[Act]) -> bool {
     let changes = acts.iter().filter(|act| perform(ring, act)).count();
     if changes > 0 {

@@ -1,4 +1,5 @@
-//! Keys are spread by weight, however many slots are vacant.
+//! Tests that a ring spreads keys over its workers in proportion to their weights, even after many
+//! workers have left and their slots are vacant.
 
 use std::collections::BTreeMap;
 

@@ -1,12 +1,13 @@
-//! The formats of rings in snapshots and for clients. Changing these bytes changes the format.
+//! Pins the encodings of a ring, in snapshots and for clients. Any change to the expected bytes
+//! here is a change of that format.
 
 use roster_registry::names::Revision;
 use roster_registry::ring::Ring;
 
 use crate::acts::id;
 
-/// A ring with several weights and two vacant slots: one of a worker that left, and one of a worker
-/// that lowered its weight.
+/// Creates a ring whose workers have different weights. A worker holds one slot per unit of weight.
+/// Two slots are vacant: one because a worker left, and one because a worker lowered its weight.
 fn ring() -> Ring {
     let mut ring = Ring::new(5, 2);
     ring.join(&id("é"), 1);

@@ -1,11 +1,12 @@
-//! Rings at their limits, and their size.
+//! Tests rings at the limits of weight and replicas, and checks that a ring of many workers stays
+//! small.
 
 use roster_registry::limits::{RING_REPLICAS_MAX, RING_SEED_MAX, RING_SLOTS_MAX, WEIGHT_MAX};
 use roster_registry::ring::{Joined, Ring, View};
 
 use crate::acts::id;
 
-/// A ring of workers with ids of 29 bytes, like an address with a number.
+/// Creates a ring of `workers` workers, whose ids have a realistic length of 29 bytes.
 fn ring_of(workers: u32) -> Ring {
     let mut ring = Ring::new(0, 1);
     for number in 0..workers {

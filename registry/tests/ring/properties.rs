@@ -12,7 +12,8 @@ use crate::acts::{
 };
 use crate::model::{self, Model};
 
-/// The visible state of a ring except its epoch, settings and owners.
+/// A ring's state for comparisons: the weight of each worker, the holder of each slot, and each
+/// vacant slot with its last holder.
 type Shown = (BTreeMap<String, u64>, Vec<Option<String>>, Vec<(usize, String)>);
 
 fn shown(ring: &Ring) -> Shown {
@@ -87,8 +88,8 @@ proptest! {
         }
     }
 
-    /// Without vacant slots, the owner of a key is the holder of the slot that jump consistent hash
-    /// computes.
+    /// Jump consistent hash maps a key to one of the ring's numbered slots. If no slot is vacant,
+    /// the worker that holds that slot owns the key.
     #[test]
     fn without_vacant_slots_the_owner_is_the_holder_of_the_jump(ring in any_ring()) {
         let mut ring = ring;
@@ -205,8 +206,9 @@ proptest! {
         }
     }
 
-    /// Also compares the rings after further operations, whose results depend on the order of the
-    /// vacant slots.
+    /// Also applies the same operations to both rings and compares them again. This shows that the
+    /// snapshot keeps the order in which workers vacated their slots, since later joins depend on
+    /// it.
     #[test]
     fn a_ring_from_a_snapshot_behaves_like_the_original(
         ring in any_ring(),
@@ -258,8 +260,8 @@ proptest! {
     }
 }
 
-/// The order of vacant slots determines which worker gets which slot next, so it is part of the
-/// state.
+/// A worker that leaves makes its slots on the ring vacant. The order in which that happened
+/// decides which slots the next worker gets, so it is part of the ring's state.
 #[test]
 fn rings_with_another_order_of_vacant_slots_are_different() {
     let ring = |first: &str, second: &str| {

@@ -146,7 +146,8 @@ proptest! {
         prop_assert!(View::try_from(description).is_err());
     }
 
-    /// Numbers of any size in any combination result in a ring or an error, never in a panic.
+    /// Reading a ring's description gives a ring or an error, never a panic, whatever values its
+    /// numeric fields have.
     #[test]
     fn any_description_is_read_or_refused(
         numbers in prop::array::uniform3(prop_oneof![0_u64..20, any::<u64>()]),

@@ -1,4 +1,5 @@
-//! The test vectors for implementations in every language.
+//! Checks the ring against the test vectors in `vectors/ring.json`, which implementations in every
+//! language must reproduce.
 
 use std::sync::OnceLock;
 
@@ -153,7 +154,8 @@ fn digest(ring: &Ring) -> String {
     format!("{:016x}", xxh64(text.as_bytes(), 0))
 }
 
-/// Compares the ring after a log entry, and a client's view of it, with the step of the vector.
+/// Checks that the ring after a log entry, and a client's view of that ring, are as `step` of the
+/// test vector expects.
 fn compare(ring: &Ring, vector: &RingVector, step: &Step) {
     let at = format!("{} after entry {}", vector.name, step.index);
     assert_eq!(ring.epoch(), Revision(step.epoch), "the epoch of {at}");

@@ -1,4 +1,5 @@
-//! The commands in scripts, one per line. Times are `500ms`, `10s`, `10m`, `24h`.
+//! Parses the commands in the `*.script` files, which test the replicated state machine. Each line
+//! is one command. Times are `500ms`, `10s`, `10m`, `24h`; `r3` is revision 3.
 //!
 //! ```text
 //! app NAME [kind=1] [ttl= ttl_min= ttl_max= empty_after=] [CONDITION]
@@ -71,7 +72,8 @@ use smol_str::SmolStr;
 
 pub enum Act {
     Command(Box<Command>),
-    /// Advances the cluster time, in milliseconds.
+    /// Advances the cluster time by this many milliseconds. That is the replicated clock by which
+    /// overrides, idempotency keys and cool-downs expire.
     Tick(i64),
     Term(u64),
     Restore(Revision),
@@ -80,7 +82,7 @@ pub enum Act {
     ShowLocks,
 }
 
-/// Parses the commands of one block.
+/// Parses the commands of one block of a `.script` file, which are the lines before its `---`.
 pub fn parse(text: &str) -> Result<Vec<Act>, String> {
     let mut acts: Vec<Act> = Vec::new();
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
@@ -451,7 +453,8 @@ impl<'a> Words<'a> {
         Ok(Evict { term, sessions })
     }
 
-    /// Parses a `suspect` line. With the word `heard`, the command clears the suspicion instead.
+    /// Parses a `suspect` line, which marks sessions as expired but not yet evicted. With the word
+    /// `heard`, the command removes that mark instead.
     fn suspect(&self) -> Result<Suspect, String> {
         let Evict { term, sessions } = self.evict()?;
         let suspect = !self.has("heard");

@@ -1,5 +1,5 @@
-//! The effects of a command as shown in scripts: the answer, then the events, or the state for
-//! `show`.
+//! Formats the effects of a command as the `*.script` test files show them: the answer and then the
+//! events, or the state for the script command `show`.
 
 use std::fmt::Write;
 
@@ -13,7 +13,7 @@ use roster_registry::names::{InstanceKey, LockKey, LockKind, Revision, ShardSetN
 use roster_registry::ring::Ring;
 use roster_registry::shards::Shard;
 
-/// An answer and its events, one per line.
+/// Formats the answer to a command, then the events that the command caused, one per line.
 pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) -> String {
     let mut text = answer(&outcome.result);
     if outcome.revision != revision {
@@ -240,7 +240,7 @@ fn format_document(document: &Document) -> String {
     }
 }
 
-/// The fields of a profile that differ from the default.
+/// Formats the attributes of an instance, such as zone and weight, that differ from their defaults.
 fn format_profile(profile: &PackedProfile) -> String {
     let mut text = String::new();
     for (name, value) in [("version", profile.version()), ("zone", profile.zone())] {

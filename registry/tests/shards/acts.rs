@@ -62,7 +62,8 @@ pub fn up() -> impl Strategy<Value = Op> {
     )
 }
 
-/// An operation on shards and plans, not on workers.
+/// Generates an operation that leaves the workers as they are: it adds or deletes a shard, sets the
+/// number of workers per shard, or rebalances.
 pub fn decision() -> impl Strategy<Value = Op> {
     prop_oneof![
         4 => some_shard().prop_map(Op::Add),

@@ -17,8 +17,8 @@ pub struct Input {
     pub planned: BTreeMap<ShardId, InstanceId>,
     /// The shards that their planned worker does not hold yet. A plan prefers to move these.
     pub soft: BTreeSet<ShardId>,
-    /// The number of workers per shard: the holder and `copies - 1` standbys. An unassigned shard
-    /// goes to one of its standbys if that worker has room.
+    /// The number of workers per shard: the holder, and `copies - 1` standbys that prepare to take
+    /// the shard over. An unassigned shard goes to one of its standbys if that worker has room.
     pub copies: u8,
     pub seed: u64,
 }

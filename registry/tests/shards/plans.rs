@@ -1,5 +1,6 @@
-//! Properties of every plan: shares, the fewest moves, a result that depends on the input only, and
-//! standbys in as many zones as possible.
+//! Property tests of plans, which assign shards to workers. Each worker gets its share, as few
+//! shards as possible move, and the result depends only on the input. A shard's standbys (the
+//! workers that prepare to take it over) are in as many zones as possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +21,8 @@ fn worker(n: usize) -> InstanceId {
     format!("w{n}").parse().expect("a worker id")
 }
 
-/// Up to `shards` shards and `workers` workers. Some shards are planned on unknown workers, and
-/// some planned shards do not exist.
+/// Generates planner inputs with up to `shards` shards and `workers` workers. The previous
+/// assignment (`planned`) may name workers and shards that do not exist.
 fn input(shards: usize, workers: usize) -> impl Strategy<Value = Input> {
     let member = (1..=4_u16, 0..3_u8).prop_map(|(weight, zone)| Member {
         weight,
@@ -52,7 +53,8 @@ fn weights(input: &Input) -> u64 {
     input.workers.values().map(|member| u64::from(member.weight)).sum()
 }
 
-/// A worker's exact share, multiplied by the sum of weights.
+/// Returns the number of shards that a worker should get by its weight, multiplied by the sum of
+/// all weights to keep it an integer.
 fn scaled_share(input: &Input, worker: &InstanceId) -> u64 {
     input.shards.len() as u64 * u64::from(input.workers[worker].weight)
 }
@@ -61,7 +63,7 @@ fn load<'a>(assigned: impl IntoIterator<Item = &'a InstanceId>, worker: &Instanc
     assigned.into_iter().filter(|id| *id == worker).count() as u64
 }
 
-/// The shards planned on existing workers.
+/// Returns the previous assignment of shards to workers, limited to existing shards and workers.
 fn planned(input: &Input) -> impl Iterator<Item = (&ShardId, &InstanceId)> {
     input.planned.iter().filter(|(shard, worker)| {
         input.shards.contains(*shard) && input.workers.contains_key(*worker)
@@ -72,7 +74,7 @@ fn kept(input: &Input, target: &Target) -> u64 {
     planned(input).filter(|(shard, worker)| target.get(*shard) == Some(*worker)).count() as u64
 }
 
-/// Returns whether each load is the exact share, rounded down or up.
+/// Returns whether each worker's number of shards is its share by weight, rounded down or up.
 fn is_balanced(input: &Input, target: &Target) -> bool {
     input.workers.keys().all(|worker| {
         let (share, all) = (scaled_share(input, worker), weights(input));
@@ -81,7 +83,7 @@ fn is_balanced(input: &Input, target: &Target) -> bool {
     })
 }
 
-/// All possible assignments.
+/// Returns every possible assignment of the input's shards to its workers.
 fn all_targets(input: &Input) -> Vec<Target> {
     let mut targets = vec![Target::new()];
     for shard in &input.shards {
@@ -129,7 +131,7 @@ proptest! {
         }
     }
 
-    /// Compares the plan with all other possible plans, for small inputs.
+    /// Tries all balanced assignments of a small input. None may move fewer shards than the plan.
     #[test]
     fn no_other_plan_with_such_loads_moves_fewer_shards(input in input(6, 3)) {
         prop_assume!(!input.workers.is_empty());
@@ -141,8 +143,8 @@ proptest! {
         prop_assert_eq!(Some(kept(&input, &plan(&input))), best);
     }
 
-    /// Compares the number of shards that stay with the maximum that the loads allow, for inputs of
-    /// any size.
+    /// The plan must leave as many shards on their workers as a balanced assignment can. That
+    /// maximum is calculated, not searched for, so the inputs can be large.
     #[test]
     fn as_many_shards_stay_as_the_loads_allow(input in input(300, 20)) {
         prop_assume!(!input.workers.is_empty());
@@ -186,7 +188,8 @@ proptest! {
         }
     }
 
-    /// Losing a worker changes at most one standby of a shard that it did not hold.
+    /// A shard's standbys are the workers that prepare to take it over. Losing a worker other than
+    /// the shard's holder replaces at most one of them.
     #[test]
     fn a_lost_worker_changes_one_standby_at_most(input in input(10, 8), lost in 0..8_usize) {
         let target = plan(&input);
@@ -217,6 +220,7 @@ fn an_unassigned_shard_goes_to_its_standby_if_that_has_room() {
     let preferred = unassigned
         .filter(|(shard, _)| standbys(&input, shard, None).first() == plan(&input).get(*shard));
     // The lost worker had 10 shards. Each of the 3 remaining workers has room for only 3 or 4 of
-    // them (13 or 14 shards in all), so some shards may not fit on their standby.
+    // them (13 or 14 shards in all), so some shards may not fit on their standby, the worker that
+    // was prepared to take them over.
     assert!(preferred.count() >= 4);
 }

@@ -1,5 +1,5 @@
-//! A slow and simple shard set without indexes: each operation visits all records, as its
-//! definition says.
+//! A slow and simple model of a shard set, against which the tests check `ShardTable`. The model
+//! has no indexes: each operation visits all records.
 
 use std::collections::BTreeMap;
 

@@ -21,7 +21,8 @@ fn changes() -> impl Strategy<Value = Vec<(u64, u64)>> {
     vec((0..60_000_u64, 0..2_000_u64), 1..60)
 }
 
-/// Updates the state like the registry does: at each change, and in between whenever it is due.
+/// Updates the scaling state like the registry does: at each change of the shard count, and
+/// whenever a cool-down ends in between. Calls `seen` for each update.
 fn follow(
     policy: &ScalingPolicy,
     changes: &[(u64, u64)],
@@ -63,7 +64,8 @@ proptest! {
         let mut enough_since = 0;
         follow(&policy, &changes, |now_ms, shards, before, after| {
             let Some(before) = before else { return Ok(()) };
-            // The number of workers that is enough now, with 10 % headroom.
+            // The number of workers needed for 10 % more shards. This is the headroom that a
+            // scale-down must leave.
             let fewer = policy.need(shards + shards / 10 + u64::from(shards % 10 > 0));
             if after.desired < before.desired {
                 prop_assert!(now_ms - enough_since >= policy.cooldown_ms);
@@ -83,8 +85,9 @@ proptest! {
     ) {
         let mut state = next(&policy, None, base, 0);
         let desired = state.desired;
-        // The lowest shard count that, with 10 % headroom added, still reaches `base`. No count
-        // between `fewest` and `base` may change the desired number of workers.
+        // A scale-down must leave room for 10 % more shards. `fewest` is the lowest shard count
+        // that reaches `base` with those 10 % added. So the desired number of workers must stay the
+        // same for all counts from `fewest` to `base`.
         let fewest = (base * 10).div_ceil(11);
         let mut now_ms = 0;
         for (later_ms, part) in loads {

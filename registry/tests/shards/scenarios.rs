@@ -15,14 +15,15 @@ fn worker() -> Worker {
     Worker { weight: 1, zone: "".into(), available: true }
 }
 
-/// A table and the index of its newest log entry.
+/// A shard set under test: its table, and the index of the last log entry applied to it.
 struct Set {
     table: ShardTable,
     at: u64,
 }
 
 impl Set {
-    /// Two shards that worker `a` holds, one of which should move to worker `b`.
+    /// Creates a set in which worker `a` holds two shards, and one of them is about to move to
+    /// worker `b`.
     fn with_a_pending_move() -> Self {
         let mut set = Self { table: ShardTable::new(0, 1), at: 0 };
         set.entry(|table, at| {

@@ -31,7 +31,8 @@ fn entries() -> impl Strategy<Value = Vec<Vec<(Op, bool)>>> {
     vec(vec(op(), 1..=4), 1..60)
 }
 
-/// Adapts the operation to the state of `table`.
+/// Makes a release valid if `fit` is true, by giving it the shard's current holder and fencing
+/// token from `table`. Returns other operations unchanged.
 fn fitted((op, fit): (Op, bool), table: &ShardTable) -> Op {
     match op {
         Op::Release(worker, shard, fencing_token) if fit => match table.shard(&shard) {
@@ -91,7 +92,8 @@ fn reopened(table: &ShardTable) -> ShardTable {
     read
 }
 
-/// The state after these entries, each with an index of its own.
+/// Applies these log entries to a new table and to the reference implementation, each entry at its
+/// own revision. Returns both, and the next unused revision.
 fn after(entries: Vec<Vec<(Op, bool)>>, seed: u64) -> (ShardTable, Reference, Revision) {
     let (mut table, mut reference) = (ShardTable::new(seed, 2), Reference::new(seed, 2));
     let mut at = Revision(0);

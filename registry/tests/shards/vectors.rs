@@ -1,4 +1,6 @@
-//! The test vectors of plans and groups for other implementations.
+//! Checks shard assignment against the test vectors for other implementations. The `plans` vectors
+//! each compute one assignment; the `groups` vectors follow a shard set through several log
+//! entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,7 @@ struct Vectors {
 #[derive(Deserialize)]
 struct PlanVector {
     shards: BTreeSet<ShardId>,
-    /// The weight and the zone.
+    /// The weight and the zone of each worker.
     workers: BTreeMap<InstanceId, (u16, String)>,
     planned: BTreeMap<ShardId, InstanceId>,
     soft: BTreeSet<ShardId>,
@@ -43,14 +45,16 @@ struct Step {
     shards: BTreeMap<ShardId, Record>,
 }
 
-/// The holder, the fencing token, the next worker, and whether the shard is deleted.
+/// The expected state of a shard: its holder, its fencing token, the worker that gets it next, and
+/// whether it is deleted.
 type Record = (Option<InstanceId>, Revision, Option<InstanceId>, bool);
 
 fn vectors() -> Vectors {
     serde_json::from_str(include_str!("../vectors/ring.json")).expect("the vectors can be read")
 }
 
-/// The number of shards that available workers have to give up.
+/// Returns the number of shards that the new assignment `target` takes away from their planned
+/// workers. Shards and workers that are missing from `input` do not count.
 fn given_up(input: &Input, target: &BTreeMap<ShardId, InstanceId>) -> usize {
     let stays = |shard: &ShardId, worker: &InstanceId| target.get(shard) == Some(worker);
     let counts = |(shard, worker): &(&ShardId, &InstanceId)| {

@@ -181,7 +181,8 @@ proptest! {
         }
     }
 
-    /// Released shards are assigned again, and no worker waits for ever.
+    /// Once all messages have arrived, some worker works on every shard, provided that any worker
+    /// is available.
     #[test]
     fn every_shard_has_a_worker_once_all_messages_arrive(acts in vec(act(), 1..100)) {
         let mut world = World::default();

@@ -1,4 +1,5 @@
-//! Overrides by operators, and their effect on evictions.
+//! Eviction overrides: an operator's orders to allow or suspend the evictions of one app or of all
+//! apps. They take precedence over automatic self-preservation.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use roster_registry::names::AppName;
 use super::EvictionPolicy;
 
 impl EvictionPolicy {
-    /// Replaces all overrides.
+    /// Replaces all overrides, the operators' orders to allow or suspend evictions.
     pub fn set_overrides(&mut self, overrides: BTreeMap<Scope, EvictionMode>) {
         if self.overrides != overrides {
             self.overrides = overrides;
@@ -16,8 +17,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the override that applies to an app, or to sessions without instances (`None`). An
-    /// app's own override takes precedence over the registry-wide one.
+    /// Returns the operator's order to allow or suspend the evictions of `app`, if there is one.
+    /// `app` is `None` for sessions without instances. An app's own override takes precedence over
+    /// the registry-wide one.
     pub(super) fn override_mode(&self, app: Option<&AppName>) -> Option<EvictionMode> {
         if self.overrides.is_empty() {
             return None;
@@ -34,8 +36,8 @@ impl EvictionPolicy {
         override_mode == Some(EvictionMode::Allow)
     }
 
-    /// Returns the number of expired instances whose eviction an operator allowed. They do not
-    /// count as a loss of the whole registry.
+    /// Returns the number of expired instances in apps whose evictions an operator allowed. These
+    /// instances do not count towards the threshold for registry-wide self-preservation.
     pub(super) fn expired_and_allowed(&self) -> u64 {
         let allowed = self.overrides.iter().filter(|(_, mode)| **mode == EvictionMode::Allow);
         let tallies = allowed.filter_map(|(scope, _)| self.losses(scope.app()?));

@@ -1,14 +1,15 @@
-//! Queue of the sessions that wait for eviction. Sessions are grouped by app and unreachable node.
-//! The groups are served round-robin, so that a large group cannot delay a small one.
+//! Queue of the sessions that wait for eviction. Sessions are grouped by their app, and by the node
+//! whose outage may have kept their heartbeats from the leader. The groups are served round-robin,
+//! so that a large group cannot delay a small one.
 
 use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use roster_registry::names::{AppName, NodeId, SessionId};
 
-/// Key of a group of sessions that are subject to the same rate limits: they have the same app, and
-/// are attributed to the same unreachable node or to none. `app` is the first app of a session with
-/// several, and `None` for a session without instances.
+/// Key of a group of expired sessions that are subject to the same limits on the rate of evictions.
+/// `app` is the first app of a session's instances; `None` for a session without instances.
+/// `fault_of` is the node whose outage may have kept the heartbeats from the leader, if any.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     pub app: Option<AppName>,

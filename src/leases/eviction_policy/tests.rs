@@ -112,8 +112,8 @@ impl World {
         }
     }
 
-    /// Returns the suspect marks that the policy wants to set or remove. `self.marked` stands in
-    /// for the marks in the replicated state.
+    /// Returns the sessions that the policy wants to mark as suspect (expired, but not evicted yet)
+    /// or to unmark. `self.marked` stands in for the marks in the replicated state.
     fn marks(&mut self) -> Vec<SuspectChange> {
         let known =
             |session: SessionId| Some((Revision(session.0), self.marked.contains(&session)));
@@ -256,8 +256,8 @@ fn a_large_apps_mass_loss_does_not_speed_up_the_evictions_of_a_small_app() {
     assert!(world.gone_of("small") <= 5, "{} were evicted", world.gone_of("small"));
     assert_eq!(world.preserved_scopes(), [Scope::All]);
 
-    // An app is reported once the whole registry has left self-preservation, unless it has
-    // recovered by then.
+    // While the whole registry is in self-preservation, the policy does not list single apps as
+    // preserved. Afterwards it lists `small`, but not `late`, which recovers in time.
     world.recover("large");
     world.pass(MINUTE / 2);
     world.recover("late");
@@ -287,8 +287,8 @@ fn sessions_of_an_unreachable_node_are_kept_until_one_ttl_after_its_return() {
     let mut world = World::new(&[("pay", 10_000)]);
     world.down.insert(2, 200);
     world.tick();
-    // Even the first session that expires is kept, because 200 sessions of node 2 have already
-    // missed a heartbeat.
+    // The leader cannot reach node 2, and 200 sessions that use this node have missed a heartbeat.
+    // That indicates a mass loss, so even the first session that expires is kept.
     world.stop_by("pay", 1, Some(2));
     world.pass(100);
     assert_eq!(world.preserved_scopes(), [Scope::Node(2)]);
@@ -419,7 +419,8 @@ fn a_new_leader_continues_self_preservation_and_keeps_the_suspects() {
     world.pass(TTL);
     assert_eq!(world.evicted.len(), 0, "evicted before this leader found it expired");
     assert_eq!(world.preserved_scopes(), std::slice::from_ref(&pay));
-    // The old leader is down, but that is not why these sessions expired.
+    // The old leader, node 1, becomes unreachable. The sessions had expired before that, so the
+    // policy must not blame their expiry on node 1.
     world.down.insert(1, 700);
     world.tick();
     for session in 1..=700 {
@@ -541,7 +542,7 @@ fn a_session_that_expires_again_while_its_mark_is_removed_is_marked_again() {
     assert!(taken_off.iter().all(|mark| mark.session == session && !mark.suspect));
     assert_eq!(taken_off.len(), 1);
     assert!(world.self_preservation.add_expired(again, world.now));
-    // Simulates that the removal of the suspect mark is applied now.
+    // The log applies the removal of the suspect mark only after the session has expired again.
     world.marked.remove(&session);
     let marks = world.marks();
     assert!(marks.iter().any(|mark| mark.session == session && mark.suspect), "{marks:?}");
@@ -592,7 +593,8 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// Registry under random operations, with checks after each tick.
+/// A [`World`] to which the property tests apply random actions. It checks invariants after each
+/// tick.
 struct Any {
     world: World,
     overrides: BTreeMap<Scope, EvictionMode>,
@@ -655,9 +657,9 @@ impl Any {
         assert_eq!(pending, expired, "an expired session either waits or is evicted");
     }
 
-    /// Checks that the evictions within each second do not exceed the ordinary rate by more than
-    /// one session. That much excess is allowed because all instances of a session are evicted
-    /// together.
+    /// Checks that the evictions within each second stay within `settings.rate`, the limit outside
+    /// self-preservation. They may exceed it by a short burst, and by the instances of one session,
+    /// which are always evicted together.
     fn went_at_the_ordinary_rate(&self) {
         let evicted = &self.world.evicted;
         let heaviest = evicted.iter().map(|(_, gone)| gone.weight()).max().unwrap_or(0);

@@ -1,4 +1,6 @@
-//! Unreachable members, and the expired sessions that are attributed to them.
+//! Tracks the members that the leader cannot reach. Members forward heartbeats to the leader, so a
+//! session may expire only because it sent its heartbeats to such a member. Its expiry is then
+//! blamed on that member's outage.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +9,9 @@ use roster_registry::names::NodeId;
 
 use super::{EXAMINED_PER_TURN, EvictionPolicy, ExpiredSession, LastSignOfLife, PendingEviction};
 
-/// Number of milliseconds, in addition to one self-preservation window, for which a member is
-/// remembered after it became reachable again. Sessions that expire up to one TTL after its return
-/// are still attributed to the member, so this is longer than any likely TTL.
+/// Time for which a member's outage is remembered after the member is reachable again, in addition
+/// to `--self-preservation-window`. Sessions that expire up to one TTL after the member's return
+/// can still be blamed on the outage, so this is longer than any likely TTL.
 const BACK_REMEMBERED_MS: u64 = 120_000;
 
 /// Outage of a member: the leader cannot reach it, or could not until recently.
@@ -17,16 +19,19 @@ const BACK_REMEMBERED_MS: u64 = 120_000;
 pub struct Fault {
     /// Time at which the member was reached again; `None` while it is unreachable.
     pub back: Option<u64>,
-    /// Number of sessions that missed a heartbeat and sent their last one to this member.
+    /// Number of sessions that have missed a heartbeat and may be sending their heartbeats to this
+    /// member, which cannot forward them to the leader.
     pub late: u64,
-    /// Numbers of expired sessions attributed to this member, and of their instances.
+    /// Number of expired sessions whose silence is blamed on this member's outage. `instances`
+    /// counts their instances.
     pub sessions: u64,
     pub instances: u64,
 }
 
 impl EvictionPolicy {
-    /// Updates the unreachable members. `down` has, for each of them, the number of sessions that
-    /// missed a heartbeat and sent their last one to this member, or have sent none to this leader.
+    /// Records which members the leader cannot reach. `down` maps each such member to the number of
+    /// overdue sessions that may be sending their heartbeats to it. A session counts if its last
+    /// heartbeat came through that member, or if this leader has had no heartbeat from it.
     pub fn set_unreachable(&mut self, down: &BTreeMap<NodeId, u64>, now: u64) {
         for (node, late) in down {
             let fault = self.faults.entry(*node).or_default();
@@ -52,8 +57,8 @@ impl EvictionPolicy {
         });
     }
 
-    /// Returns the member whose outage may have prevented a session's heartbeats from reaching the
-    /// leader.
+    /// Returns the member whose outage may explain why a session expired. Members forward
+    /// heartbeats to the leader, so the heartbeats sent to an unreachable member are lost.
     pub(super) fn fault_in(&self, expired: &ExpiredSession, now: u64) -> Option<NodeId> {
         let by = |node: NodeId| match expired.by {
             LastSignOfLife::Node(by) => by == node,
@@ -69,9 +74,9 @@ impl EvictionPolicy {
         self.faults.iter().find(|(node, fault)| may_be(**node, fault)).map(|(node, _)| *node)
     }
 
-    /// Gives each expired session of a member that is reachable again one TTL to send a heartbeat,
-    /// counted from the member's return. [`Self::add_expired`] does the same for sessions that
-    /// expire later.
+    /// Schedules the end of a grace period for each expired session that is blamed on a member that
+    /// is reachable again. The session has one TTL from the member's return to send a heartbeat.
+    /// [`Self::add_expired`] does the same for sessions that expire later.
     fn schedule_fault_ends(&mut self) {
         use std::ops::Bound::{Excluded, Unbounded};
         for (node, after) in std::mem::take(&mut self.returned_nodes) {
@@ -97,8 +102,9 @@ impl EvictionPolicy {
                 return;
             }
             self.fault_ends.pop_first();
-            // The entry may be outdated: the member may have failed again since, and even come back
-            // a second time. So check its latest return.
+            // The deadline from `fault_ends` may be outdated: the member may have failed again
+            // since, and even come back a second time. So check that one TTL has passed since its
+            // latest return.
             let is_over = |pending: &PendingEviction| {
                 let fault = pending.fault_of.and_then(|node| self.faults.get(&node));
                 let back = fault.and_then(|fault| fault.back);
@@ -112,8 +118,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns whether `scope` is a node that is reachable again, and whose outage is no longer
-    /// blamed for any expired session.
+    /// Returns whether `scope`, a group of sessions that self-preservation treats together, stands
+    /// for a node whose outage is over: the node is reachable again, and no expired session is
+    /// still blamed on the outage.
     pub(super) fn is_back_and_empty(&self, scope: &Scope) -> bool {
         match scope {
             Scope::All | Scope::App(_) => false,

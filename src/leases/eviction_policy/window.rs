@@ -10,7 +10,7 @@ const PARTS: u64 = 60;
 #[derive(Clone, Debug)]
 pub struct Window {
     part_ms: u64,
-    /// Bucket number and count, oldest first.
+    /// Buckets as (start time divided by `part_ms`, sum of the counts added in it), oldest first.
     parts: VecDeque<(u64, u64)>,
     sum: u64,
 }

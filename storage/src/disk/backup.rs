@@ -31,7 +31,8 @@ impl From<DiskError> for BackupError {
     }
 }
 
-/// Writes a compressed backup of the state in `version`, without its secrets.
+/// Writes a compressed backup of the state in `version`. Leaves out the state's only secret, the
+/// key that signs session ids.
 pub fn write_backup(out: impl Write, version: &Version) -> io::Result<()> {
     let catalog = version.catalog.for_backup();
     format::write(out, &Version { catalog, ..version.clone() }, true).map(drop)
@@ -76,7 +77,7 @@ impl Backup {
 }
 
 /// Reads the state from the disk of a stopped node: the newest snapshot with the whole log applied.
-/// The last log entries may never have been committed.
+/// The result may include the effects of log entries that were never committed.
 pub fn read_stopped_node(folder: &Path) -> Result<Version, DiskError> {
     let disk = Disk::open(folder, LogOptions::default(), Arc::new(()), None)?;
     let log = folder.join(LOG_DIR);

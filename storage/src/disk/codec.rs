@@ -29,7 +29,8 @@ use crate::raft_types::{EntryPayload, LogId, TypeConfig, Vote};
 use roster_registry::command::{EncodedCommand, Proposal, Stamp};
 use roster_registry::histogram::Histogram;
 
-/// The size of a command's [`Stamp`]: its cluster time and wall time, a u64 each.
+/// The size of a command's [`Stamp`]: two u64s for the time of its proposal, as cluster time (a
+/// clock that runs only while there is a leader) and as wall time.
 const STAMP_BYTES: usize = 16;
 
 /// The maximum size of a payload's body, far above that of any command or membership. Longer bodies
@@ -221,7 +222,8 @@ fn invalid(e: impl ToString) -> io::Error {
 /// callback.
 pub(super) enum WriterCallback {
     Answer(Ack),
-    /// Frees the disk space of the files that the writer removed before.
+    /// Frees the disk space of the log files that the writer has deleted. The handles in
+    /// [`OpenFiles`] keep that space allocated until then.
     Free(OpenFiles),
 }
 

@@ -20,7 +20,7 @@ const AHEAD_MAX: usize = 4;
 
 type Decoded = Result<Command, UnreadableCommand>;
 
-/// Decodes commands in a given order.
+/// Decodes the commands of a batch in order, either on request or ahead on another thread.
 pub(super) enum Decoder {
     /// Decodes each command on request.
     Inline,

@@ -24,9 +24,9 @@ const SECTOR_BYTES: usize = 512;
 /// The size of the fields before an entry's body: type, log id, payload kind and payload length.
 const ENTRY_HEAD_BYTES: usize = 4 + 16 + 5;
 
-/// The minimum number of leading zero bytes that proves that a record was not written completely. A
-/// valid record begins with at most 11 zero bytes: a vote has 4 for its record type and up to 7 in
-/// its term.
+/// A record that begins with at least this many zero bytes counts as not completely written. The
+/// number is safely above the 11 zero bytes that a valid record can begin with: a vote has 4 for
+/// its record type and up to 7 in its term.
 const ZEROS_AT_START_MIN: usize = 13;
 
 /// The size of a record's checksum: a u64 with the CRC in its lower half.
@@ -92,8 +92,9 @@ fn holds_unwritten_sector(bytes: &[u8], start: usize, end: usize) -> bool {
     })
 }
 
-/// Returns whether the record's first sector has only zeros from `start` on. If so, the sector was
-/// last written for the previous record, and this record's write never reached it.
+/// Returns whether the record's first sector has only zeros from the record's `start` to the
+/// sector's end. If so, the sector was last written for the previous record, and this record's
+/// write never reached it.
 fn begins_in_old_sector(bytes: &[u8], start: usize) -> bool {
     let sector_end = (start / SECTOR_BYTES + 1) * SECTOR_BYTES;
     let begin = &bytes[start..bytes.len().min(sector_end)];
@@ -113,7 +114,8 @@ fn record_begins(mut bytes: &[u8]) -> bool {
     plausible && read_record(&mut bytes).is_ok()
 }
 
-/// Returns whether the bytes are a valid record except for the type or the length.
+/// Returns whether the bytes are a complete record with a damaged type or length field: some
+/// correction of these fields makes the checksum match.
 fn is_whole_but_for_its_head(record: &[u8]) -> bool {
     let Some((body, stored)) = record.split_last_chunk::<CHECKSUM_BYTES>() else { return false };
     let stored = u64::from_be_bytes(*stored);

@@ -34,7 +34,7 @@ const READ_BYTES_MAX: u64 = 1024 * 1024;
 /// The size of the buffer for reading the log's files at startup.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// The maximum number of cached entries. Far above the crate's default, so that only
+/// The maximum number of cached log entries. Far above the default of `raft-log`, so that only
 /// [`LogOptions::cache_bytes`] limits the cache.
 const CACHE_ENTRIES_MAX: usize = 1 << 22;
 
@@ -237,10 +237,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Does not sync: the next entry's sync also makes the committed index durable. If the index is
-    /// lost, a restarted node waits for the leader to send it again. After a snapshot was
-    /// installed, the index can be beyond the end of the log. Such an index is not stored, since
-    /// the snapshot contains all entries up to it.
+    /// Stores the committed index without a sync; the next entry's sync makes it durable too. If a
+    /// crash loses the index, the restarted node waits for the leader to send it again.
+    ///
+    /// Skips an index beyond the end of the log. That occurs after a snapshot was installed, and
+    /// the snapshot contains all entries up to that index.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut log = self.log.write();
         match committed.map(StoredLogId) {
@@ -269,9 +270,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         log.flush(true, Some(WriterCallback::Answer(ack)))
     }
 
-    /// Waits until the truncation is durable. openraft may next install a snapshot that is older
-    /// than the removed entries. If a crash then brought these entries back, openraft would refuse
-    /// to start with this log.
+    /// Removes the entries after `last`, and waits until that is durable. The wait is needed
+    /// because openraft may next install a snapshot that is older than the removed entries. If a
+    /// crash then brought these entries back, openraft would refuse to start with this log.
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let (sender, written) = TypeConfig::oneshot();
         {
@@ -286,11 +287,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Purges the entries up to `upto` and requests a sync, since the log removes its old files
-    /// only after the purge is durable. A separate thread frees their disk space.
+    /// Purges the entries up to `upto`. Also requests a sync, because `raft-log` removes old log
+    /// files only after the purge is durable. A separate thread frees the files' disk space.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        // Holds the log's files open, so that removing them does not yet free their disk space. If
-        // they cannot be listed, the writer thread frees the space itself, which delays writes.
+        // Keep the log's files open. Removing an open file is fast, because its disk space is not
+        // freed yet. If listing the files fails, none is kept open: the writer thread then frees
+        // the space as it removes them, which delays writes.
         let held = OpenFiles::open(repair::chunks(&self.folder).unwrap_or_default());
         let mut log = self.log.write();
         log.purge(StoredLogId(upto))?;

@@ -46,8 +46,8 @@ const APPLY_BOUNDS: &[u64] = &[
 /// Histogram buckets for the number of entries in one batch.
 const BATCH_BOUNDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512];
 
-/// Histogram buckets for the duration of writing one snapshot, in nanoseconds. Snapshots are
-/// written slowly, so that they do not delay the log.
+/// Histogram buckets for the duration of writing one snapshot, in nanoseconds. They are large
+/// because a snapshot is synced in small pieces, so that it does not delay the Raft log's fsyncs.
 const SNAPSHOT_BOUNDS: &[u64] = &[
     10 * MS,
     50 * MS,

@@ -3,9 +3,10 @@
 //!
 //! By default, the `raft-log` crate truncates any incomplete record, acknowledged or not, and
 //! removes a last chunk (log file) whose first record is incomplete. Roster disables this
-//! behaviour, and [`prepare`] checks the end of the log before the crate opens it. Only the newest
-//! chunk can be torn, since each chunk is synced before the first record of the next one is
-//! written. If the last chunk has no complete first record, the chunk before it can be torn, too.
+//! behaviour, and [`prepare`] checks the end of the log before the crate opens it. Normally only
+//! the newest chunk can be torn, since each chunk is synced before the first record of the next one
+//! is written. But if the newest chunk has no complete first record, that sync may not have
+//! happened, so the chunk before it can be torn, too.
 //!
 //! The file `NEWEST` contains the name of the newest chunk at the last start, so that the loss of
 //! the last chunks is noticed.

@@ -186,8 +186,10 @@ impl SnapshotFile {
     }
 
     /// Returns whether reading or sending the file has failed. The node should then write a new
-    /// snapshot from its state in memory. If this file was received from the leader and could not
-    /// be loaded, the node lacks that state; the write then fails and stops the node.
+    /// snapshot from its state in memory.
+    ///
+    /// That is impossible if this file came from the leader and could not be loaded, because the
+    /// node then does not have the state in memory. The write fails and stops the node.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
@@ -412,10 +414,14 @@ fn index_of(name: &str) -> Option<u64> {
 pub(super) struct Spare(TempFile);
 
 impl Spare {
-    /// Claims the folder's spare file. Returns it for reuse if it is the same file as `retired`
-    /// (the previous snapshot) and no other reference to `retired` exists, so that no transfer is
-    /// reading it. Otherwise deletes it. Renames the file first, since other threads may replace
-    /// the spare when they install a snapshot, or delete it when the disk is full.
+    /// Returns the folder's spare file for the next snapshot to overwrite, or deletes it if it may
+    /// still be being sent to another node.
+    ///
+    /// `retired` is the open file of the previous snapshot. The spare is reused only if it is that
+    /// same file, and no other reference to `retired` exists.
+    ///
+    /// Renames the file first, since other threads may replace the spare when they install a
+    /// snapshot, or delete it when the disk is full.
     pub fn take(folder: &Path, retired: Option<Arc<File>>) -> Result<Option<Self>, DiskError> {
         let path = TempFile::name_in(folder);
         match std::fs::rename(folder.join(SPARE), &path) {
@@ -439,8 +445,8 @@ impl Spare {
         Ok(is_free.then_some(Self(spare)))
     }
 
-    /// Opens the spare file left by an earlier run of the node, if any. No transfer can be reading
-    /// it.
+    /// Opens the spare file (an old snapshot) that an earlier run of the node left, if any. This
+    /// run has not sent it to any node, so it is safe to overwrite.
     pub fn left_behind(folder: &Path) -> Option<Arc<File>> {
         File::open(folder.join(SPARE)).ok().map(Arc::new)
     }
@@ -449,7 +455,7 @@ impl Spare {
         remove(&folder.join(SPARE))
     }
 
-    /// The size of the folder's spare in bytes, 0 if there is none.
+    /// Returns the size in bytes of the old snapshot that is kept for reuse, or 0 if there is none.
     pub fn bytes(folder: &Path) -> u64 {
         std::fs::metadata(folder.join(SPARE)).map_or(0, |known| known.len())
     }

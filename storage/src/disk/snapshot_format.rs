@@ -81,11 +81,12 @@ struct Header {
     /// records. Missing in early versions of the format.
     #[serde(default)]
     summary: Option<Summary>,
-    /// Set if the records are those of a backup, from which the reader has to restore the state.
+    /// Set in the first snapshot of a restored cluster. Its records are an unchanged copy of the
+    /// backup's, so the reader must convert them again, with these restore parameters.
     #[serde(default)]
     restored: Option<Restored>,
-    /// The cluster's level. A binary with a lower [`LEVEL`] cannot read the records and rejects the
-    /// file.
+    /// The cluster's level: the version of the commands and records that it uses. A binary with a
+    /// lower [`LEVEL`] cannot read the records and rejects the file.
     #[serde(default)]
     level: u32,
 }
@@ -98,7 +99,7 @@ struct Restored {
 }
 
 impl Header {
-    /// Describes an uncompressed snapshot of a version.
+    /// Returns the header for an uncompressed snapshot of the state in `version`.
     fn of(version: &Version) -> Self {
         Self {
             applied: version.applied,
@@ -208,7 +209,7 @@ impl<T: Read> Read for Checksummed<T> {
     }
 }
 
-/// Writes a snapshot of a version.
+/// Writes the state in `version` to `file` as a snapshot.
 pub(super) fn write(
     file: impl Write,
     version: &Version,
@@ -280,7 +281,8 @@ fn write_footer(mut out: Checksummed<impl Write>, records: u64) -> io::Result<Fi
 
 fn encode(block: &mut Vec<u8>, record: &Record) -> io::Result<()> {
     match record {
-        // There may be millions of these, and field names would be a quarter of their bytes.
+        // Write sessions and instances without field names. There may be millions of them, and the
+        // names would be a quarter of their bytes.
         Record::Session { .. } | Record::Instance { .. } => msgpack::write(block, record),
         _ => msgpack::write_named(block, record),
     }
@@ -365,7 +367,7 @@ pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Cata
     Ok(catalog)
 }
 
-/// Builds the catalogue of the records that follow the header.
+/// Reads the records that follow the header, and builds the replicated state from them.
 fn read_catalog(
     input: Checked<'_>,
     header: &Header,

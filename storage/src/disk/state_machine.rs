@@ -36,12 +36,12 @@ use roster_registry::names::Revision;
 /// The niceness of the thread that writes snapshots: it gets about a tenth of a contended core.
 const WRITING_NICE: i32 = 10;
 
-/// The niceness of the threads that read a leader's snapshot: they get a quarter of a contended
-/// core, since this node lags until they are done.
+/// The niceness of the threads that load a snapshot received from the leader: they get a quarter of
+/// a contended core. That is more than for writing, since this node lags until they are done.
 const INSTALLING_NICE: i32 = 5;
 
-/// The maximum number of entries that become visible together. Larger batches would save little,
-/// and the first entry of a batch waits for the last.
+/// The maximum number of log entries that are applied as one batch. Readers see an entry only once
+/// its whole batch is applied, so larger batches would add latency while saving little work.
 const APPLY_BATCH_MAX: usize = 512;
 
 type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
@@ -51,8 +51,8 @@ type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
 pub struct SnapshotStore {
     folder: Arc<Path>,
     newest: Arc<Mutex<Option<SnapshotFile>>>,
-    /// The open file of the previous snapshot, which is now the [`Spare`]. Its reference count
-    /// shows whether a transfer still reads the file.
+    /// The open file of the previous snapshot, which the next snapshot may overwrite (see
+    /// [`Spare`]). Its reference count shows whether it is still being sent to another node.
     retired: Arc<Mutex<Option<Arc<File>>>>,
     measures: Arc<SnapshotMeasures>,
 }
@@ -68,8 +68,8 @@ impl SnapshotStore {
         &self.measures
     }
 
-    /// Writes a snapshot of a version, unless an intact snapshot of this or a later version exists.
-    /// Does not hold the lock while writing.
+    /// Writes a snapshot of the state in `version`, unless an intact snapshot of this or a later
+    /// state exists. Does not hold the lock on `newest` while writing.
     fn write(&self, version: &Version) -> Result<SnapshotFile, DiskError> {
         match self.newest().filter(|newest| !newest.is_damaged()) {
             Some(newest) if newest.meta.last_log_id >= version.applied => Ok(newest),
@@ -123,8 +123,8 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Loads the newest snapshot of the folder, which is created if it does not exist. openraft
-    /// then applies the entries after it again.
+    /// Loads the newest snapshot in `folder`. Creates the folder if it does not exist. openraft
+    /// later replays the log entries that follow the snapshot.
     pub fn open(folder: &Path, observer: Arc<dyn Observer>) -> Result<Self, DiskError> {
         ensure_dir(folder)?;
         let newest = SnapshotFile::open_newest(folder, |loaded| observer.loading(loaded))?;
@@ -164,7 +164,7 @@ impl StateMachine {
         self.applying.clone()
     }
 
-    /// Waits until the published state includes the snapshot that was installed last.
+    /// Waits until the last snapshot received from the leader is loaded and visible to readers.
     async fn wait_until_loaded(&mut self) -> io::Result<()> {
         let Some(loading) = &mut self.loading else { return Ok(()) };
         let loaded = loading.await;
@@ -172,8 +172,8 @@ impl StateMachine {
         Ok(loaded.map_err(io::Error::other)??)
     }
 
-    /// Applies `entries` to a copy of the published version and returns the copy. The entries must
-    /// directly follow that version.
+    /// Applies `entries` to a copy of the current state and returns the copy. The first entry must
+    /// directly follow the last applied one.
     pub(super) fn replay(&self, entries: Vec<Entry>) -> io::Result<Version> {
         let mut version = Version::clone(&self.published.load());
         for entry in entries {
@@ -315,7 +315,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let version = Arc::new(installed.read()?);
             let before = published.swap(version.clone());
             observer.replaced(&version);
-            // Dropping a million records takes a while; do not wait for it.
+            // Freeing the old state, which may have a million records, takes a while. Do it on
+            // another thread.
             drop(runtime.spawn_blocking(move || drop(before)));
             Ok(())
         })?);
@@ -327,9 +328,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes one version to disk, once, while further entries are applied.
+/// Writes one snapshot of an immutable [`Version`] of the state, while the state machine goes on
+/// applying entries. Can be used only once.
 pub struct SnapshotBuilder {
-    /// The version to write. The writing thread takes it and also drops it, since dropping the last
+    /// The state to write. The writing thread takes it and also drops it, since dropping the last
     /// reference may free a million records.
     version: Option<io::Result<Arc<Version>>>,
     snapshots: SnapshotStore,

@@ -1,10 +1,11 @@
-//! The binary format of a block: consecutive changes, compressed together. Numbers are big endian.
+//! The binary format of a block: consecutive changes of the event history, compressed together.
+//! Numbers are big endian.
 //!
 //! ```text
-//! format u8 | from u64 | upto u64 | parts u32 | raw length u32
-//! changes, LZ4 block format; each is msgpack by position: revision, term, cluster time, wall time,
-//!     events, and the token under which it was requested if there is one
-//! XXH64 of all before u64
+//! header:   format u8 | from u64 | upto u64 | parts u32 | uncompressed length of the body u32
+//! body:     the changes, compressed in the LZ4 block format. Each is a msgpack array of the fields
+//!           of `Stored`
+//! checksum: XXH64 of the header and the body, u64
 //! ```
 //!
 //! A large block is stored in a file, in one piece, with 0 as the number of parts. A smaller one is
@@ -116,7 +117,7 @@ impl Builder {
     }
 }
 
-/// A block in its stored form.
+/// A block of consecutive changes, compressed and ready to be stored, with its index record.
 #[derive(Debug)]
 pub(super) struct Block {
     pub row: Row,
@@ -125,7 +126,7 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Returns whether the block is stored in a file.
+    /// Returns whether the block is so large that it is stored in a plain file instead of in sled.
     pub fn is_large(&self) -> bool {
         self.row.parts == 0
     }
@@ -147,7 +148,8 @@ impl Block {
 const HEAD_BYTES: usize = 1 + 8 + 8 + 4 + 4;
 const SUM_BYTES: usize = 8;
 
-/// Checks that the bytes are intact and are the block that `row`, its index record, describes.
+/// Checks a stored block: its checksum must be right, and its header must match `row`, the block's
+/// index record.
 pub(super) fn check<'a>(row: &Row, bytes: &'a [u8]) -> Result<Checked<'a>, String> {
     let (content, sum) = bytes.split_last_chunk().ok_or("it is cut short")?;
     if XxHash64::oneshot(0, content) != u64::from_be_bytes(*sum) {

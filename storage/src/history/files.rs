@@ -1,7 +1,8 @@
-//! Storage for large blocks, in plain files next to sled's. A file is a sequence of blocks in the
-//! format of `block.rs`, with nothing in between. sled would write each block two to three times
-//! and copy it even more often; here it is written once. Small blocks, which grow and are rewritten
-//! with every sync, stay in sled.
+//! Stores the large blocks of the event history in plain files, next to the sled database. A block
+//! is a group of consecutive changes. A file is a sequence of blocks in the format of `block.rs`,
+//! with nothing in between. sled would write each block two to three times and copy it even more
+//! often; here it is written once. Small blocks, which grow and are rewritten with every sync, stay
+//! in sled.
 //!
 //! - A block's index row in sled has its location ([`BlockLocation`]). The row is written after the
 //!   block is synced, so every row refers to data that survives a power failure. Data without a row
@@ -98,7 +99,7 @@ impl Files {
         Ok(())
     }
 
-    /// Deletes the oldest files up to the first one that is needed.
+    /// Deletes files, oldest first, and stops before the first one that is needed or still open.
     pub fn trim(&mut self, is_needed: impl Fn(u64) -> bool) -> io::Result<()> {
         while let Some(oldest) = self.closed().first().copied() {
             if is_needed(oldest) {
@@ -145,7 +146,8 @@ pub(super) fn read(
     let classify = |e: io::Error| {
         let why = format!("cannot read {}: {e}", path.display());
         match Errno::from_io_error(&e) {
-            // A bad sector damages only the blocks on it. It must not disable the whole history.
+            // A bad sector or a missing file affects only some blocks, so report `Damaged`. An `Io`
+            // error would disable the whole history.
             Some(Errno::NOENT | Errno::IO | Errno::BADMSG | Errno::UCLEAN) => {
                 StoreError::Damaged(why)
             }

@@ -1,4 +1,5 @@
-//! The folder of the history: opening it, and setting a damaged one aside.
+//! Opens the folder of the event history. A damaged folder is set aside: it is renamed, and an
+//! empty one takes its place.
 //!
 //! ```text
 //! history/             sled: `conf`, written once; `db`, all data; `snap.<n>`, the positions of its
@@ -33,12 +34,13 @@ pub(super) struct Contents {
     pub files: Files,
     pub rows: Vec<Row>,
     pub gap_records: Vec<(Revision, GapRecord)>,
-    /// The blocks whose index row is unreadable, each identified by its first revision. The next
-    /// sync deletes them.
+    /// The first revision of each block (a batch of consecutive changes) whose index record in sled
+    /// is unreadable. The next [`super::History::sync`] deletes these blocks.
     pub lost: Vec<Revision>,
 }
 
-/// Opens the folder. A damaged one is set aside and replaced by an empty one.
+/// Opens the folder of the event history. A damaged one is renamed and replaced by an empty one.
+/// Adds messages for the operator to `notes`.
 pub(super) fn open(
     folder: &Path,
     sizes: Sizes,
@@ -139,7 +141,8 @@ fn tries(opening: &Path) -> u32 {
     fs::read_to_string(opening).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Renames the folder and removes its markers. Returns the message for the operator.
+/// Renames a damaged history folder to `<folder>.damaged-<n>`, and removes the marker files
+/// `<folder>.opening` and `<folder>.broken`. Returns the message for the operator.
 fn set_aside(folder: &Path, why: &str) -> io::Result<String> {
     let mut numbers = set_aside_before(folder)?;
     let number = numbers.last().map_or(1, |last| last + 1);

@@ -24,8 +24,9 @@ use super::files::BlockLocation;
 use roster_registry::events::Event;
 use roster_registry::names::{AppName, LockKey, LockKind, Revision};
 
-/// The version of the formats of rows, gaps and blocks, increased with every change. A binary
-/// rejects formats that it does not know.
+/// The format version of everything that the history stores: blocks of changes, their [`Row`]s and
+/// [`GapRecord`]s. Increase it whenever one of these formats changes. A binary rejects versions
+/// that it does not know.
 pub(super) const FORMAT: u8 = 1;
 
 /// The first bytes of keys. Never change them.
@@ -74,7 +75,8 @@ impl Key {
         }
     }
 
-    /// Returns the range of sled keys that hold the data of all blocks beginning within `first`.
+    /// Returns the range of sled keys that hold the data of all blocks whose first revision is in
+    /// the range `first`.
     pub fn parts(first: RangeInclusive<Revision>) -> RangeInclusive<Vec<u8>> {
         let (start, end) = first.into_inner();
         Self::Part { first: start, part: 0 }.bytes()
@@ -121,18 +123,20 @@ impl Mark {
     }
 }
 
-/// The index row of a block: its metadata, stored in sled and available without reading the block.
+/// The index record of one block of consecutive changes in the history. It is stored in sled, so
+/// that readers get the block's metadata without reading the block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     /// The revision before the first one that the block covers.
     pub from: Revision,
     /// The last revision that the block covers.
     pub upto: Revision,
-    /// The number of sled values that the block is split into, or 0 for a block in a file.
+    /// The number of sled values that hold this block of changes, or 0 if the block is stored in a
+    /// file instead of in sled.
     pub parts: u32,
     /// The location of a block that is in a file.
     pub location: Option<BlockLocation>,
-    /// The size of the block.
+    /// The size of the block in bytes.
     pub bytes: u64,
     /// The lowest and highest wall time of the block's changes, 0 if there are none.
     pub oldest_ms: u64,
@@ -187,7 +191,8 @@ impl Row {
     }
 }
 
-/// The last revision of a gap and its reason.
+/// A stored record of a gap, a range of revisions that the history lacks. The gap's first revision
+/// is in the record's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GapRecord {
     /// The last missing revision.

@@ -1,5 +1,6 @@
-//! The revisions that the history covers: an in-memory index with the [`Row`] (metadata) of each
-//! block, in order, and the reasons for the gaps between the blocks.
+//! An in-memory index of the revisions that the event history has on disk. The history stores
+//! consecutive changes in blocks. The index has the [`Row`] (metadata) of each block, in order, and
+//! the reasons for the gaps between the blocks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use roster_registry::names::Revision;
 
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
-    /// The metadata of the blocks, by the revision after which each begins. Blocks never overlap.
+    /// The metadata of the history's blocks (runs of consecutive changes), keyed by the revision
+    /// just before each block. Blocks never overlap.
     rows: BTreeMap<Revision, Arc<Row>>,
     /// The reasons for gaps, by the first missing revision.
     gap_records: BTreeMap<Revision, GapRecord>,
@@ -18,7 +20,8 @@ pub(super) struct Coverage {
     bytes: u64,
 }
 
-/// The result of looking up the revisions directly after or before a given revision.
+/// The result of looking up a revision in the event history: the block that stores it, or the gap
+/// in which it lies.
 #[derive(Debug)]
 pub(super) enum Lookup {
     Covered(Arc<Row>),
@@ -28,8 +31,8 @@ pub(super) enum Lookup {
 }
 
 impl Coverage {
-    /// Adds a block's index row, or replaces the row with the same `from`. Returns the new row as
-    /// an error if it overlaps another one.
+    /// Adds the metadata (row) of a block, or replaces the row that begins at the same revision.
+    /// Returns the new row as an error if it overlaps another one.
     pub fn insert(&mut self, row: Row) -> Result<(), Row> {
         let before = self.rows.range(..row.from).next_back();
         let next = self.rows.range(after(row.from)..).next();
@@ -71,7 +74,7 @@ impl Coverage {
             .collect()
     }
 
-    /// Returns the row of the block that begins directly after revision `from`.
+    /// Returns the metadata of the block that begins directly after revision `from`.
     pub fn at(&self, from: Revision) -> Option<&Arc<Row>> {
         self.rows.get(&from)
     }
@@ -81,12 +84,12 @@ impl Coverage {
         self.bytes
     }
 
-    /// All rows, oldest first.
+    /// Returns the metadata of all blocks, oldest first.
     pub fn rows(&self) -> impl DoubleEndedIterator<Item = &Arc<Row>> + ExactSizeIterator {
         self.rows.values()
     }
 
-    /// The newest covered revision.
+    /// Returns the last revision of the newest block.
     pub fn end(&self) -> Option<Revision> {
         self.rows().next_back().map(|row| row.upto)
     }
@@ -114,7 +117,8 @@ impl Coverage {
         }
     }
 
-    /// The covered ranges, oldest first: the first and last revision of each.
+    /// Returns the ranges of revisions that the history has without a gap, oldest first. Each is a
+    /// pair of its first and last revision.
     pub fn ranges(&self) -> Vec<(Revision, Revision)> {
         let mut ranges: Vec<(Revision, Revision)> = Vec::new();
         for row in self.rows() {

@@ -27,8 +27,8 @@ use sled::{Batch, Db, IVec};
 
 use crate::disk::{ensure_dir, fsync_dir};
 
-/// The size of sled's page cache. It holds newly written pages: the index rows of blocks, and small
-/// blocks that still grow.
+/// The size of sled's page cache. It holds newly written pages. The history stores changes in
+/// blocks, so these pages contain the blocks' index records, and small blocks that still grow.
 const CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The reason why an operation of sled failed.

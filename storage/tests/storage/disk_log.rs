@@ -13,18 +13,18 @@ use roster_storage::disk::{DiskError, LogOptions, LogStore, Repair};
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, TypeConfig, Vote};
 use tempfile::TempDir;
 
-/// Small chunks, so that tests have several.
+/// Options with small chunks (the files of the log), so that a test's log has several.
 const SMALL: LogOptions = LogOptions { chunk_bytes: 4096, cache_bytes: 1024 };
 
-/// The maximum number of times that a test polls for another thread to truncate a file. Polling
-/// this often takes a few seconds.
+/// The maximum number of times that a test checks whether a background thread has truncated a file.
+/// All checks together take a few seconds.
 const LOOKS_MAX: u32 = 10_000_000;
 
 fn id(index: u64) -> LogId {
     LogId::new_term_index(1, index)
 }
 
-/// An entry whose command has a text without zeros.
+/// Returns an entry whose command is padded with `text_bytes` non-zero bytes.
 fn entry(index: u64, text_bytes: usize) -> Entry {
     let name = "x".repeat(text_bytes).into();
     let command = Command::OpenSession(OpenSession { ttl_ms: None, name, request: None });
@@ -178,8 +178,8 @@ async fn a_purge_unlinks_the_chunks_it_frees() {
     log.purge(id(90)).await.expect("it is purged");
     log.wait_until_written().expect("it is written");
     assert!(chunks(folder.path()).len() < before.len() / 2);
-    // A removed file keeps its disk space while it is open, until the thread that frees space
-    // truncates it.
+    // The oldest chunk is unlinked, but this test holds it open, so it still uses disk space. Wait
+    // until the log's background thread frees that space by truncating the file.
     let is_freed = |_| {
         thread::yield_now();
         oldest.metadata().expect("it is open").len() == 0

@@ -60,7 +60,8 @@ fn work(index: u64) -> Entry {
         InstanceKey::new(app(name), InstanceId::new(format!("i{id}")).expect("an id"))
     };
     let register = |key| {
-        // Every seventh registration takes its instance out of the set.
+        // The shard set covers only instances with the metadata key `zone`. Every seventh
+        // registration omits the key, which takes its instance out of the set.
         let zone = (!index.is_multiple_of(7)).then(|| ("zone".into(), "a".into()));
         let metadata = Arc::new(zone.into_iter().collect());
         let weight = 1 + (index % 3) as u16;
@@ -232,7 +233,8 @@ async fn damage_anywhere_in_a_snapshot_is_refused() {
     StateMachine::open(folder.path(), Arc::new(())).expect("the whole one opens");
 }
 
-/// Blocks are decoded in parallel, so the content and position of each are checked separately.
+/// A snapshot's blocks are decoded in parallel. The reader must still detect every block that is
+/// damaged or out of place.
 #[tokio::test]
 async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -274,8 +276,8 @@ async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
     StateMachine::open(folder.path(), Arc::new(())).expect("the whole one opens");
 }
 
-/// Restores a backup into a data folder. Returns the first snapshot, after checking that it contains
-/// the restored state.
+/// Restores a backup into a data folder, which writes the new cluster's first snapshot. Checks that
+/// this snapshot contains the restored state, and returns it.
 fn restored(backup: &Path, folder: &Path, began_after: Revision) -> SnapshotFile {
     let backup = Backup::open(backup).expect("it opens");
     let restore =
@@ -313,7 +315,8 @@ async fn a_backup_of_a_newer_level_is_refused_with_the_reason() {
     let path = snapshot(&mut filled(folder.path(), 5).await).await.path;
     let whole = fs::read(&path).expect("a file");
     let (mut head, blocks) = parted(&whole);
-    // The level is the last field of the header, whose checksum is before it.
+    // Set the level (the version of the record format) to 99: it is the header's last byte. Then
+    // update the header's checksum, which precedes the header.
     *head.last_mut().expect("a header") = 99;
     let checksum = XxHash64::oneshot(0, &head[24..]);
     head[16..24].copy_from_slice(&checksum.to_be_bytes());

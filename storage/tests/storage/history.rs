@@ -178,6 +178,7 @@ fn no_change_since_a_wall_time_is_left_out() {
     assert_eq!(history.since(first.stamp.wall_ms - 1).after(), Revision(0));
 }
 
+/// Readers skip a stored block of changes unless its index lists an app or lock that they want.
 /// Lock events belong to no app, so a block with only such events must be found by its locks.
 #[test]
 fn a_block_with_lock_events_only_is_found_by_its_locks() {
@@ -201,8 +202,9 @@ fn a_block_with_lock_events_only_is_found_by_its_locks() {
     assert_eq!(history.last_revision_before(newest.stamp.wall_ms + 1), Some(newest.revision));
 }
 
-/// A block's index row is a single sled value and must stay small, however many locks the block
-/// mentions. sled would write a page with large values to a file in `blobs`, which is never synced.
+/// The index record (row) of a block of changes is a single value in the sled database. It must
+/// stay small, however many locks the block mentions: sled would write a page with large values to
+/// a file in `blobs`, which is never synced.
 #[test]
 fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
     let home = tempfile::tempdir().expect("a folder");
@@ -236,8 +238,9 @@ fn pages_with_the_largest_values_stay_in_the_synced_file() {
     let home = tempfile::tempdir().expect("a folder");
     let folder = home.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
-    // Writes blocks just below the size at which they would go to a file instead of sled. The gap
-    // after each block keeps it from growing further.
+    // Writes blocks of changes just below the size at which they would go to a file instead of the
+    // sled database. A gap in the revisions after each block keeps the history from adding later
+    // changes to that block.
     for from in (0..8_000).step_by(200) {
         let mut upto = from + 1;
         while history.pending_bytes() < 30 * 1024 && upto < from + 190 {
@@ -346,7 +349,8 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// The revisions that must be covered: appended, synced and within the limits.
+/// The model of a history: the ranges `(from, upto)` of revisions that were appended, and those
+/// that were also synced. The history must have the synced ones, unless its size limit trims them.
 #[derive(Default)]
 struct Expected {
     synced: Vec<(u64, u64)>,
@@ -395,7 +399,7 @@ proptest! {
                 Act::Append(more) => appended(end, end + more),
                 Act::AppendLater(gap, more) => appended(end + gap, end + gap + more),
                 Act::AppendAgain(back, more) => {
-                    // Before the first revision there is nothing to repeat.
+                    // Go back no further than the first appended revision.
                     let first = expected.appended.first().map_or(end, |(from, _)| *from);
                     let from = end.saturating_sub(back).max(first);
                     append(&history, from, from + more);

@@ -1,4 +1,5 @@
-//! Tests of the history after damage and power failures: changes are right, and loss is reported.
+//! Tests of the event history on disk after damage and power failures. The history must never
+//! return a wrong change, and must report every loss.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +24,8 @@ fn home() -> (TempDir, PathBuf) {
     (home, folder)
 }
 
-/// Writes and closes a history of 600 revisions, of which some were trimmed, with one gap.
+/// Writes 600 revisions to a history and closes it. A size limit trims the oldest revisions.
+/// Returns the range that is left.
 fn filled(folder: &Path) -> (u64, u64) {
     let limits = HistoryLimits { bytes_max: 40_000, ..UNLIMITED };
     for run in 0..2 {
@@ -51,7 +53,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Covered ranges of revisions. A range `(from, upto)` excludes `from` and includes `upto`.
+/// Ranges of revisions whose changes the history has. A range `(from, upto)` excludes `from` and
+/// includes `upto`.
 type Ranges = Vec<(u64, u64)>;
 
 /// Opens a damaged folder, appends more changes, and reopens it to check that lost revisions are
@@ -85,7 +88,8 @@ fn read_all(history: &History, newest: u64) {
     crate::model::read_forwards(history, newest, &all, 50);
 }
 
-/// The files of a history: sled's data, and the large blocks.
+/// The contents of a history's files by name: sled's `db`, and the files with large blocks of
+/// changes.
 type Files = BTreeMap<String, Vec<u8>>;
 
 fn files(folder: &Path) -> Files {
@@ -167,7 +171,8 @@ fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
     assert_eq!(kept, [SET_ASIDE_MAX + 1, SET_ASIDE_MAX + 2]);
 }
 
-/// The folder is set aside unchanged, so that the Roster version that wrote it can still read it.
+/// A history folder in an unknown format is renamed but not changed, so that the Roster version
+/// that wrote it can still read it.
 #[test]
 fn a_history_with_another_format_is_set_aside_unchanged() {
     let (home, folder) = home();
@@ -185,8 +190,9 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
     assert_eq!(covered(&history), []);
 }
 
-/// A crash after writing blocks but before writing their index rows leaves files that no row refers
-/// to. Damage to the rows has the same effect.
+/// The history stores large blocks of changes in files, with an index row in sled for each block. A
+/// crash after writing a file but before writing its rows leaves a file that no row refers to.
+/// Damage to the rows has the same effect.
 #[test]
 fn unreferenced_files_are_deleted_by_the_next_sync() {
     let (_home, folder) = home();
@@ -241,8 +247,8 @@ fn a_missing_file_is_never_a_silent_loss() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
-    /// After damage, sled may also lose changes that were synced later, when it is next opened.
-    /// That loss must show as a gap, too.
+    /// Damage can also make sled lose changes that are synced after the damage. They are then
+    /// missing at the next opening, and the history must report them as a gap, too.
     #[test]
     fn flipped_bytes_never_cause_a_wrong_answer_or_a_silent_loss(
         places in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..4)
@@ -323,13 +329,13 @@ fn mixed(synced: &[u8], later: &[u8], left: &[Left], cut: bool) -> Vec<u8> {
 
 #[derive(Clone, Debug)]
 struct PowerCut {
-    /// True if the power fails while large blocks are written to their files, false if it fails
-    /// afterwards, while sled writes.
+    /// A sync first writes large blocks of changes to files, then writes to sled. True if the power
+    /// fails in the first step, false if it fails in the second.
     in_blocks: bool,
     left: Vec<Left>,
     /// True if the files still have the length that they had at the last sync.
     cut: bool,
-    /// The number of completed syncs.
+    /// The number of syncs that complete before the power fails.
     before: u64,
     /// The number of revisions per sync.
     step: u64,
@@ -368,8 +374,8 @@ fn power_cut(cut: PowerCut, strict: bool) {
     let promised = covered(&history);
     append(&history, before * step, (before + 1) * step);
     history.sync(0).expect("it works");
-    // If the power fails while sled writes, the interrupted sync may already have trimmed old
-    // blocks. So only the revisions after `floor` must survive.
+    // A sync also trims the oldest revisions, here those up to `floor`. If the power fails while
+    // sled writes, the trim may already be on disk. So only later revisions must survive.
     let floor = covered(&history).first().map_or(0, |(from, _)| *from);
     let floor = if in_blocks { 0 } else { floor };
     let later = files(&folder);
@@ -383,7 +389,8 @@ fn power_cut(cut: PowerCut, strict: bool) {
     let torn = |name: &str| (name == "db") != in_blocks;
     for (n, (name, bytes)) in later.iter().filter(|(name, _)| in_blocks || torn(name)).enumerate() {
         let synced = synced.get(name);
-        // Rotates the list of page states, so that each file is damaged differently.
+        // `left` says which pages end up old, new or torn. Rotate it, so that each file is damaged
+        // differently.
         let left = [&left[n % left.len()..], &left[..n % left.len()]].concat();
         let bytes = match synced {
             Some(synced) if !torn(name) => synced.clone(),
@@ -422,8 +429,8 @@ fn power_cut(cut: PowerCut, strict: bool) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 20, ..ProptestConfig::default() })]
 
-    /// sled cannot open every mix of old and new pages. In that case the history must set the
-    /// folder aside and report it.
+    /// A power failure leaves a mix of old and new pages in sled's file, and sled cannot open every
+    /// such mix. The history must then rename the folder, start empty and report that.
     #[test]
     fn synced_changes_survive_a_power_failure_or_their_loss_is_reported(
         cut in any_power_cut()

@@ -1,4 +1,5 @@
-//! A model of all changes, and a reader that compares a history with it.
+//! The model for tests of the event history: computes a made-up change from each revision number.
+//! Also has readers that compare a stored history with these changes.
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use std::cell::RefCell;
@@ -18,7 +19,8 @@ use roster_storage::history::{Gap, GapReason, History, HistoryError, HistoryLimi
 
 pub const UNLIMITED: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
 
-/// Small sizes, so that a few changes make many blocks, parts, pages and segments.
+/// Small size limits for the history's storage, so that a few changes already fill many blocks, and
+/// many of sled's values, pages and segments.
 pub const SMALL: Sizes = Sizes {
     block_bytes: 2_000,
     growing_bytes: 600,
@@ -55,7 +57,8 @@ fn seen(revision: u64) -> InstanceState {
     InstanceState { instance: Arc::new(instance), state: State::Up }
 }
 
-/// One of a few locks and elections, some of which have the name of an app.
+/// Returns a lock for an even `n`, and an election for an odd one. They are named like the apps
+/// (`app-0`, `app-1`, …), so that equal names of different kinds occur.
 pub fn lock(n: u64) -> LockKey {
     let kind = if n.is_multiple_of(2) { LockKind::Lock } else { LockKind::Election };
     LockKey::new(kind, LockName::new(format!("app-{}", n / 2)).expect("a name"))
@@ -99,7 +102,8 @@ fn noise(mut seed: u64, length: usize) -> String {
     (0..length).map(|_| next()).collect()
 }
 
-/// The change at a revision, the same on every node. `None` if it has no visible events.
+/// Returns the made-up change at a revision, which depends only on the revision. `None` for
+/// revisions without any event.
 pub fn change(revision: u64) -> Option<Arc<Change>> {
     thread_local! { // the model is asked for each change very often
         static MADE: RefCell<BTreeMap<u64, Option<Arc<Change>>>> = RefCell::default();
@@ -161,7 +165,8 @@ pub fn changes(from: u64, upto: u64) -> Vec<Arc<Change>> {
     (from + 1..=upto).filter_map(change).collect()
 }
 
-/// The changes that match, without events that are invisible to clients.
+/// Returns the changes after `from` up to `upto` that match `interest`, without the session events,
+/// which clients cannot see.
 pub fn visible(from: u64, upto: u64, interest: &EventFilter) -> Vec<Arc<Change>> {
     static MADE: Mutex<Vec<Option<Arc<Change>>>> = Mutex::new(Vec::new());
     let mut made = MADE.lock();
@@ -216,7 +221,8 @@ pub fn read_forwards(
     (ranges, gaps)
 }
 
-/// Reads everything backwards. Returns the ranges from the newest to the oldest.
+/// Reads the whole history backwards, and compares it with the model. Returns the readable ranges
+/// of revisions, newest first, and the gaps.
 pub fn read_backwards(
     history: &History,
     newest: u64,
@@ -266,7 +272,8 @@ pub fn covered(history: &History) -> Vec<(u64, u64)> {
 }
 
 /// Reads the whole history in both directions, with several filters. Checks that all changes match
-/// the model, and that exactly the covered ranges are readable. Returns those ranges.
+/// the model, and that exactly the revisions in [`History::covered_ranges`] are readable. Returns
+/// those ranges.
 pub fn assert_right(history: &History, newest: u64, count: usize) -> Vec<(u64, u64)> {
     let all = interest(None);
     let (ranges, gaps) = read_forwards(history, newest, &all, count);

@@ -68,24 +68,26 @@ pub struct SingleNode {
     pub not_ready: AtomicBool,
     /// If set, another entry is applied right after each read, as may happen on a busy node.
     pub busy_writer: AtomicBool,
-    /// Revision of the last version that was read.
+    /// Revision of the state that the last read returned.
     pub read_at: Mutex<Option<Revision>>,
     pub ago_ms: AtomicU64,
     /// The leader's wall clock at the first entry, if it is not [`STARTED_MS`].
     pub started_ms: Mutex<Option<u64>>,
     /// Undecoded heartbeat batches, as they arrived at the leader.
     pub bodies: Mutex<Vec<HeartbeatBatchBody>>,
-    /// Number of entries by which the leader is ahead of this node in its answers to heartbeats.
+    /// Added to the revision in answers to heartbeats, to simulate a leader that is ahead of this
+    /// node.
     pub ahead: AtomicU64,
-    /// One entry per requested background job, saying whether it waits or is refused if the pool is
-    /// busy.
+    /// One entry per requested background job. It says whether the job would wait or be refused if
+    /// the background threads were busy.
     pub background_calls: Mutex<Vec<IfBusy>>,
-    /// Error returned for new background jobs, to simulate a busy pool.
+    /// Error returned for new background jobs, to simulate busy background threads.
     pub busy: Mutex<Option<Unavailable>>,
     pub log: Arc<SharedCache>,
 }
 
-/// The watch cache, and a signal for watchers that wait for further changes.
+/// The cache of recent changes from which watches read, and a signal that wakes the watchers when a
+/// change is added.
 pub struct SharedCache {
     log: Mutex<WatchCache>,
     grown: Notify,
@@ -181,8 +183,8 @@ impl SingleNode {
         let known = catalog.session(session).ok_or(HeartbeatError::UnknownSession(session))?;
         let heard = LastHeartbeat { wall_ms: STARTED_MS + 500, ago_ms: 0, mark, is_observed };
         self.heard.lock().insert(session, heard);
-        // A real leader reports an epoch as stable once all members of the ring have acknowledged
-        // it. This fake takes the sender's acknowledgement alone as enough.
+        // A real leader reports an epoch (version of a ring) as stable once all members of the ring
+        // have acknowledged it. This fake does so as soon as the sender acknowledges it.
         let ttl_ms = known.ttl_ms();
         Ok(Renewed { session, ttl_ms, stable_epochs: acked_epochs, is_shared: false })
     }
@@ -549,7 +551,7 @@ impl Server {
         Reply { status: parts.status, headers: parts.headers, body }
     }
 
-    /// Sends a request without checking the answer.
+    /// Sends a request without a body, and does not check the answer against the OpenAPI document.
     pub async fn plain(&self, line: &str) -> Reply {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let request = Request::builder().method(method).uri(path);

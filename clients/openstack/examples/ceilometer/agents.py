@@ -43,7 +43,7 @@ class Agents:
         self._write_configuration(interval, static)
 
     def set_resources(self, resources: Sequence[str]) -> None:
-        """Sets the resources that the discovery finds."""
+        """Sets the resources that the agents discover, and then share among them for polling."""
         new = self.folder / "resources.new"
         new.write_text("".join(f"{resource}\n" for resource in resources))
         new.replace(self.folder / "resources")
@@ -124,8 +124,8 @@ class Agent:
             "PYTHONPATH": os.pathsep.join(
                 [str(folder / "site"), *filter(None, [os.environ.get("PYTHONPATH")])]
             ),
-            # ceilometer derives the group of static resources from their hash, which must be the
-            # same in all agents.
+            # ceilometer names the coordination group for statically configured resources after
+            # their Python hash(). A fixed seed gives all agents the same name.
             "PYTHONHASHSEED": "0",
             # stevedore caches entry points in this folder.
             "XDG_CACHE_HOME": str(folder / "cache"),

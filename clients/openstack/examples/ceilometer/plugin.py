@@ -18,7 +18,7 @@ from ceilometer.polling import plugin_base
 
 
 class Discovery(plugin_base.DiscoveryBase):  # type: ignore[misc]
-    """Finds all resources. ceilometer selects those of its own agent."""
+    """Lists all resources to poll. ceilometer then picks this agent's share of them."""
 
     def discover(self, manager: Any, param: Optional[str] = None) -> List[str]:
         # ceilometer calls this once per cycle, before it polls.

@@ -1,5 +1,5 @@
-"""The state of a started coordinator in the cluster, which is restored after a loss of its
-session."""
+"""The session and the group memberships of a started tooz coordinator. If the session is lost,
+this module opens another one and joins the groups again."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ class Membership:
     """The data for joining a group again after a loss of the session."""
 
     payload: bytes
-    """The serialized capabilities."""
+    """The member's serialized capabilities: tooz's term for the data that a member publishes."""
     creates_group: bool = False
-    """True if rejoining creates the group in case it no longer exists."""
+    """True if the group must be created again if it is missing when the coordinator rejoins it."""
 
 
 class CoordinatorState:
     """The session of a coordinator between its start and stop, the groups that it has joined, and
     the locks whose acquisition had an unknown outcome. Threads may share it.
 
-    Methods raise errors of tooz and of the client."""
+    Methods raise both tooz's errors and :class:`RosterError`."""
 
     def __init__(
         self, client: Client, groups: Groups, member: bytes, open_session: Callable[[], Session]
@@ -51,8 +51,9 @@ class CoordinatorState:
         self._session = open_session()
         self._memberships: Dict[bytes, Membership] = {}
         self._not_rejoined: Set[bytes] = set()
-        # The last incarnation of this coordinator in each group that it has joined. Any other
-        # incarnation belongs to another process with the same member id.
+        # By group: the incarnation, the number that identifies this coordinator's latest
+        # registration as a member. Any other incarnation belongs to another process with the same
+        # member id.
         self._incarnations: Dict[bytes, int] = {}
         self._uncertain_locks: List[Tuple[str, Session, str]] = []
 
@@ -180,12 +181,13 @@ class CoordinatorState:
                 self._forget(group)
             except (coordination.MemberNotJoined, coordination.GroupNotCreated):
                 self._forget(group)
-                # Not an error if the membership ended with a lost session.
+                # A missing membership is not an error if this coordinator had joined the group, and
+                # the membership ended because its session was lost.
                 if not (joined and (lost or self._replaced_lost_session())):
                     raise
 
     def update(self, group: bytes, payload: bytes) -> None:
-        """Changes the capabilities in a group."""
+        """Replaces this coordinator's capabilities, the data that it publishes in a group."""
         with self._lock:
             if group in self._memberships:
                 # Record the new capabilities first: if the session was lost, the group is joined
@@ -244,7 +246,7 @@ class CoordinatorState:
 
     def _is_registered(self, group: bytes, session: Session) -> bool:
         """Returns whether the group has this coordinator's member id, registered under ``session``.
-        If so, records the member's incarnation."""
+        If so, records the incarnation, the number that identifies this registration."""
         try:
             found = self._groups.get_member(group, self._member)
         except (coordination.GroupNotCreated, coordination.MemberNotJoined):
@@ -311,8 +313,8 @@ class CoordinatorState:
             self._uncertain_locks.append((lock, session, owner))
 
     def _release_uncertain_locks(self) -> None:
-        """Releases the locks that were passed to :meth:`release_later`. Keeps those that fail for
-        the next heartbeat, and raises the first error at the end."""
+        """Releases the locks that were passed to :meth:`release_later`. If a release fails, the
+        next heartbeat tries it again. Raises the first error at the end."""
         if not self._uncertain_locks:
             return
         until = time.monotonic() + CALL_SECONDS

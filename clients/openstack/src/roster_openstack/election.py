@@ -15,7 +15,7 @@ from .watched_groups import WatchedGroups
 
 @dataclass
 class Candidacy:
-    """A candidacy of a session, leading or not."""
+    """This coordinator's place in one election, either as the leader or waiting in the queue."""
 
     session: Session
     fencing_token: Optional[int]
@@ -42,9 +42,9 @@ class Elections:
     def campaign(
         self, group: bytes, session: Session, watched: WatchedGroups, timeout: Optional[float]
     ) -> Optional[int]:
-        """Becomes a candidate in the election of a group, unless it is one already. Returns the
-        fencing token if this coordinator leads and the callbacks have not been notified of that
-        yet, otherwise ``None``. ``timeout`` limits each call, in seconds."""
+        """Makes this coordinator a candidate in a group's election, unless it is one already.
+        Returns the fencing token if it leads and the application's election callbacks have not been
+        told yet, otherwise ``None``. ``timeout`` limits each HTTP call, in seconds."""
         candidacy = self._candidacies.get(group)
         if candidacy is not None and candidacy.session is not session:
             candidacy = None
@@ -72,8 +72,8 @@ class Elections:
             resigned = True
         except StaleFencingToken:
             resigned = False
-        # The candidacy is kept if the call fails: this coordinator may still lead, and must not
-        # notify the callbacks again.
+        # Any other error from `resign` skips this line and keeps the candidacy. That is intended:
+        # this coordinator may still lead, and must not notify the callbacks again.
         self._candidacies.pop(group, None)
         return resigned
 
@@ -108,8 +108,9 @@ class Elections:
             timeout=timeout,
         )
         campaigned = models.parse(self._client.send(call), models.parse_campaigned)
-        # Make sure that the next poll reports every change of this election after the campaign. All
-        # watched groups and elections share one poll position.
+        # All watched groups and elections are polled together, from one revision. Move that
+        # revision back if necessary, so that the next poll reports every change of this election
+        # after the campaign.
         watched.include_changes_after(campaigned.revision)
         candidacy = Candidacy(session, campaigned.fencing_token)
         self._candidacies[group] = candidacy

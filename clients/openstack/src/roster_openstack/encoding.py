@@ -14,7 +14,7 @@ from typing import Union
 import tooz
 
 ID_BYTES_MAX = 1_024
-"""Maximum length of an id in Roster, including the prefix."""
+"""Maximum length of an encoded id, including any namespace and ``b64:`` prefix."""
 
 _ENCODED = "b64:"
 
@@ -42,13 +42,15 @@ def printable(id: bytes) -> str:
 
 
 class Ids:
-    """Encodes ids, with a prefix that separates the groups of several deployments."""
+    """Converts tooz's ids to names in Roster. Names of groups and locks get the prefix
+    ``namespace``, so that several OpenStack deployments can share one cluster."""
 
     def __init__(self, namespace: str = "") -> None:
         self._namespace = namespace
 
     def group(self, id: bytes) -> str:
-        """Returns the name of a group's app and election, or of a lock."""
+        """Returns the name in Roster for the id of a tooz group or lock. A group uses this name
+        both for the app that stores its members and for its leader election."""
         return _checked(self._namespace + encode(id), id)
 
     def group_of(self, name: str) -> Union[bytes, None]:
@@ -64,7 +66,7 @@ class Ids:
 
 
 def encode(id: bytes) -> str:
-    """Encodes an id of any length."""
+    """Encodes a tooz id as a string, without checking it against ``ID_BYTES_MAX``."""
     text = _as_text(id)
     if text is not None:
         return text

@@ -49,15 +49,17 @@ def pack(capabilities: Optional[coordination.Capabilities]) -> bytes:
 
 
 def unpack(payload: bytes) -> Optional[coordination.Capabilities]:
-    """Deserializes capabilities. Raises :class:`SerializationError` if another program stored
-    them."""
+    """Deserializes a member's capabilities. Raises :class:`SerializationError` if ``payload`` is
+    not in tooz's format, for example because another program registered the instance."""
     return utils.loads(payload) if payload else None
 
 
 class Groups:
-    """Calls for groups and members. They raise tooz's errors if a group or member is missing or
-    already exists, and the client's errors otherwise. ``node_timeout`` is the timeout in seconds of
-    :meth:`join`: one node's share of a call, so that the caller has time to retry."""
+    """API calls for tooz's groups and members. They raise tooz's errors if a group or member is
+    missing or already exists, and the Roster client's errors otherwise.
+
+    ``node_timeout`` is the timeout of :meth:`join` in seconds. It allows for one node's answer
+    only, so that the caller has time left to retry if that node hangs."""
 
     def __init__(self, client: Client, ids: Ids, node_timeout: float) -> None:
         self._client = client

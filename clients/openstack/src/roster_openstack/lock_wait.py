@@ -38,15 +38,15 @@ OVERLAP_SECONDS = 60.0
 _CHECK_INTERVAL_SECONDS_MAX = 1.0
 
 # Timeout of one check of the session, long enough to outlast a Raft election. This timeout plus the
-# check interval is under five seconds, so a wait fails that soon after the cluster has become
-# unavailable.
+# check interval is under five seconds. So a wait for a lock fails within five seconds after the
+# cluster has become unavailable.
 _CHECK_SECONDS_MAX = 3.8
 
-# Minimum time for each node to answer a check.
+# Minimum time that a check of the session gives one node to answer before it tries the next node.
 _NODE_SECONDS_MIN = 0.25
 
-# Time for the response to arrive after the end of the wait, or after a check has shown that the
-# lock is held.
+# Extra time for the response to a lock request to arrive: after the caller's deadline, or after a
+# check of the session has shown that this owner holds the lock.
 _GRACE_SECONDS = 0.5
 
 # Pause before a failed request is repeated.
@@ -62,8 +62,8 @@ class QueueStatus(enum.Enum):
 
 
 class LockOwner:
-    """An owner within a session that wants to acquire a lock. It has one place in the queue,
-    however many requests it sends."""
+    """A contender for a lock, identified by a session and an owner name. The contender has one
+    place in the lock's queue, however many requests it sends."""
 
     def __init__(
         self, client: Client, lock: str, session: Session, owner: str, shared: bool
@@ -188,8 +188,9 @@ class LockWait:
                 except LockHeld:
                     if self._is_over():
                         return None
-                    # `lock-held` came before the deadline: an older request ended and removed this
-                    # owner from the queue, or the node can no longer watch the lock. Ask again.
+                    # The node answered `lock-held` before the deadline. Either an older request
+                    # ended and removed this owner from the queue, or the node can no longer watch
+                    # the lock. Ask again.
                     time.sleep(_RETRY_PAUSE_SECONDS)
                     self._send_request()
                     continue
@@ -210,7 +211,8 @@ class LockWait:
         self._requests.append(WaitingRequest(self._owner, min(left, REQUEST_SECONDS_MAX)))
 
     def _wait_for_response(self) -> Optional[AcquiredLock]:
-        """Waits for the response until the next check is due."""
+        """Waits for the response to the newest lock request, but only until the next check of the
+        session is due. Returns ``None`` if no response has granted the lock by then."""
         newest = self._requests[-1]
         if not newest.ends_within(self._next_check_at() - _now()):
             return None
@@ -240,8 +242,8 @@ class LockWait:
         return None
 
     def _retry(self, failed: WaitingRequest) -> None:
-        """Sends another request if the newest one has failed, or if its node hangs and has not
-        queued it."""
+        """Sends another lock request after a short pause. Called when the newest request has
+        failed, or when its node hangs and has not put the owner into the queue."""
         now = _now()
         if self._failing_since is None:
             self._failing_since = now
@@ -252,9 +254,9 @@ class LockWait:
             self._send_request()
 
     def _confirm(self) -> AcquiredLock:
-        """Confirms the lock with a final request that does not wait. When a waiting request is
-        interrupted, its node releases the lock, unless the owner has sent a newer request. This is
-        that newer request, so the earlier ones can be cancelled without losing the lock."""
+        """Requests the acquired lock once more, without waiting, so that the earlier requests can
+        be cancelled safely. Cancelling a waiting request makes its node release the lock, unless
+        the owner has sent a newer request."""
         return self._owner.acquire()
 
     def _leave_queue(self) -> None:

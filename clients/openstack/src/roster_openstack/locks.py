@@ -80,9 +80,10 @@ class RosterLock(locking.Lock):
         if acquisition is None:
             return False
         with self._mutex:
-            # Getting the lock exclusively proves that all earlier acquisitions have ended, so drop
-            # this thread's. Keep those of other threads: `release` in a thread without an
-            # acquisition of its own would fall back to this new one and release it.
+            # Getting the lock exclusively proves that all earlier acquisitions have ended, so
+            # forget those of this thread. Keep those of other threads, which may still call
+            # `release`. If such a thread had no acquisition of its own, `release` would release
+            # this new one instead.
             kept = [a for a in self._acquisitions if shared or a.thread != acquisition.thread]
             self._acquisitions = [*kept, acquisition]
         return True
@@ -96,7 +97,8 @@ class RosterLock(locking.Lock):
                 if acquired is None:
                     return None
                 if not session.is_safe():
-                    # The session may have expired before the response arrived.
+                    # The session, and the lock with it, may have expired before the response
+                    # arrived. A heartbeat checks this: it fails if the session has ended.
                     session.renew()
                 return Acquisition(owner, session, acquired.fencing_token, threading.get_ident())
             except NotFound as error:
@@ -121,9 +123,12 @@ class RosterLock(locking.Lock):
         return self
 
     def release(self) -> bool:
-        """Releases the newest acquisition of this thread, or the oldest one of any thread if it has
-        none. Returns false, and changes nothing, if this object does not hold the lock or has lost
-        it. If the call fails, the next heartbeat that is answered releases the lock."""
+        """Releases the calling thread's newest acquisition of the lock. If this thread has none,
+        releases the oldest acquisition of another thread. Returns false, and changes nothing, if
+        this object does not hold the lock or has lost it.
+
+        If the request to the cluster fails, raises the error, and retries the release with the next
+        successful heartbeat."""
         acquisition = self._to_release()
         if acquisition is None:
             return False
@@ -137,8 +142,8 @@ class RosterLock(locking.Lock):
                 )
         except tooz.ToozError as error:
             if not isinstance(error.__cause__, StaleFencingToken):
-                # Retry with the next heartbeat. Callers such as Cinder only log the error, so the
-                # lock would otherwise stay held for as long as the session lives.
+                # Retry the release with the next heartbeat. Callers such as Cinder only log the
+                # error, so the lock would otherwise stay held for as long as the session lives.
                 self._driver.release_later(self._lock_name, acquisition.session, acquisition.owner)
                 raise
             released = False

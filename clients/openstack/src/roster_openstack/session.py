@@ -1,4 +1,4 @@
-"""The session of a coordinator, to which its memberships, locks and candidacies belong."""
+"""The session of a tooz coordinator. Its memberships, locks and candidacies belong to it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from roster_client import Call, Client, OpenedSession, Renewed, path, session_nu
 from roster_client.clock import lease_now
 
 CALL_SECONDS = 4.5
-"""Limit for one call on all nodes together, so that every operation ends within five seconds."""
+"""Timeout of one call, including retries on other nodes, so that it ends within five seconds."""
 
 # Minimum time for each node to answer when a session is renewed or closed.
 _RENEW_NODE_SECONDS_MIN = 0.25
@@ -22,7 +22,7 @@ class Session:
         sent_at = lease_now()
         opened: OpenedSession = client.open_session(ttl=ttl, name=name)
         self.id = opened.session
-        # Views of instances and elections show this number instead of the id.
+        # The public part of the secret id. Reads of instances and elections show only this number.
         self.number = session_number(opened.session)
         self._ttl = opened.ttl
         self._heartbeat_interval = opened.heartbeat_interval
@@ -38,8 +38,9 @@ class Session:
         """Sends a heartbeat. Raises :class:`NotFound` (``unknown-session``) if the session has
         ended."""
         sent_at = lease_now()
-        # The client divides the timeout among the nodes. Limit it to the session's remaining time
-        # (at least a third of the TTL), so that a hanging node leaves time to try the others.
+        # The client divides the timeout among the nodes that it tries. Use the session's remaining
+        # time as the timeout, so that the other nodes are tried before the session expires even if
+        # one node hangs. But allow at least a third of the TTL.
         left = max(self._safe_until - sent_at, self._ttl / 3)
         renewed: Renewed = self._client.session_heartbeat(
             self.id, timeout=min(left, CALL_SECONDS), node_timeout_min=_RENEW_NODE_SECONDS_MIN

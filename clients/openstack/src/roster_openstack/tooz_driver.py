@@ -40,7 +40,8 @@ LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# Minimum time for one node to answer a call, for any number of nodes.
+# Lower limit of the time that one node gets to answer a call. A call's time is divided among the
+# nodes, which would leave each too little in a large cluster.
 _NODE_SECONDS_MIN = 0.5
 
 # tooz waits only half of the time that :meth:`RosterDriver.heartbeat` returns, so that method
@@ -95,7 +96,7 @@ class RosterDriver(
         super().__init__(to_bytes(member_id), parsed_url, options)
         self._settings = parse_url(parsed_url, utils.collapse(options))
         self.ids = Ids(self._settings.namespace)
-        # Set by the first start, and kept after a stop.
+        # The client, session and memberships. None until the first start; kept after a stop.
         self._state: Optional[CoordinatorState] = None
         self._stop_until = 0.0
         # Guards the known state of groups and elections: _watched, _elections, and tooz's
@@ -133,7 +134,8 @@ class RosterDriver(
                 client.close()
                 raise
         self._groups = groups
-        # If groups were watched before a stop, the changes since then are reported.
+        # After a stop and a new start, keep watching the same groups. Marking them as changed makes
+        # the next `run_watchers` report what happened in between.
         watched_before = self._watched.members if self._group_members else {}
         self._watched: WatchedGroups = WatchedGroups(client, groups, self.ids)
         self._watched.members = watched_before
@@ -193,8 +195,8 @@ class RosterDriver(
 
     @property
     def _joined_groups(self) -> Set[bytes]:
-        # During a stop, tooz leaves the groups in this set one by one. The set is empty then,
-        # because closing the session ends all memberships in one write.
+        # During a stop, tooz would leave the groups in this set one by one. Return an empty set
+        # then, because closing the session ends all memberships in one write.
         state = self._state
         return set() if state is None or state.is_stopped else state.joined_groups()
 
@@ -272,10 +274,11 @@ class RosterDriver(
     # Groups
 
     def _submit(self, call: Callable[..., T], *arguments: Any) -> coordination.CoordinatorResult[T]:
-        """Runs a call in the executor."""
+        """Runs a call in the background, on tooz's executor, and returns its future result."""
 
         def run() -> T:
-            # Raise an error after a stop, so that calls submitted before the stop do not delay it.
+            # `session` raises once the coordinator is stopping, so that calls that are still queued
+            # fail at once and do not delay the stop.
             self.session()
             with translated():
                 return call(*arguments)
@@ -325,8 +328,8 @@ class RosterDriver(
         return self._submit(self._started_state().update, group, pack(capabilities))
 
     def _is_partitioned(self, group: bytes) -> bool:
-        """Returns whether a partitioner of this coordinator follows a group. In other groups, a
-        capability named "weight" may have any value."""
+        """Returns whether this coordinator has a partitioner for the group. Only then must the
+        capability "weight" be a positive integer; in other groups it may have any value."""
         hooks = _hooks_of(self._hooks_join_group, group)
         return any(isinstance(getattr(hook, "__self__", None), RosterPartitioner) for hook in hooks)
 
@@ -425,9 +428,9 @@ class RosterDriver(
 
     @contextlib.contextmanager
     def watching(self, group: bytes) -> Iterator[Dict[bytes, bytes]]:
-        """Yields the members of a group, with their capabilities, as of the last run of the
-        watchers. No callbacks run during the ``with`` block, so callbacks that are registered in it
-        miss no later change."""
+        """Yields the members of a group, with their capabilities, as of the last call of
+        :meth:`run_watchers`. No callbacks run during the ``with`` block, so callbacks that are
+        registered in it miss no later change."""
         with self._watch_lock:
             try:
                 self._init_watch_group(group)
@@ -437,8 +440,8 @@ class RosterDriver(
 
     def known_members(self, group: bytes) -> Optional[Dict[bytes, bytes]]:
         """Returns the members of a watched group, with their serialized capabilities, as of the
-        last run of the watchers. The dictionary is never modified: a change replaces it with a new
-        one."""
+        last call of :meth:`run_watchers`. The dictionary is never modified: a change replaces it
+        with a new one."""
         return self._watched.members.get(group)
 
     def run_watchers(self, timeout: Optional[float] = None) -> List[Any]:
@@ -459,7 +462,8 @@ class RosterDriver(
 
     @contextlib.contextmanager
     def _exclusive_run(self, until: Optional[float]) -> Iterator[None]:
-        """Waits until no other thread runs the watchers."""
+        """Holds the watch lock, so that only one thread at a time runs :meth:`run_watchers`. Raises
+        :class:`OperationTimedOut` if the lock is not free by ``until``."""
         seconds = -1.0 if until is None else max(until - time.monotonic(), 0.0)
         if not self._watch_lock.acquire(timeout=seconds):
             raise _timed_out()
@@ -493,8 +497,8 @@ class RosterDriver(
         for member in sorted(before - set(members)):
             left = coordination.MemberLeftGroup(group, member)
             results.extend(_hooks_of(self._hooks_leave_group, group).run(left))
-        # Record the changes only after the callbacks, so that the events are repeated if one of
-        # them raises.
+        # Mark the changes as reported only after the callbacks have run. If a callback raises, the
+        # next run repeats the events.
         self._watched.changed.pop(group, None)
         if group in self._group_members:
             self._group_members[group] = set(members)
@@ -504,8 +508,9 @@ class RosterDriver(
     def _members_after_own_absence(
         self, group: bytes, members: Dict[bytes, bytes], until: Optional[float]
     ) -> Dict[bytes, bytes]:
-        """Returns the members of a joined group whose list lacks this coordinator. If the
-        coordinator has joined the group again after a loss of its session, reads the list again."""
+        """Handles a list of ``members`` that lacks this coordinator, although it has joined the
+        group. If it had lost its session and is a member again, returns a freshly read list.
+        Otherwise returns ``members``."""
         if not self._started_state().is_still_member(group):
             return members
         self._watched.changed[group] = None
@@ -562,8 +567,8 @@ class RosterDriver(
             return []
         elected = coordination.LeaderElected(group, self._member_id)
         results = _hooks_of(self._hooks_elected_leader, group).run(elected)
-        # Record the leadership only after the callbacks, so that the event is repeated if one of
-        # them raises.
+        # Mark the leadership as reported only after the callbacks have run. If a callback raises,
+        # the next run repeats the event.
         self._elections.mark_notified(group, fencing_token)
         return results
 
@@ -585,7 +590,8 @@ def _node_timeout(settings: Settings) -> float:
 
 
 def _hooks_of(hooks: Dict[bytes, coordination.Hooks], group: bytes) -> coordination.Hooks:
-    """Returns a copy of a group's callbacks, which may change while they run."""
+    """Returns a copy of a group's callbacks. Running the copy is safe even if a callback adds or
+    removes callbacks."""
     return coordination.Hooks(hooks.get(group, ()))
 
 

@@ -46,7 +46,7 @@ class Settings:
     ca_file: Optional[str]
     """The file with the trusted CA certificates; ``None`` for those of the system."""
     token_file: Optional[str]
-    """The file with the token; ``None`` if calls have none."""
+    """The file with the API token; ``None`` if requests are sent without a token."""
 
 
 def parse_url(url: Any, options: Mapping[str, Any]) -> Settings:
@@ -101,8 +101,8 @@ def invalid_url(why: str) -> coordination.ToozConnectionError:
 
 
 def _scheme(options: Mapping[str, Any]) -> str:
-    """Returns the scheme to put before each endpoint; empty for the client's default. Only
-    ``tls=false`` sends a token in the clear."""
+    """Returns the scheme to put before each endpoint; empty for the client's default. A token turns
+    TLS on, unless the URL has the option ``tls=false``."""
     if _flag("tls", options) or options.get("ca_file"):
         return "https://"
     if options.get("token_file"):

@@ -1,4 +1,4 @@
-"""The watched groups of a coordinator, and their changes since the last run of the watchers."""
+"""The groups that a tooz coordinator watches, and their changes since its callbacks last ran."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class WatchedGroups:
         self._groups = groups
         self._ids = ids
         self.members: Dict[bytes, Dict[bytes, bytes]] = {}
-        """For each group, the members that were reported, with their capabilities."""
+        """For each group, the members last reported to the callbacks, with their capabilities."""
         self.changed: Dict[bytes, Optional[Set[bytes]]] = {}
         """For each changed group, the changed members; ``None`` if all may have changed."""
         self.changed_elections: Set[bytes] = set()
@@ -113,8 +113,8 @@ class WatchedGroups:
 
 
 def _revision_of(error: coordination.GroupNotCreated) -> int:
-    """Returns the revision at which a group was missing. If that is unknown, returns 0, so that a
-    poll from there misses no change."""
+    """Returns the revision at which the node found the group missing, taken from the error. If the
+    error has none, returns 0, so that a poll for the changes after it misses nothing."""
     cause = error.__cause__
     return cause.revision or 0 if isinstance(cause, RosterError) else 0
 

@@ -24,12 +24,12 @@ from ..cluster import ENDPOINT, cluster, needs_binary, needs_cluster, wait_for  
 FOUND = [f"found-{number}" for number in range(20)]
 STATIC = [f"static-{number}" for number in range(20)]
 
-# The short timeout is for tests in which an agent expires; the long one is for tests in which none
-# may.
+# Times without a heartbeat after which an agent expires. Tests that wait for an expiry use the
+# short one. Tests in which no agent may expire use the long one.
 TIMEOUT_SECONDS = 5
 LONG_TIMEOUT_SECONDS = 30
 
-# Number of consecutive cycles in which the distribution must not change.
+# Number of consecutive polling cycles in which each agent must poll the same resources.
 STEADY_CYCLES = 3
 
 

@@ -16,8 +16,8 @@ import pytest
 from . import cluster as clusters
 from .cluster import Cluster
 
-# These tests import modules that need nova's libraries. test_servicegroup.py reports that nova is
-# missing.
+# Without nova, these test files cannot be imported, so pytest must not collect them. The missing
+# nova still shows in the results, because test_servicegroup.py is reported as skipped.
 if importlib.util.find_spec("nova") is None:
     collect_ignore = [
         *("test_local_copy.py", "test_options.py", "test_registrar.py", "test_heartbeat_times.py")

@@ -1,4 +1,4 @@
-"""The times of the last heartbeats, on a fake client."""
+"""Tests how the driver reads and caches the time of each last heartbeat, with a fake client."""
 
 from __future__ import annotations
 

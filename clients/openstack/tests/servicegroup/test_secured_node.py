@@ -1,4 +1,4 @@
-"""The driver on a real node with TLS and tokens."""
+"""Tests Nova's ServiceGroup driver against a real node with TLS and tokens."""
 
 from __future__ import annotations
 

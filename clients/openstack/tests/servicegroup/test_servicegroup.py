@@ -162,7 +162,8 @@ def test_a_stopped_service_is_down_at_once(nova_with_long_ttl: Nova, eventlet: b
 
 def test_a_host_is_up_while_any_of_its_workers_is(nova: Nova) -> None:
     host = a_host()
-    # oslo's launcher creates the API before it forks the workers.
+    # oslo.service creates Nova's `servicegroup.API` before it forks the workers, so they inherit
+    # the driver.
     nova.start(host, "scheduler", workers=2)
     wait_until(lambda: len(ids_of(nova, host, "scheduler")) == 2, "two workers")
     alone = nova.start(host, "scheduler")
@@ -239,7 +240,7 @@ def test_a_restarted_process_with_the_same_id_replaces_the_old_instance(
 def test_two_live_processes_with_the_same_id_are_both_registered(nova_with_long_ttl: Nova) -> None:
     nova, host = nova_with_long_ttl, a_host()
     old, new, kept = start_two_processes(nova, host)
-    # The older process finds its name taken and continues under another one.
+    # The older process finds its instance id taken, and registers under another id.
     old.tg.run()
     ids = ids_of(nova, host)
     assert len(ids) == 2
@@ -267,8 +268,8 @@ def test_without_a_quorum_no_service_counts_as_down(nova_on_own_cluster: Nova) -
     wait_until(lambda: nova.is_up(host), "up")
     wait_until(lambda: nova.api.get_updated_time(row(host)) is not None, "a time")
     samples = Sampling(nova, host)
-    # The third node still runs. If the watch is connected to it, it gets bookmarks, but no majority
-    # confirms the copy.
+    # Freeze two of the three nodes. The third may still send keep-alive events on the watch, but
+    # without a majority the driver cannot confirm that its member list is up to date.
     nova.cluster.freeze(0)
     nova.cluster.freeze(1)
     wait_until(
@@ -282,7 +283,7 @@ def test_without_a_quorum_no_service_counts_as_down(nova_on_own_cluster: Nova) -
     assert raised.value.code == 503
     assert nova.driver.get_one("compute") is None
     assert nova.api.get_updated_time(row(host)) is not None, "the last known time is returned"
-    # Nova answers this without the driver.
+    # Nova reports a service that is forced down without asking the driver, so this does not raise.
     assert not nova.api.service_is_up(row(host, forced_down=True))
     with pytest.raises(ServiceGroupUnavailable):
         scheduler_filter_passes(host)
@@ -394,7 +395,8 @@ def test_a_join_is_seen_although_the_node_of_the_watch_hangs(nova_on_own_cluster
         except Exception:
             return False
 
-    # Without the check, the watch would give up the silent node only after 20 s.
+    # The driver regularly asks the cluster for changes that its watch has missed. Without that, the
+    # watch would leave the frozen node only after 20 s.
     until = time.monotonic() + 15
     while not seen():
         assert time.monotonic() < until, "the join was not seen"
@@ -504,7 +506,8 @@ def test_a_forked_child_has_its_own_session_and_copy(nova_with_long_ttl: Nova) -
         try:
             nova.api.join(host, "compute", service())
             nova.api.join(later, "compute", service())
-            # The child only sees this later host if it keeps its copy up to date.
+            # The child only sees `later` if a watch of its own keeps its copy of the member list up
+            # to date after the fork.
             wait_until(lambda: nova.is_up(later), "an event after the fork")
             os._exit(0 if nova.is_up(host) else 1)
         except BaseException:

@@ -61,8 +61,8 @@ Requests = List[Tuple[str, str]]
 
 @pytest.fixture
 def requests(monkeypatch: pytest.MonkeyPatch) -> Requests:
-    """Records the method and target of every request of this process, except for the members of the
-    cluster, which clients read in the background."""
+    """Records the method and target of every request of this process. Leaves out the requests for
+    ``/v1/cluster``, with which clients read the list of nodes in the background."""
     sent: Requests = []
     send = urllib3.HTTPConnectionPool.urlopen
 

@@ -65,7 +65,8 @@ def test_a_run_of_the_watchers_without_changes_sends_one_request_for_any_number_
         watch(driver, name)
     driver.watch_elected_as_leader(names[0], Recorder())
     driver.run_watchers()
-    # The first run has made the coordinator a candidate, which is a change that this run reads.
+    # The first `run_watchers` made the coordinator a candidate in the election. The second one
+    # consumes that change, so that the third finds none.
     driver.run_watchers()
     requests.clear()
     assert driver.run_watchers() == []
@@ -379,7 +380,8 @@ def test_a_changed_weight_leaves_no_object_without_an_owner(coordinators: Coordi
     for number in range(1_000):
         owners = [partitioner.belongs_to_self(number) for partitioner in partitioners]
         assert owners.count(True) == 1, f"object {number} has {owners.count(True)} owners"
-    # A restarted coordinator keeps the weights until it has read them again.
+    # After a restart of its coordinator, a partitioner keeps the members' weights until it has read
+    # them again.
     drivers[1].stop()
     drivers[1].start()
     assert partitioners[1].ring.nodes == weights
@@ -396,7 +398,7 @@ def test_a_weight_that_is_not_a_positive_integer_is_refused(
     partitioner = driver.join_partitioned_group(group, weight=2)
     with pytest.raises(ValueError, match="weight"):
         driver.update_capabilities(group, {"weight": weight})
-    # Another program may have registered a member with such a weight.
+    # Another program may join with such an invalid weight. The partitioner then uses weight 1.
     other = coordinators()
     other.join_group(group, {"weight": weight}).get()
     driver.run_watchers()
@@ -560,7 +562,8 @@ def test_a_group_that_cannot_be_joined_again_does_not_affect_others(
         with pytest.raises(tooz.ToozError):
             driver.heartbeat()
         assert other.get_members(fine).get() == {driver._member_id}
-        # Locks whose acquisition had an unknown outcome are released nevertheless.
+        # Although rejoining a group fails, `heartbeat` still releases the locks whose acquisition
+        # had an unknown outcome.
         lock, session = driver.get_lock(fresh("lock")), driver.session()
         driver.client.acquire_lock(lock._lock_name, session.id, owner="uncertain")
         driver.release_later(lock._lock_name, session, "uncertain")

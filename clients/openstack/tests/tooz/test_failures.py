@@ -142,7 +142,8 @@ def test_a_waiter_at_a_hanging_node_gets_the_lock_and_keeps_it_when_the_node_res
             assert acquired.result(timeout=GUARD_SECONDS) is True
         assert wanted.is_still_owner()
         nodes.signal(hanging, signal.SIGCONT)
-        # The request at that node was cancelled, so the node must not release the lock.
+        # The waiter has replaced its lock request at the frozen node by a newer one and cancelled
+        # it. When the node resumes and sees the cancellation, it must not release the lock.
         wait_for(lambda: answers(nodes, hanging), "the resumed node")
         assert wanted.is_still_owner()
         assert wanted.release()

@@ -25,7 +25,8 @@ def test_a_session_outlasts_connections_that_a_firewall_drops_without_notice(
             f"roster://{balancer.endpoint}/?timeout=5", fresh("member")
         )
         assert isinstance(driver, RosterDriver)
-        # Heartbeats are due every 1.7 seconds, so each one finds its connection dropped.
+        # The balancer drops connections that are idle for 1 second. Heartbeats are due every 1.7
+        # seconds, so each one finds its connection dropped.
         driver.start(start_heart=True)
         try:
             session = driver.session()

@@ -162,7 +162,7 @@ def test_a_lock_reports_the_loss_of_its_session_and_its_release_changes_nothing(
     assert not lock.is_still_owner()
     assert next_lock.is_still_owner()
     assert next_lock.release()
-    # The lock can be acquired again with the next session.
+    # The driver replaces the lost session, so the same lock object can be acquired again.
     assert lock.acquire(blocking=False) and lock.heartbeat()
 
 

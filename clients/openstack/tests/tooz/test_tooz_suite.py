@@ -42,8 +42,8 @@ def test_the_test_suite_of_tooz_passes(tmp_path: Path) -> None:
 
 
 def targets() -> list[str]:
-    """Returns the targets as paths, because pytest does not accept a test class after a module
-    name."""
+    """Returns the entries of ``SUITE`` with file paths instead of module names, because pytest does
+    not accept a test class after a module name."""
     import tooz.tests
 
     folder = Path(tooz.tests.__file__).parent

@@ -1,4 +1,4 @@
-"""The interval that the driver returns to tooz."""
+"""Tests the time until the next heartbeat, which the driver's ``heartbeat()`` returns to tooz."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import pytest
 
 from roster_openstack.tooz_driver import RosterDriver
 
-# The interval that the cluster asks for. tooz sends heartbeats at half of the returned interval.
+# The heartbeat interval that the cluster asks for, in seconds. tooz waits only half of the time
+# that the driver's `heartbeat()` returns, so the test halves that time too.
 INTERVAL = 5.0
 
 

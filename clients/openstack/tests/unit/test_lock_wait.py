@@ -58,7 +58,8 @@ class Scripted(Client):
     """A client whose lock requests and session reads are scripted.
 
     ``request`` is called for each lock request, with its wait in seconds. ``status`` is called for
-    each check and returns the entry of the lock in the session."""
+    each read of the session. It returns the lock's entry in the session's list of locks, or
+    ``None`` for no entry."""
 
     def __init__(
         self,
@@ -206,7 +207,8 @@ def test_a_request_that_did_not_arrive_is_repeated(clock: Clock, hanging: Hangin
 
     client = Scripted(request, lambda: None)
     assert lock_of(Driver(client)).acquire() is True
-    # The lock is confirmed, because the first request may still arrive.
+    # The last request, with wait 0, asks for the acquired lock once more. Without it, the hanging
+    # request could still arrive, and its cancellation would release the lock.
     assert client.waits == [0, lock_wait.REQUEST_SECONDS_MAX, lock_wait.REQUEST_SECONDS_MAX, 0]
 
 

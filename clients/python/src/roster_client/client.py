@@ -133,14 +133,14 @@ class Client:
         node_timeout_min: float = 0.25,
     ) -> Renewed:
         """Renews the session of an instance. Fails with ``unknown-instance`` (:class:`NotFound`) if
-        it must be registered again, and with ``stale-incarnation`` (:class:`Conflict`) if another
-        incarnation replaced ``incarnation``. ``timeout`` limits the whole call; each node gets at
-        least ``node_timeout_min``.
+        it must be registered again, and with ``stale-incarnation`` (:class:`Conflict`) if the id
+        was registered anew since ``incarnation``, the number that :meth:`register` returned.
+        ``timeout`` limits the whole call; each node gets at least ``node_timeout_min``.
 
-        ``acked_epoch`` acknowledges an epoch of the app's ring: this instance has stopped work on
-        all keys that it does not own at this epoch. The ack does not cover other instances of the
-        session. ``stable_epochs`` in the response has the newest epoch that all workers have acked:
-        work on keys gained up to that epoch may start."""
+        ``acked_epoch`` acknowledges an epoch (a version) of the app's ring: this instance has
+        stopped work on all keys that it does not own at this epoch. The ack does not cover other
+        instances of the session. ``stable_epochs`` in the response has the newest epoch that all
+        workers have acked: work on keys gained up to that epoch may start."""
         call = Call(
             "PUT",
             _instance_path(app, instance) + "/heartbeat",
@@ -151,8 +151,9 @@ class Client:
         return models.parse(self.send(call), models.parse_renewed)
 
     def deregister(self, app: str, instance: str, *, incarnation: Optional[int] = None) -> None:
-        """Deregisters an instance, which also deletes its shard. With ``incarnation``, deregisters
-        only that incarnation, and never a newer one."""
+        """Deregisters an instance, which also deletes its shard. With ``incarnation``, the number
+        that :meth:`register` returned, ends only that registration and never a newer one of the
+        same id."""
         query = _query_of(incarnation=incarnation)
         self.send(Call("DELETE", _instance_path(app, instance), query=query))
 
@@ -215,10 +216,11 @@ class Client:
         timeout: Optional[float] = None,
         node_timeout_min: float = 0.25,
     ) -> Renewed:
-        """Renews a session. ``acked_epochs`` acknowledges an epoch of each app's ring on behalf of
-        *all* instances of that app in the session, so the caller must know that all of them have
-        stopped work on lost keys. :meth:`heartbeat` does this for a single instance.
-        ``stable_epochs`` in the response has the newest epochs that all workers have acked."""
+        """Renews a session. ``acked_epochs`` acknowledges an epoch (a version) of each app's ring
+        on behalf of *all* instances of that app in the session. All of them must have stopped work
+        on the keys that they do not own at that epoch. :meth:`heartbeat` does this for a single
+        instance. ``stable_epochs`` in the response has the newest epochs that all workers have
+        acked."""
         call = Call(
             "PUT",
             path("v1", "sessions", session) + "/heartbeat",
@@ -264,7 +266,7 @@ class Client:
         """Reads the ring of an app. With ``index`` it is a long poll: it returns when the ring has
         changed after that revision, or unchanged after ``wait``.
 
-        Raises :class:`RingError` if the description is malformed."""
+        Raises :class:`RingError` if the node's description of the ring is malformed."""
         return RingView.from_description(self._long_poll(_ring_path(app), index, wait).json())
 
     def ring_owners(
@@ -276,7 +278,8 @@ class Client:
         epoch: Optional[int] = None,
     ) -> KeyOwners:
         """Asks a node for the owners of a key, with their addresses. Fails with ``stale-epoch``
-        (:class:`Conflict`) if the ring is no longer at ``epoch``."""
+        (:class:`Conflict`) if ``epoch`` is given and is not the ring's current epoch (the revision
+        of its last change)."""
         query = _query_of(key=key_bytes(key), replicas=replicas, epoch=epoch)
         return models.parse(
             self.send(Call("GET", _ring_path(app) + "/owners", query)), models.parse_key_owners
@@ -285,7 +288,7 @@ class Client:
     def ring_owners_of(
         self, app: str, keys: Iterable[str], *, replicas: Optional[int] = None
     ) -> OwnersList:
-        """Asks a node for the owners of up to 10,000 keys under one epoch."""
+        """Asks a node for the owners of up to 10,000 keys, all from one version of the ring."""
         body = {
             "keys": _strings("keys", keys),
             **({} if replicas is None else {"replicas": replicas}),
@@ -325,7 +328,7 @@ class Client:
         return self.send(Call("GET", _set_path(name))).json()
 
     def delete_shard_set(self, name: str) -> None:
-        """Deletes a shard set, but not its shards."""
+        """Deletes a shard set. The instances that are its shards or workers stay registered."""
         self.send(Call("DELETE", _set_path(name)))
 
     def worker_view(
@@ -340,7 +343,7 @@ class Client:
         """Reads the shards that are assigned to a worker. With ``index``, the ``revision`` of an
         earlier view, it is a long poll: it returns when the view has changed, or unchanged after
         ``wait``. Fails with ``stale-incarnation`` (:class:`Conflict`) if another process has taken
-        over the worker's id since ``incarnation``."""
+        over the worker's id since the registration that returned ``incarnation``."""
         answer = self._long_poll(_worker_path(name, worker), index, wait, incarnation=incarnation)
         return models.parse(answer, lambda body: models.parse_worker_view(body, answer.revision))
 
@@ -535,7 +538,7 @@ class Client:
     ) -> ElectionView:
         """Reads an election with its leader and candidates. With ``index`` and ``wait`` it is a
         long poll, like :meth:`ring`. Fails with ``unknown-election`` (:class:`NotFound`) if it has
-        neither."""
+        neither a leader nor candidates."""
         return models.parse(
             self._long_poll(_election_path(name), index, wait), models.parse_election
         )

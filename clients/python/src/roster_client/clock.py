@@ -8,8 +8,8 @@ import time
 
 def lease_now() -> float:
     """Returns monotonic time in seconds. On Linux the clock keeps running while the machine is
-    suspended. The cluster's time passes meanwhile too, so an expired lease must not look safe after
-    the machine wakes up."""
+    suspended. That matters because the cluster may expire a lease meanwhile, and the lease must not
+    look valid after the machine wakes up."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()

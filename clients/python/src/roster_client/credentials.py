@@ -43,9 +43,11 @@ def tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
 
 
 def trust_new_cas(context: ssl.SSLContext, ca_file: str, known: Mapping[str, int]) -> bool:
-    """Reloads ``ca_file`` and adds any new CAs to ``context``. Returns whether the trusted CAs have
-    changed since the caller took ``known`` from ``cert_store_stats()``, which also covers a reload
-    by another thread. If the file cannot be read, the trusted CAs stay the same."""
+    """Reloads ``ca_file`` and adds any new CAs to ``context``. If the file cannot be read, the
+    trusted CAs stay the same.
+
+    ``known`` is an earlier result of ``context.cert_store_stats()``. Returns whether CAs were added
+    since then, by this call or by another thread."""
     try:
         context.load_verify_locations(ca_file)
     except (OSError, ValueError) as error:

@@ -14,7 +14,7 @@ from typing import Any, Dict, Mapping, Optional, Tuple, Type
 # API's JSON errors (problem documents).
 _SHOWN_CHARS_MAX = 200
 
-# Statuses of temporary conditions, whether a node or a proxy answers.
+# HTTP statuses that mean a temporary failure, from a node as well as from a proxy.
 _TEMPORARY = (429, 502, 503, 504)
 
 # Statuses that may come from a proxy, and so may lack the API's JSON error body. Any other error
@@ -99,12 +99,13 @@ class Conflict(RosterError):
 
 
 class LockHeld(Conflict):
-    """Another owner holds the lock (``lock-held``). The owner that asked for it has left the
-    queue."""
+    """Another owner holds the lock (``lock-held``). The caller's request is not left waiting in
+    the lock's queue."""
 
 
 class LockLost(RosterError):
-    """A lock was not held until its release: another process may have held it at the same time."""
+    """This process lost a lock before it released it, so another process may have held the lock
+    while this one was still working."""
 
 
 class StaleFencingToken(Conflict):

@@ -32,19 +32,19 @@ _FIRST_MIN = 0.1
 # their heartbeats out again.
 _LATE_PART = 0.1
 
-# Limit of the pause after the first failure: this fraction of the interval, but at most this number
-# of seconds. With a short pause, the client soon notices the end of an outage. The limit doubles
-# with each further failure, up to the interval.
+# The backoff after the first failed heartbeat is random, up to this fraction of the interval and at
+# most this number of seconds. It is short, so that the client soon notices the end of an outage.
+# The upper bound doubles with each further failure, up to the interval.
 _FIRST_RETRY_PART = 0.1
 _FIRST_RETRY_SECONDS_MAX = 1.0
 
-# After a failure, a pause takes at most this fraction of the time for which the lease is still
-# safe, even if ``Retry-After`` is longer. This leaves time for another attempt.
+# After a failed heartbeat, the pause takes at most this fraction of the lease's remaining time,
+# even if ``Retry-After`` is longer. This leaves time for another attempt.
 _SAFE_PART = 0.5
 
-# After the lease has ended, a pause takes at most this many intervals, which is half of the TTL. A
-# new leader gives every lease its full TTL, so a client that retries this often still renews its
-# lease in time after an outage.
+# Longest pause, in intervals, between failed heartbeats once the lease seems to have expired. This
+# is half of the TTL. The lease may still be alive after an outage, because a new leader gives every
+# lease its full TTL. A client that retries this often renews it in time.
 _FAILING_INTERVALS_MAX = 1.5
 
 
@@ -87,8 +87,8 @@ class HeartbeatSchedule:
 
     def pause(self, safe_for: float, chance: float) -> float:
         """Returns the pause before the next heartbeat. The pause counts from when the last
-        heartbeat was sent, or from now if that heartbeat failed. ``safe_for`` is the time for which
-        the lease is still safe; ``chance`` is uniformly distributed over 0 to 1."""
+        heartbeat was sent, or from now if that heartbeat failed. ``safe_for`` is the time that the
+        lease lasts without another heartbeat. ``chance`` is a uniform random number from 0 to 1."""
         if self._failures:
             pause = self._after_failures(safe_for, chance)
         elif self._fresh:
@@ -101,9 +101,10 @@ class HeartbeatSchedule:
         return max(pause, INTERVAL_SECONDS_MIN)
 
     def _turn(self, chance: float) -> float:
-        """Returns the pause before jitter, which is normally the interval. Right after the interval
-        has grown, returns a random multiple of the old interval, capped at the new one: if all
-        clients switched to the long pause together, their heartbeats would come in waves."""
+        """Returns the pause before jitter, which is normally the interval. Right after the cluster
+        has lengthened the interval, returns a random multiple of the old interval, at most the new
+        one. Otherwise all clients would switch to the long pause together, and their heartbeats
+        would come in waves."""
         turns = max(math.ceil(self._interval / self._before), 1)
         return min(self._before * (math.floor(chance * turns) + 1), self._interval)
 

@@ -28,10 +28,11 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# The longest wait of one request. Nodes refuse more.
+# The longest time that one request may wait for a lock or election. Nodes refuse longer waits.
 _WAIT_SECONDS_MAX = 600.0
 
-# The margin between the end of a lease and the earliest possible expiry, as a fraction of the TTL.
+# Safety margin, as a fraction of the TTL: the client stops relying on a session (its lease ends)
+# this long before the session could expire.
 _MARGIN = 0.2
 
 # Interval at which `wait_lost` checks the lease. One long wait could overshoot the end of the
@@ -48,15 +49,17 @@ class KeptSession:
     candidacies can belong to it and end with it. In a ``with`` block, the session is closed at the
     end.
 
-    The lease starts when the last acknowledged heartbeat was *sent*, and ends a fifth of the TTL
-    before the session can expire. Heartbeats end with the lease and do not start again."""
+    The *lease* is the time during which this process can rely on the session. It starts when the
+    last acknowledged heartbeat was *sent*, and lasts four fifths of the TTL, so that it ends before
+    the session can expire. Once the lease has run out, the thread stops sending heartbeats for
+    good."""
 
     def __init__(self, client: Client, *, ttl: Optional[float] = None, name: str = "") -> None:
         self._client = client
         sent_at = lease_now()
         opened = client.open_session(ttl=ttl, name=name)
         self.id = opened.session
-        """The id of the session, with its secret code."""
+        """The full id of the session. Keep it secret: anybody who knows it can use the session."""
         self._safe_until = sent_at + opened.ttl * (1 - _MARGIN)
         self._schedule = HeartbeatSchedule(opened.heartbeat_interval)
         # Called after each heartbeat. Returns false if the lock that needs this session is lost.
@@ -136,8 +139,8 @@ class KeptSession:
         try:
             renewed = self._client.session_heartbeat(
                 self.id,
-                # The call must end with the lease at the latest, so that the end of the lease is
-                # noticed in time.
+                # The call must not outlast the lease (`safe_for`), so that this thread notices in
+                # time when the session may have expired.
                 timeout=min(max(interval, node_timeout), self.safe_for()),
                 node_timeout_min=node_timeout,
             )

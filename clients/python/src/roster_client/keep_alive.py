@@ -1,4 +1,5 @@
-"""Registrations that are kept alive by heartbeats, and their leases."""
+"""Registrations that are kept alive by heartbeats, and that tell their process for how long it is
+certainly still registered (its lease)."""
 
 from __future__ import annotations
 
@@ -30,10 +31,11 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# After this instance has acked a ring epoch, it sends heartbeats at this short interval, because
-# their answers report when the epoch is stable (acked by all workers). It returns to the usual
-# interval after this number of TTLs: dead workers have been evicted by then, and a live worker that
-# does not ack could keep the epoch unstable forever.
+# Each version of a ring has an epoch, which is stable once all workers have acked it. Answers to
+# heartbeats report that, so after its own ack this instance sends heartbeats at this short
+# interval. It returns to the usual interval after `_UNSTABLE_TTLS_MAX` TTLs at the latest: dead
+# workers have been evicted by then, and a live worker that does not ack could keep the epoch
+# unstable forever.
 _UNSTABLE_INTERVAL_SECONDS = 0.2
 _UNSTABLE_TTLS_MAX = 2
 
@@ -41,12 +43,12 @@ _UNSTABLE_TTLS_MAX = 2
 _NODE_TIMEOUT_SECONDS_MAX = 5.0
 _NODE_TIMEOUT_SECONDS_MIN = 0.25
 
-# The default margin between the end of a lease and the earliest possible eviction, as a fraction of
-# the TTL.
+# This process treats its lease as ended some time before the TTL is over, so that it can stop its
+# work before the earliest possible eviction. This is the default margin, as a fraction of the TTL.
 _MARGIN = 0.2
 
-# An incarnation without heartbeats is evicted within this many TTLs plus the time for an election.
-# The second TTL allows for a leader change, which restarts every lease.
+# An instance without heartbeats is evicted within this many TTLs plus the time for an election. The
+# second TTL allows for a leader change, after which every instance gets a full TTL again.
 _TTLS_UNTIL_EVICTED = 2
 _ELECTION_SECONDS_MAX = 10.0
 
@@ -77,14 +79,16 @@ class Ended(enum.Enum):
 
 
 class _AckedEpoch(NamedTuple):
-    """An acked ring epoch. Replaced as a whole, so that readers need no lock."""
+    """The newest ring epoch (version) that this instance has acked, and the time of the ack.
+    Replaced as a whole, so that readers need no lock."""
 
     epoch: int
     acked_at: float
 
 
 class _Lease(NamedTuple):
-    """The lease of one incarnation. Replaced as a whole, so that readers need no lock."""
+    """The time until which this process may do its work under one registration (``incarnation``) of
+    the instance. Replaced as a whole, so that readers need no lock."""
 
     incarnation: int
     safe_until: float
@@ -94,25 +98,25 @@ class KeepAlive:
     """Registers an instance and keeps it alive with heartbeats from a thread, at the interval that
     the cluster asks for. The constructor raises the errors of :meth:`Client.register`.
 
-    - Each process gets its own incarnation. If another process has the id, this one replaces it
-      immediately, so a restarted process need not wait until its predecessor has expired. With
-      ``if_absent``, the constructor raises :class:`PreconditionFailed` (``instance-exists``)
-      instead, which names the other process.
+    - Each process gets its own incarnation: a number that identifies one registration of the id.
+    - If another process has the id, this one replaces it immediately, so a restarted process need
+      not wait until its predecessor has expired. With ``if_absent``, the constructor raises
+      :class:`PreconditionFailed` (``instance-exists``) instead, which names the other process.
     - In a ``with`` block, the instance is deregistered at the end.
     - If another process takes over the id, heartbeats end for good (:attr:`Ended.REPLACED`), and
       the lease with them. This process learns of it with its next heartbeat at the latest.
     - If the instance expires, it is registered again with its present data, including changes by
       others, unless another process has registered the id by then.
 
-    **Exclusive work** is allowed only while :meth:`is_safe` returns true. The lease starts when the
-    last acknowledged heartbeat was *sent* and ends ``margin`` seconds before the TTL, by default a
-    fifth of the TTL. The margin is the time to stop all work, and allows for clocks that run at
-    different rates. Work belongs to one incarnation: it must also stop when
+    **Exclusive work** is allowed only while :meth:`is_safe` returns true. That period is the lease.
+    It starts when the last acknowledged heartbeat was *sent* and ends ``margin`` seconds before the
+    TTL is over. The margin, by default a fifth of the TTL, is the time to stop all work, and allows
+    for clocks that run at different rates. Work belongs to one incarnation: it must also stop when
     :meth:`safe_incarnation` changes.
 
     **Workers of a ring** must do three things themselves when the ring changes: stop work on the
     keys that they lost, then call :meth:`ack_epoch`, and start work on the keys that they gained
-    only after :attr:`stable_epochs` has reached that epoch.
+    only after :attr:`stable_epochs` has reached the epoch (version) of the changed ring.
     """
 
     def __init__(
@@ -133,12 +137,12 @@ class KeepAlive:
         self._stable_epochs: Mapping[str, int] = {}
         self._error: Optional[RosterError] = None
         self._ended: Optional[Ended] = None
-        # Set after a registration of unknown outcome, which may have created an incarnation that
-        # nobody renews. That incarnation is evicted by this `lease_now()` time, so if the id is
-        # still taken afterwards, another process has it.
+        # Set after a registration of unknown outcome, which may have created an instance that gets
+        # no heartbeats. Holds the `lease_now()` time by which such an instance is evicted. If the
+        # id is still taken after that time, another process has it.
         self._unknown_outcome_until: Optional[float] = None
         self._stop = threading.Event()
-        # Interrupts the pause between heartbeats: after a stop or a newly acked epoch.
+        # Interrupts the pause between heartbeats. Set by `stop` and `ack_epoch`.
         self._wake = threading.Event()
         self._over = threading.Event()
         sent_at = lease_now()
@@ -175,15 +179,16 @@ class KeepAlive:
 
     @property
     def stable_epochs(self) -> Mapping[str, int]:
-        """Maps the instance's app to the newest epoch of its ring that all workers have acked.
-        Empty before the first response to a heartbeat that acked an epoch. Never decreases."""
+        """Maps the instance's app to the newest epoch (version) of its ring that all workers have
+        acknowledged. The epoch never decreases. The map is empty until a heartbeat that carries an
+        ack from :meth:`ack_epoch` has been answered."""
         return self._stable_epochs
 
     def ack_epoch(self, app: str, epoch: int) -> None:
-        """Acknowledges an epoch of the app's ring: this instance has stopped work on all keys that
-        it does not own at this epoch. Sends the ack immediately in a heartbeat, and repeats it in
-        later heartbeats. Until the epoch is stable, heartbeats are sent every 200 ms, for at most
-        two TTLs.
+        """Acknowledges an epoch (version) of the app's ring: this instance has stopped work on all
+        keys that it does not own at this epoch. Sends the ack immediately in a heartbeat, and
+        repeats it in later heartbeats. Until all workers have acked the epoch, heartbeats are sent
+        every 200 ms, for at most two TTLs.
 
         Applies to this instance only, even if others belong to the same session: each has a
         :class:`KeepAlive` of its own. Raises :class:`InvalidRequest` for another app, since an
@@ -206,13 +211,14 @@ class KeepAlive:
         return self.safe_incarnation() is not None
 
     def safe_incarnation(self) -> Optional[int]:
-        """Returns the incarnation whose lease is safe now; ``None`` if there is none."""
+        """Returns the incarnation, the number that identifies the instance's current registration,
+        while :meth:`is_safe` is true; otherwise ``None``."""
         lease = self._lease
         return lease.incarnation if lease_now() < lease.safe_until else None
 
     def safe_for(self) -> float:
-        """Returns how many seconds the lease lasts without another acknowledged heartbeat; 0 if it
-        has ended."""
+        """Returns for how many more seconds :meth:`is_safe` stays true without another acknowledged
+        heartbeat; 0 if it is already false."""
         return max(0.0, self._lease.safe_until - lease_now())
 
     def wait_ended(self, timeout: Optional[float] = None) -> Optional[Ended]:
@@ -230,8 +236,8 @@ class KeepAlive:
             self._thread.join()
 
     def leave(self) -> None:
-        """Stops the heartbeats and deregisters the instance, but never a newer incarnation.
-        Succeeds if the instance no longer exists. Stop all work first.
+        """Stops the heartbeats and deregisters the instance, unless another process has registered
+        the id since. Succeeds if the instance no longer exists. Stop all work before you call this.
 
         Raises a :class:`RosterError` if the instance may still be registered; it expires then."""
         self.stop()
@@ -315,20 +321,22 @@ class KeepAlive:
         return sent_at + min(schedule.pause(self.safe_for(), chance), most) - lease_now()
 
     def _waits_for_stable_epoch(self) -> bool:
-        """Returns whether the acked epoch may still become stable soon."""
+        """Returns whether this instance has recently acked a ring epoch (version) and still waits
+        for the other workers to ack it too."""
         known, acked = self._registered, self._acked_epoch
         if acked is None or acked.epoch <= self._stable_epochs.get(known.app, 0):
             return False
         return lease_now() - acked.acked_at < known.ttl * _UNSTABLE_TTLS_MAX
 
     def _heartbeat(self, sent_at: float) -> Optional[Ended]:
-        """Sends one heartbeat, or registers again, and handles the answer. The lease starts at
-        ``sent_at``, before the first attempt, whichever node answers."""
+        """Sends one heartbeat, or registers again, and handles the answer. After a heartbeat, the
+        TTL is counted from ``sent_at``, the time before the first node was tried, even if a later
+        node answered."""
         if self._unregistered or self._unknown_outcome_until is not None:
             return self._register_again()
         known, interval = self._registered, self._schedule.interval
-        # One node gets half of the interval, which leaves time for another one before the TTL is
-        # over.
+        # Each node gets half of the heartbeat interval to answer, which leaves time to try another
+        # node before the TTL is over.
         node_timeout = max(min(interval / 2, _NODE_TIMEOUT_SECONDS_MAX), _NODE_TIMEOUT_SECONDS_MIN)
         acked = self._acked_epoch
         try:
@@ -343,7 +351,8 @@ class KeepAlive:
         except RosterError as error:
             if error.code not in _UNREGISTERED:
                 return self._not_renewed(error)
-            # The cluster may have assigned the instance's work to others by now.
+            # The instance is no longer registered, so the cluster may have assigned its work to
+            # others. End the lease, so that `is_safe` returns false.
             self._error = error
             self._set_lease(_Lease(known.incarnation, 0.0))
             self._unregistered = True
@@ -360,7 +369,8 @@ class KeepAlive:
         return None
 
     def _read_record(self) -> None:
-        """Reads the instance's changed record. If this fails, it is tried again after the next
+        """Reads the instance's record after somebody else has changed it, so that a later
+        registration keeps the change. If the read fails, it is tried again after the next
         heartbeat."""
         known = self._registered
         seconds = min(self._schedule.interval / 2, _NODE_TIMEOUT_SECONDS_MAX)
@@ -371,15 +381,15 @@ class KeepAlive:
             self._registration, self._record_revision = changed
 
     def _set_lease(self, lease: _Lease) -> None:
-        """Sets the lease. After :meth:`stop` the lease stays ended, even if a heartbeat that was
-        sent earlier is acknowledged."""
+        """Sets the lease, the time until which this process may do its work. After :meth:`stop` the
+        lease stays ended, even if a heartbeat that was sent earlier is acknowledged."""
         with self._lock:
             over = self._stop.is_set()
             self._lease = lease._replace(safe_until=0.0) if over else lease
 
     def _record_stable_epochs(self, epochs: Mapping[str, int]) -> None:
-        """Records stable epochs. They stay stable, even if a new leader does not know about them
-        yet."""
+        """Records, for each app, the newest ring epoch (version) that all workers have acked. Never
+        lowers a recorded epoch, because a new leader may not know the earlier acks yet."""
         known = self._stable_epochs
         newer = {app: max(epoch, known.get(app, 0)) for app, epoch in epochs.items()}
         self._stable_epochs = {**known, **newer}
@@ -405,15 +415,16 @@ class KeepAlive:
         self._schedule = HeartbeatSchedule(registered.heartbeat_interval)
         self._set_lease(self._lease_of(registered, sent_at))
         self._error = None
-        # Keep `_acked_epoch`: during the registration, the application may already have acked the
-        # ring that contains the new incarnation. An ack left over from an earlier incarnation does
+        # Keep `_acked_epoch`: while this registration was in flight, the application may already
+        # have acked the ring epoch (version) that the registration created. An ack from before does
         # no harm, because the cluster ignores acks of any epoch but the ring's newest.
         return None
 
     def _handle_existing_instance(self, error: RosterError) -> Optional[Ended]:
-        """Handles ``instance-exists`` when registering again. If the existing instance may stem
-        from this process's own attempt of unknown outcome, schedules retries until it has expired.
-        Otherwise another process has taken the id, and heartbeats end."""
+        """Handles the error ``instance-exists`` when registering again. An earlier attempt of this
+        process may have created that instance although it got no answer. While that is possible,
+        schedules a retry, since such an instance will expire. Otherwise another process has taken
+        the id, and heartbeats end."""
         self._error = error
         until = self._unknown_outcome_until
         if until is not None and lease_now() < until:
@@ -449,9 +460,10 @@ def read_record(
     registration: Registration,
     timeout: float,
 ) -> Optional[Tuple[Registration, int]]:
-    """Reads an instance's record after somebody has changed it, so that a later registration has
-    the same data. Returns ``registration`` with that data, and the revision of the record; ``None``
-    if the call fails or the record belongs to another incarnation."""
+    """Reads an instance's record after somebody else has changed it, so that a later registration
+    keeps the change. Returns ``registration`` updated from the record, and the record's revision.
+    Returns ``None`` if the call fails, or if the id has been registered anew, so that the record no
+    longer has this ``incarnation``."""
     target = path("v1", "apps", app, "instances", instance)
     seconds = max(timeout, _NODE_TIMEOUT_SECONDS_MIN)
     call = Call("GET", target, timeout=seconds, node_timeout_min=_NODE_TIMEOUT_SECONDS_MIN)
@@ -465,10 +477,11 @@ def read_record(
 
 
 def _take_over(client: Client, app: str, instance: str, registration: Registration) -> Registered:
-    """Registers a new incarnation, which replaces a live one immediately. Each request has a
-    precondition: that there is no live instance, or that its record was last changed at a certain
-    revision. This makes retries safe: if the original request arrives after its retry, its
-    precondition fails, so it cannot replace the incarnation that the retry registered."""
+    """Registers the instance anew, which immediately replaces a live instance with the same id.
+    Each request has a precondition: that there is no live instance, or that its record was last
+    changed at a certain revision. This makes retries safe: if the original request arrives after
+    its retry, its precondition fails, so it cannot replace the instance that the retry
+    registered."""
     target, body = path("v1", "apps", app, "instances", instance), json_body(registration.body())
     replaces: Optional[int] = None
     attempts = 1

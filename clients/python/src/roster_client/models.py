@@ -63,9 +63,10 @@ class Registered:
     app: str
     id: str
     incarnation: int
-    """The incarnation that the registration created or updated: the revision of its creation."""
+    """The number that tells this life of the instance from earlier ones with the same id: the
+    revision at which it began. A registration that only updates the instance keeps it."""
     session: str = field(repr=False)
-    """The id of the session, as in :class:`OpenedSession`."""
+    """The full, secret id of the session that keeps the instance alive."""
     ttl: float
     heartbeat_interval: float
     revision: int
@@ -79,8 +80,8 @@ class Renewed:
     heartbeat_interval: float
     revision: int
     stable_epochs: Mapping[str, int] = field(default_factory=dict)
-    """For each app, the newest ring epoch that all workers have acked. Empty unless the heartbeat
-    acked an epoch."""
+    """For each app, the newest version (epoch) of its ring that all workers have acknowledged.
+    Empty unless this heartbeat itself acknowledged an epoch."""
     record_revision: int = 0
     """The revision at which the instance's record last changed; 0 if the node did not know it, and
     for heartbeats of a session."""
@@ -91,7 +92,7 @@ class OpenedSession:
     """The response to opening a session. Times are in seconds."""
 
     session: str = field(repr=False)
-    """The id, with a secret code. See :func:`session_number`."""
+    """The full id of the session: a public number and a secret code. See :func:`session_number`."""
     ttl: float
     heartbeat_interval: float
 
@@ -108,7 +109,7 @@ class Owner:
 
 @dataclass(frozen=True)
 class KeyOwners:
-    """The owners of one key under one epoch. The first one is the primary."""
+    """The owners of one key in one version (epoch) of a ring. The first one is the primary."""
 
     epoch: int
     owners: Tuple[Owner, ...]
@@ -116,7 +117,8 @@ class KeyOwners:
 
 @dataclass(frozen=True)
 class OwnersList:
-    """The ids of the owners of several keys, in the order of the keys, under one epoch."""
+    """The ids of the owners of several keys, in the order of the keys. All come from the same
+    version (epoch) of the ring."""
 
     epoch: int
     owners: Tuple[Tuple[str, ...], ...]
@@ -175,11 +177,11 @@ class AcquiredLock:
 
 @dataclass(frozen=True)
 class LockHolder:
-    """A holder of a lock: an owner within a session."""
+    """A holder of a lock. ``owner`` tells apart the users of one session, such as threads."""
 
     owner: str
     session: str
-    """The number of the session."""
+    """The holder's session: the public part of its id, see :func:`session_number`."""
     fencing_token: int
     mode: str
     """``exclusive`` or ``shared``."""
@@ -211,7 +213,7 @@ class Candidate:
     """A candidate that does not lead."""
 
     session: str
-    """The number of the session."""
+    """The candidate's session: the public part of its id, see :func:`session_number`."""
     value: str
 
 
@@ -221,7 +223,7 @@ class ElectionView:
 
     name: str
     leader: Optional[str]
-    """The number of the leader's session."""
+    """The leader's session: the public part of its id, see :func:`session_number`."""
     value: str
     """The value that the leader publishes."""
     fencing_token: Optional[int]

@@ -150,7 +150,7 @@ class RingView:
         )
 
     def _owner(self, h: int) -> Optional[int]:
-        """Returns the index of the owner in ``workers``."""
+        """Returns the index in ``workers`` of the worker that owns the key with the hash ``h``."""
         if not self.workers:
             return None
         for probe in range(_PROBES):

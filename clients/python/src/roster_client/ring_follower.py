@@ -63,8 +63,8 @@ class RingFollower:
             self._callbacks = [*self._callbacks, callback]
 
     def wait_for(self, epoch: int = 0, timeout: Optional[float] = None) -> Optional[RingView]:
-        """Waits for a view of this epoch or a later one and returns it; ``None`` after
-        ``timeout``."""
+        """Waits for a view of the ring whose epoch (the revision of the ring's last change) is at
+        least ``epoch``, and returns it. Returns ``None`` after ``timeout`` seconds."""
 
         def reached() -> bool:
             return self._stopped.is_set() or (self.view is not None and self.view.epoch >= epoch)

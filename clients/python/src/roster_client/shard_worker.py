@@ -21,11 +21,11 @@ _log = logging.getLogger(__name__)
 _LEASE_CHECK_SECONDS_MAX = 1.0
 _LEASE_CHECK_SECONDS_MIN = 0.02
 
-# Interval at which a worker whose lease has ended checks whether the lease is safe again.
+# Interval at which a worker whose lease has ended checks whether it has a valid lease again.
 _UNSAFE_CHECK_SECONDS = 0.1
 
 # Minimum interval between long polls that report no change. Prevents a busy loop: a node may answer
-# a long poll immediately if it does not know whether the view has changed.
+# a long poll immediately if it does not know whether the worker's shards have changed.
 _UNCHANGED_INTERVAL_SECONDS = 1.0
 
 # Maximum number of shards that nodes accept in one release.
@@ -46,10 +46,12 @@ class Lease(Protocol):
     it."""
 
     def safe_incarnation(self) -> Optional[int]:
-        """Returns the incarnation whose lease is safe now; ``None`` if there is none."""
+        """Returns the number of the current registration (incarnation) while its lease lasts, so
+        that the cluster cannot have evicted the instance; otherwise ``None``."""
 
     def safe_for(self) -> float:
-        """Returns for how many seconds the lease is still safe; 0 if it has ended."""
+        """Returns how many seconds the lease lasts without another acknowledged heartbeat; 0 if it
+        has ended."""
 
 
 @dataclass
@@ -88,10 +90,12 @@ class ShardWorker:
     start a thread. Stopping all shards must take less than the ``margin`` of the
     :class:`KeepAlive`, since the cluster may reassign them after that.
 
-    All work stops when the lease ends or belongs to another incarnation, and when another process
-    takes over the id of the worker. If ``start`` raises, the shard counts as not started; if
-    ``stop`` raises, it counts as running and is not released. Both are retried, and each type of
-    exception is logged once per shard until a call succeeds.
+    All work stops when the lease ends, when the worker is registered anew (as another incarnation),
+    and when another process takes over the id of the worker.
+
+    If ``start`` raises, the shard counts as not started; if ``stop`` raises, it counts as running
+    and is not released. Both are retried, and each type of exception is logged once per shard until
+    a call succeeds.
     """
 
     def __init__(
@@ -117,13 +121,14 @@ class ShardWorker:
         # Guards the state of the shards, and is held during `start` and `stop`.
         self._lock = threading.RLock()
         self._running: Dict[str, int] = {}
-        # The worker's incarnation to which the running shards were assigned.
+        # The worker's registration (incarnation) to which the running shards were assigned.
         self._incarnation: Optional[int] = None
         # Shards whose release was sent, with their fencing tokens. They are not started again under
         # the same token.
         self._released: Dict[str, int] = {}
         self._failures: Dict[str, _ShardFailures] = {}
-        # The incarnation and epoch of the newest applied view.
+        # Identifies the newest list of assigned shards (view) that was applied: the worker's
+        # registration (incarnation), and the version of the assignments (epoch).
         self._applied: Optional[Tuple[int, int]] = None
         self._stopped = threading.Event()
         self._threads = [
@@ -177,7 +182,7 @@ class ShardWorker:
                 self._failures[shard].delay_retry()
 
     def _follow(self) -> None:
-        """Polls the assigned shards and applies each view."""
+        """Long-polls the list of this worker's shards, and starts and stops work to match it."""
         backoff = Backoff(1)
         index: Optional[int] = None
         while not self._stopped.is_set():
@@ -212,14 +217,16 @@ class ShardWorker:
             index = view.revision
 
     def _poll(self, incarnation: int, index: Optional[int]) -> WorkerView:
-        """Reads the view of this incarnation; with ``index``, waits for a newer one."""
+        """Reads the shards that are assigned to this registration (incarnation) of the worker. With
+        the revision ``index``, waits for a change after it."""
         wait = None if index is None else self._wait
         return self._client.worker_view(
             self._name, self._worker, incarnation=incarnation, index=index, wait=wait
         )
 
     def _apply(self, view: WorkerView, incarnation: int) -> bool:
-        """Brings the work in line with a view. Returns whether all of it succeeded.
+        """Starts, stops and releases shards to match ``view``, the cluster's list of this worker's
+        shards. Returns whether all of it succeeded.
 
         Raises the failure of a release, after everything else is done."""
         if self._applied is not None:
@@ -236,7 +243,8 @@ class ShardWorker:
         return started and stopped
 
     def _forget(self, view: WorkerView) -> None:
-        """Forgets released shards and failures that the view no longer contains."""
+        """Drops the records of releases and failures for shards that the cluster no longer lists
+        for this worker."""
         with self._lock:
             listed = {held.shard: held.fencing_token for held in view.shards}
             self._released = {

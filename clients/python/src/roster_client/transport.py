@@ -429,7 +429,7 @@ def _pool(
         pool.ConnectionCls = connections
         return pool
     pool = urllib3.HTTPSConnectionPool(host, port, ssl_context=tls, **options)
-    # Combine the class with urllib3's class for connections with TLS.
+    # Add TLS to the class `connections`: derive a class from it and urllib3's `HTTPSConnection`.
     pool.ConnectionCls = type(connections.__name__, (connections, HTTPSConnection), {})
     return pool
 
@@ -468,7 +468,8 @@ def _use_tls(endpoints: Sequence[str], ca_file: Optional[str]) -> bool:
 
 
 class Transport:
-    """The nodes of one cluster, and the one that is asked first. Threads may share it."""
+    """Sends calls to the nodes of one cluster, with failover. Remembers which node to ask first.
+    Threads may share a transport."""
 
     def __init__(
         self,
@@ -482,7 +483,8 @@ class Transport:
         texts = [text.strip() for text in given if text.strip()]
         self.token = Token() if token is None else token
         if ca_file or self.token.headers:
-            # TLS is the default here, so that no token is sent in the clear by mistake.
+            # With a token or CA file, addresses without a scheme use TLS, so that no token is sent
+            # in the clear by mistake.
             texts = [text if "://" in text else f"https://{text}" for text in texts]
         tls = tls_context(ca_file) if _use_tls(texts, ca_file) else None
         self._new_node = functools.partial(Node, tls=tls, ca_file=ca_file, token=self.token)
@@ -495,8 +497,9 @@ class Transport:
             raise InvalidRequest(f"the timeout must be positive, not {timeout!r} seconds")
         self.timeout = timeout
         self.nodes = self._configured
-        """The nodes that are asked in turn: the configured ones, followed by the learned ones while
-        no configured one answers. Replaced as a whole."""
+        """The nodes that are asked in turn, normally only the configured ones. While none of those
+        answers, nodes from the cluster's member list follow them. This list is replaced, never
+        changed in place."""
         self._learned: List[Node] = []
         self._node_timeout_min = node_timeout_min
         self._current = self.nodes[0]
@@ -586,7 +589,7 @@ class Transport:
         until the timeout. Each address is asked once before any is asked again. A wait that is
         interrupted is resumed with the remaining time, and the timeout starts anew.
 
-        Raises the last error. Its outcome covers all attempts."""
+        Raises the last error. Its ``outcome`` is unknown if any attempt may have taken effect."""
         timeout = self.timeout if call.timeout is None else call.timeout
         first_timeout = (
             self.node_timeout(timeout, call.node_timeout_min) if call.repeatable else timeout
@@ -602,9 +605,10 @@ class Transport:
                 self.answered(node)
                 return answer
             except LockHeld:
-                # `lock-held` is final unless an earlier attempt was interrupted. The cluster may
-                # notice that attempt's closed connection late and remove the owner from the queue,
-                # which ends this attempt early. So ask again while there is time left to wait.
+                # `lock-held` normally means that the wait is over. But if an earlier attempt was
+                # interrupted, the cluster may notice its closed connection late and remove the
+                # waiter from the queue. That ends this attempt too early, so ask again while there
+                # is time left to wait.
                 if not unknown or time.monotonic() >= wait_until:
                     raise
                 unknown, pause = False, 0.0
@@ -646,8 +650,9 @@ class Transport:
 
     def _keeps_waiter(self, node: Node, call: Call, error: RosterError) -> bool:
         """Returns whether an interrupted wait for a lock should be resumed at the same node, which
-        is the case if that node is still up. A live node removes the waiter from the queue 2 s
-        after the connection closed, and trying another node, which may hang, could take longer."""
+        is the case if that node is still up. A live node keeps the waiter's place in the queue for
+        only 2 s after the connection closed. Trying another node, which may hang, could take longer
+        and lose that place."""
         if call.method != "POST" or error.status is not None or len(self.nodes) == 1:
             return False
         try:
@@ -695,7 +700,7 @@ class Backoff:
         self._failures = 0
 
     def reset(self) -> None:
-        """Starts over after a success."""
+        """Resets the pause to its minimum. Called after a success."""
         self._failures = 0
 
     @property

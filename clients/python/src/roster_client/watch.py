@@ -34,7 +34,8 @@ from .transport import SERVED_SECONDS, Backoff, Call, Cancellation, Query, Trans
 
 _NDJSON = "application/x-ndjson"
 
-# Longest silence of a node before the watch reconnects. Nodes send a bookmark every 10 s.
+# Longest silence of a node before the watch reconnects. Even without changes, nodes send a progress
+# message (`bookmark`) every 10 s.
 _IDLE_SECONDS_MAX = 20.0
 
 # Time for a node to catch up with the revision that a watch resumes from.
@@ -60,8 +61,8 @@ class Event:
 
     event: str
     revision: int
-    """The revision of the change. With ``listed``: the revision in which the object last
-    changed."""
+    """The revision of the change. For an object of the initial state (``listed`` is true): the
+    revision in which the object last changed."""
     kind: str = ""
     app: str = ""
     id: str = ""
@@ -74,7 +75,7 @@ class Event:
     more: bool = False
     """True if another event of the same revision follows."""
     raw: Optional[Mapping[str, Any]] = None
-    """The event as the node sent it, with fields that this client does not know."""
+    """The event as the node sent it, including any fields that this client does not know."""
 
 
 class OutOfOrder(Exception):
@@ -86,7 +87,8 @@ class StreamEnded(Exception):
 
 
 class CompactedByNode(Exception):
-    """The node has compacted the changes after the position. Other nodes may still have them."""
+    """The node has compacted the changes that the watch needs next. Other nodes may still have
+    them."""
 
     def __init__(self, restart_from: Optional[int], detail: str) -> None:
         super().__init__(detail)
@@ -95,7 +97,8 @@ class CompactedByNode(Exception):
 
 
 class RevisionTooLarge(Exception):
-    """The changes of one revision are too large to buffer. Every node would send them again."""
+    """The changes of one revision are too large to buffer. Trying another node does not help,
+    since it would send the same changes."""
 
     def __init__(self, revision: int) -> None:
         super().__init__(
@@ -110,8 +113,8 @@ class ForbiddenByNode(Exception):
 
 
 class WatchState:
-    """The state of a watch. It resumes after revision ``position``, or with the initial state if
-    that is ``None``."""
+    """The progress of a watch. ``position`` is the last revision that was delivered completely.
+    The watch resumes after it, or starts with the initial state if ``position`` is ``None``."""
 
     def __init__(self, position: Optional[int]) -> None:
         self.position = position
@@ -158,8 +161,8 @@ class WatchState:
             known = restart_from if isinstance(restart_from, int) else None
             raise CompactedByNode(known, str(message.get("detail") or word))
         if word == "forbidden":
-            # Unlike with `bye`, the node may not have sent all changes up to the message's
-            # revision, so the position must not advance.
+            # The node may not have sent all changes up to this message's revision. So, unlike after
+            # a `bye` message, the watch must not resume from that revision.
             self.broken()
             raise ForbiddenByNode(str(message.get("detail") or "the token has lost its access"))
         # An unknown type of message, from a newer version of Roster. The protocol lets older
@@ -215,9 +218,9 @@ class WatchState:
         return [*ready, event]
 
     def _stop(self, revision: int) -> None:
-        """Handles the end of the stream. The node's last revision becomes the position only if no
-        revision is incomplete: a position that is too low is safe, one that is too high loses
-        events."""
+        """Handles a node's message that ends the stream at ``revision``. The watch will resume
+        after that revision, unless a revision or the initial state has arrived only in part.
+        Resuming too early is safe, while resuming too late loses events."""
         if self.position is not None and not self._buffered and not self._in_initial_state:
             self.position = max(self.position, revision)
         self.broken()
@@ -280,7 +283,8 @@ class Watch:
         # True once any node has answered with a stream.
         self._started = False
         self._start_until: Optional[float] = None
-        # Number of nodes in a row that have compacted the next changes.
+        # Number of nodes in a row that could not resume the watch, because they have compacted the
+        # changes that it needs next.
         self._compacted_nodes = 0
         # True after a node has reported that the token lost its access, until the next line
         # arrives. A second such report in a row ends the watch.
@@ -417,8 +421,9 @@ class Watch:
         self._closed.wait(pause)
 
     def _handle_compaction(self, why: CompactedByNode) -> None:
-        """Tries the next node. If all nodes have compacted the changes, restarts or ends the
-        watch."""
+        """Tries the next node after one has compacted the changes that the watch needs. If all
+        nodes have, restarts from the initial state, or raises :class:`Compacted` if the watch may
+        not restart."""
         self._state.broken()
         self._disconnect()
         self._compacted_nodes += 1

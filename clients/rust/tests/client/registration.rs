@@ -72,8 +72,9 @@ async fn a_process_takes_over_from_the_one_that_has_its_id() {
         read(5),
         refused("precondition-failed"),
         read(6),
-        // The response to the second takeover breaks off. The client retries with the same
-        // `If-Match`, so the retry cannot replace a newer registration.
+        // The response to the second `PUT …?takeover=true`, which replaces the live instance,
+        // breaks off. The client retries with the same `If-Match`, so the retry cannot replace a
+        // newer registration.
         Act::Broken,
         registered(7),
     ];
@@ -100,7 +101,8 @@ async fn a_process_does_not_take_over_if_that_is_not_wanted() {
     assert_eq!(node.lines(), [REGISTER]);
 }
 
-/// Builds the record of an instance that others have changed.
+/// Builds the JSON that a node returns for the instance `pay/a`. Its fields, such as the zone,
+/// differ from those that the tests register.
 fn record(incarnation: u64, revision: u64) -> serde_json::Value {
     json!({
         "app": "pay", "id": "a", "incarnation": incarnation, "ip": "10.0.0.1", "port": 8719,
@@ -274,7 +276,7 @@ async fn leaving_waits_for_a_registration_in_flight() {
     let kept = kept.expect("registered");
     node.wait_for_requests(3).await;
     let leaving = async {
-        // The registration is answered while `leave` waits for it.
+        // Let the node answer the pending re-registration only once `leave` is waiting for it.
         let (left, ()) = tokio::join!(kept.leave(), async { gate.notify_one() });
         left
     };

@@ -1,4 +1,5 @@
-//! Ring followers and ring members.
+//! Tests of `RingFollower`, which keeps a copy of an app's hash ring up to date, and of
+//! `RingMember`, a worker on such a ring.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -17,14 +18,15 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::scripted::{Act, Scripted, client, endpoints, fast_options, problem, within};
 
-/// Text in the request lines of long polls for a ring. In a node's list of scripts it must come
-/// before [`READS`], which also matches these lines.
+/// Text by which the fake node recognizes long polls for a ring. List it before [`READS`] in
+/// `Scripted::on`: the first match wins, and `READS` matches long polls too.
 const POLLS: &str = "ring?index=";
 const READS: &str = "GET /v1/apps/pay/ring";
 const HEARTBEATS: &str = "heartbeat";
 const REGISTRATIONS: &str = "PUT /v1/apps/pay/instances/me";
 
-/// Builds a ring of two workers with these two slots.
+/// Builds a ring of the workers `me` and `other`. Keys are hashed to two slots, and `slots` gives
+/// the holder of each: 0 for `me`, 1 for `other`, -1 for nobody.
 fn ring(epoch: u64, slots: [i64; 2]) -> Value {
     json!({
         "v": 1, "kind": "jump-probe-1", "group": "pay", "epoch": epoch, "seed": 0, "replicas": 1,
@@ -168,7 +170,8 @@ fn registered_as(incarnation: u64, ttl: &str) -> Act {
     )
 }
 
-/// Acknowledges every heartbeat, with the current value of `stable_epoch`.
+/// Answers every heartbeat with success. The answer reports the current value of `stable_epoch` as
+/// the newest ring version that all workers have acknowledged.
 fn renewed(stable_epoch: &Arc<AtomicU64>) -> Act {
     let stable_epoch = stable_epoch.clone();
     Act::Always(Box::new(move || {
@@ -332,9 +335,10 @@ async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     let client = Client::with(&endpoints(&[&node]), options).expect("a client");
     let kept = client.keep_alive("pay", "me", Registration::default()).await.expect("registered");
     node.wait_for_requests_with(HEARTBEATS, 1).await;
-    // The heartbeat was sent right after the registration, but the node answers it only once the
-    // registration's lease has run out. A renewed lease counts from when the heartbeat was sent, so
-    // it has almost run out as well.
+    // The lease is the time for which the client can be sure that it is registered. The heartbeat
+    // was sent right after the registration, but the node answers it only once the first lease has
+    // run out. The renewed lease counts from when the heartbeat was sent, so it has almost run out
+    // as well.
     let over = async {
         while kept.lease().is_safe() {
             tokio::task::yield_now().await;

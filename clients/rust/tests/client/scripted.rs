@@ -26,7 +26,7 @@ pub const LIMIT: Duration = Duration::from_secs(20);
 pub enum Act {
     /// A response with this status and JSON body.
     Answer(u16, serde_json::Value),
-    /// This response.
+    /// A response that is sent exactly as given.
     Raw(Response),
     /// A watch stream that sends this text and then ends as given.
     Stream(String, Then),
@@ -54,7 +54,7 @@ pub fn stream(lines: &[&str], then: Then) -> Act {
     Act::Stream(lines.iter().map(|line| format!("{line}\n")).collect(), then)
 }
 
-/// Builds a problem document.
+/// Builds an error response in the API's problem+json format.
 pub fn problem(status: u16, code: &str, outcome: &str) -> Act {
     let retryable = [429, 503, 504].contains(&status);
     Act::Answer(
@@ -76,8 +76,9 @@ pub struct Received {
 
 struct Stage {
     script: Mutex<VecDeque<Act>>,
-    /// Scripts by topic. A topic is a text that selects the requests whose line contains it. If a
-    /// topic's script is used up, its requests wait until the test adds an act.
+    /// Scripts by topic. A topic is a text, such as a path; its script answers the requests whose
+    /// method, path and query contain that text. If a topic's script is used up, its requests wait
+    /// until the test adds an act.
     topics: Mutex<Vec<(&'static str, VecDeque<Act>)>>,
     received: Mutex<Vec<Received>>,
     arrival: Notify,
@@ -89,8 +90,8 @@ impl Stage {
         self.topics.lock().iter().any(|(topic, _)| line.contains(topic))
     }
 
-    /// Returns the next act of the first topic that the line contains, or `None` without such a
-    /// topic.
+    /// Returns the next act from the script of the first topic (a text) that occurs in the request
+    /// line `line`. Waits if that script is used up. Returns `None` if no topic occurs in `line`.
     async fn of_topic(&self, line: &str) -> Option<Act> {
         loop {
             let more = self.more.notified();
@@ -119,8 +120,9 @@ impl Scripted {
         Self::with_topics(script, []).await
     }
 
-    /// Starts a node with a script for each topic. A request plays the next act of the first topic
-    /// that its line contains, and waits if there is none left.
+    /// Starts a node with a script for each topic. A topic is a text, such as a path. A request
+    /// gets the next act of the first topic that occurs in its method, path and query. If that
+    /// script is used up, the request waits.
     pub async fn on(topics: impl IntoIterator<Item = (&'static str, Vec<Act>)>) -> Self {
         Self::with_topics([], topics).await
     }
@@ -147,7 +149,7 @@ impl Scripted {
         Self { address, stage }
     }
 
-    /// Adds an act to the script of a topic.
+    /// Adds an act to the script for the requests that contain `topic`; see [`Self::on`].
     pub fn then(&self, topic: &'static str, act: Act) {
         let mut topics = self.stage.topics.lock();
         let known = topics.iter_mut().find(|(known, _)| *known == topic);

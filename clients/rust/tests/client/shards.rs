@@ -18,8 +18,8 @@ const HEARTBEATS: &str = "heartbeat";
 const REGISTRATIONS: &str = "PUT /v1/apps/fetchers/instances/f1";
 const DEPARTURES: &str = "DELETE /v1/apps/fetchers/instances/f1";
 const RELEASES: &str = "POST /v1/shard-sets/polling/workers/f1/release";
-/// Text in the request lines of long polls for a worker's shards. In a node's list of scripts it
-/// must come before [`READS`], which also matches these lines.
+/// Pattern that matches the long polls for a worker's shards. Pass it to `Scripted::on` before
+/// [`READS`], which matches these requests, too.
 const POLLS: &str = "workers/f1?index=";
 const READS: &str = "GET /v1/shard-sets/polling/workers/f1";
 
@@ -36,7 +36,8 @@ fn renewed() -> Act {
     Act::Answer(200, body)
 }
 
-/// Builds a view from shards and their fencing tokens. A `!` marks a shard that is being revoked.
+/// Builds a node's answer that lists the worker's shards with their fencing tokens. A `!` marks a
+/// shard that is being revoked.
 fn view(epoch: u64, shards: &[(&str, u64)]) -> Act {
     let shards: Vec<Value> = shards
         .iter()
@@ -120,7 +121,8 @@ async fn worker<W: ShardWork>(node: &Scripted, work: &Arc<W>) -> ShardWorker {
     client.work_on_shards(settings, work.clone()).await.expect("registered")
 }
 
-/// Starts a node that acknowledges all heartbeats and sends these views in order.
+/// Starts a fake node that acknowledges all heartbeats. It answers the first read of the worker's
+/// shards with `first`, long polls with `polls`, and releases with `releases`.
 async fn node(first: Act, polls: Vec<Act>, releases: Vec<Act>) -> Scripted {
     Scripted::on([
         (HEARTBEATS, vec![Act::Always(Box::new(renewed))]),

@@ -1,5 +1,5 @@
-//! Mutual exclusion: processes hold one lock in turn, checked by a lock file, while nodes and
-//! holders die or freeze.
+//! Mutual exclusion: processes hold one Roster lock in turn, while nodes and holders die or freeze.
+//! Each holder creates a local file while it works, which reveals two holders at once.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -137,7 +137,7 @@ impl Scenario {
     }
 
     /// Waits until the lock has changed hands [`HANDOVERS`] times; checks that no two processes
-    /// held it.
+    /// held it at the same time.
     async fn wait_for_progress(&mut self) {
         let wanted = self.begun() + HANDOVERS;
         until("the lock changes hands", GOES_ON_WITHIN, async || {

@@ -109,9 +109,10 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
 }
 
 /// The waiter sends its request to a paused node, gives up on that node, and queues through another
-/// one. When the paused node resumes, it may still forward the abandoned request, whose end then
-/// removes the waiter from the queue. Or the node notices first that the connection is closed. In
-/// both cases the waiter must get the lock in the end.
+/// one. When the paused node resumes, one of two things happens. It notices that the connection is
+/// closed, and drops the request. Or it first forwards the request, and then removes the waiter
+/// from the queue because the connection is closed. In both cases the waiter must get the lock in
+/// the end.
 #[tokio::test]
 async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes() {
     let cluster = three_nodes().start().await;
@@ -139,9 +140,9 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-/// The client repeats a lock request that has had no answer for a long time. If it sent the
-/// repeated request to the next node in its list, which hangs, the request would reach the leader
-/// too late to keep the waiter's place.
+/// The client repeats a lock request that has had no answer for a long time, and must send it to
+/// the same node again. The next node in its list hangs in this test, so a request sent there would
+/// reach the leader too late to keep the waiter's place in the queue.
 #[tokio::test]
 async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
     let cluster = three_nodes().start().await;

@@ -27,7 +27,7 @@ const ROUND_TRIP: Duration = Duration::from_millis(40);
 /// Time limit for the cluster to reach the expected members and voters after a failure has ended.
 const SETTLES_WITHIN: Duration = Duration::from_secs(60);
 
-/// Time limit for one node's answer to a request for a change.
+/// Time limit for one node's answer to a request for a membership change.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// An election timeout long enough that a busy machine causes no elections.
@@ -47,7 +47,7 @@ enum Change {
     Remove(u64),
 }
 
-/// A failure of one node in the middle of a change.
+/// A failure of one node in the middle of a membership change.
 #[derive(Clone, Copy, Debug)]
 enum Failure {
     /// The node is killed and started again.

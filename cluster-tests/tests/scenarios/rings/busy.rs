@@ -22,18 +22,18 @@ use crate::{newest_snapshot, three_nodes};
 
 const QUIET: &str = "quiet";
 
-/// Number of new epochs between two failures.
+/// Number of ring changes (epochs) that the test waits for between two node failures.
 const EPOCHS_BETWEEN: usize = 12;
 
 /// Number of log entries between two snapshots. Nodes also purge their log in batches of at least
 /// this many entries.
 const SNAPSHOT_EVERY: u64 = 20;
 
-/// Maximum number of crashes to make a node catch up from a snapshot. The node needs a snapshot
-/// only if it has missed more entries than the leader's log keeps.
+/// Maximum number of times that the test crashes a node to make it catch up from a snapshot. The
+/// node needs a snapshot only if it has missed more entries than the leader's log keeps.
 const DEATHS_MAX: u32 = 5;
 
-/// Number of entries that a node keeps in its log before its snapshot.
+/// Number of entries that a node keeps in its Raft log although its snapshot already covers them.
 const LOG_KEPT: u64 = 5;
 
 /// Limits after which `RoamingWatch` moves to the next node: a number of received lines, or a time
@@ -158,8 +158,9 @@ async fn the_nodes_agree(cluster: &Cluster, client: &Client) {
     cluster.converged().await.iter().for_each(|status| history.saw_state(status));
 }
 
-/// Creates a ring that no other task changes. Former members have left vacant slots, in this order:
-/// the four of z3, the three of z1 and the two of z2.
+/// Creates a ring that no other task changes. A member holds one slot of the ring per unit of
+/// weight. Three members then leave, which vacates their slots in this order: the four of z3, the
+/// three of z1 and the two of z2.
 async fn create_ring_with_vacant_slots(at: &NodeClient<'_>) {
     for (id, weight) in [("z0", 2), ("z1", 3), ("z2", 2), ("z3", 4)] {
         at.put(&instance(QUIET, id), &weighing(weight)).await.expect("registered");
@@ -170,10 +171,10 @@ async fn create_ring_with_vacant_slots(at: &NodeClient<'_>) {
     }
 }
 
-/// Registers a new member and checks which slots it gets; returns the new epoch. A new member gets
-/// vacant slots in the order in which they were vacated, and ring descriptions do not show this
-/// order. So only a new member reveals whether a node lost the order when it loaded or received a
-/// snapshot.
+/// Registers a new member of the ring and checks which slots it gets; returns the revision of this
+/// change. A new member gets vacant slots in the order in which they were vacated, and ring
+/// descriptions do not show this order. So only a new member reveals whether a node lost the order
+/// when it loaded or received a snapshot.
 async fn check_order_of_vacant_slots(cluster: &Cluster, client: &Client) -> u64 {
     let before = same_everywhere(client, &cluster.ids(), QUIET).await;
     assert_eq!(before["slots"], json!([0, 0, -1, -1, -1, -1, -1, -1, -1, -1, -1]));
@@ -193,8 +194,9 @@ fn weighing(weight: u16) -> Value {
     json!({"ip": "192.0.2.1", "port": 1, "ttl": "10m", "weight": weight})
 }
 
-/// Checks that the watch reported every epoch that any reader saw, exactly once. Also checks that
-/// the owners returned by the nodes match those computed from the ring descriptions.
+/// Checks that the watch reported every epoch (version of a ring) that any reader saw, exactly
+/// once. Also checks that the owners returned by the nodes match those computed from the ring
+/// descriptions.
 fn check_epoch_events(ring_history: &RingHistory, run: &EventRun) {
     ring_history.told(run);
     ring_history.for_each_epoch(|description, named| {

@@ -24,7 +24,7 @@ const MEMBERS: usize = 3;
 const KEYS: usize = 1_000;
 const TTL: Duration = Duration::from_secs(2);
 
-/// Interval between two rounds of a member.
+/// Interval between two polling rounds. In each round, a ring member polls all keys that it owns.
 const ROUND_EVERY: Duration = Duration::from_millis(100);
 
 /// Time that a member needs to stop its work, much longer than others need to see a new ring.
@@ -37,8 +37,8 @@ struct Board(Arc<Mutex<Marks>>);
 #[derive(Debug, Default)]
 struct Marks {
     rounds: Vec<Round>,
-    /// The member that works on each key. This work takes longer than a round and must be
-    /// exclusive.
+    /// The member that does the long-running work on each key. Unlike a poll, this work spans many
+    /// rounds, and two members must never do it at once.
     at_work: BTreeMap<String, usize>,
 }
 
@@ -211,7 +211,8 @@ async fn is_removed(client: &Client, node: u64, member: usize) -> Instant {
     .await
 }
 
-/// Checks that the first rounds of all members after a given time polled each key exactly once.
+/// Takes each member's first polling round after the time `after`, and checks that these rounds
+/// together polled each key exactly once.
 async fn first_rounds_cover_all(board: &Board, members: &BTreeMap<usize, Polling>, after: Instant) {
     let rounds = until("each member has polled", READY_WITHIN, async || {
         let marks = board.lock();

@@ -20,7 +20,8 @@ const TTL: &str = "10m";
 struct Member {
     id: String,
     session: String,
-    /// Highest epoch that was reported as stable to this member.
+    /// Highest epoch (version) of the ring that was reported to this member as stable, that is, as
+    /// acknowledged by all members.
     stable_epochs: u64,
 }
 
@@ -40,7 +41,8 @@ impl Member {
         member
     }
 
-    /// Acknowledges an epoch with a heartbeat; returns the stable epoch from the answer.
+    /// Sends a heartbeat that acknowledges an epoch (version) of the ring. Returns the stable epoch
+    /// from the answer: the newest one that all members have acknowledged.
     async fn ack_epoch(
         &mut self,
         client: &Client,
@@ -75,7 +77,8 @@ impl Member {
         .await
     }
 
-    /// Checks that no node reports the epoch as stable.
+    /// Acknowledges the ring version `epoch` at each node, and checks that none reports it as
+    /// stable (acknowledged by all members).
     async fn expect_not_stable(&mut self, client: &Client, nodes: &[u64], epoch: u64, why: &str) {
         for node in nodes {
             let stable_epochs = self.ack_epoch_with_retries(client, *node, epoch).await;
@@ -105,7 +108,7 @@ async fn owners_of_keys(client: &Client, node: u64) -> Vec<Value> {
     answer["results"].as_array().expect("results").clone()
 }
 
-/// Creates a ring with two members and a stable epoch.
+/// Creates a ring with two members, which have both acknowledged its current epoch (version).
 async fn a_stable_pair(cluster: &Cluster, client: &Client) -> (Member, Member) {
     let leader = cluster.leader().await;
     let mut a = Member::join(client, leader, "a").await;

@@ -24,7 +24,7 @@ async fn one_worker(cluster: &Cluster, client: &Client) -> Vec<Held> {
     view(&at, SET, "old").await.expect("a view").shards
 }
 
-/// Waits until `count` shards of a worker are being revoked; returns them.
+/// Waits until a worker is asked to release exactly `count` of its shards; returns these shards.
 async fn wait_for_revocation(at: &NodeClient<'_>, worker: &str, count: usize) -> Vec<Held> {
     until("shards are being revoked", PLANNED_WITHIN, async || {
         let view = view(at, SET, worker).await.map_err(|e| e.to_string())?;

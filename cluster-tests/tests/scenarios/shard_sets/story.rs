@@ -1,5 +1,6 @@
-//! Worker processes take a lock file for each of their shards, while workers, transports and
-//! leaders come and go. A transport is an instance that causes a shard.
+//! Tests that no two workers work on the same shard while workers, transports and Raft leaders come
+//! and go. Each worker process creates a lock file for every shard that it works on, which reveals
+//! any overlap. A transport is an instance that the workers look after; each is one shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -103,7 +104,7 @@ fn shuffled(turns: &[Step], seed: &mut Seed) -> Vec<Step> {
     turns
 }
 
-/// Cluster, workers and transports of a test.
+/// The cluster of a test, its workers, and the instances that are their shards (`transports`).
 struct Scenario {
     cluster: Cluster,
     client: Client,
@@ -123,8 +124,8 @@ struct Scenario {
 
 impl Scenario {
     async fn begin(seed: &mut Seed) -> Self {
-        // On a busy machine, many transports may miss their heartbeats together. That must not
-        // start self-preservation, which would delay the evictions that the test waits for.
+        // On a busy machine, many instances may miss their heartbeats together. That must not start
+        // self-preservation, which would delay the evictions that the test waits for.
         let cluster = three_nodes().set("--self-preservation-min-instances", "1000").start().await;
         let client = cluster.client();
         let folder = TempDir::with_prefix("roster-workers-").expect("a folder");
@@ -189,8 +190,8 @@ impl Scenario {
         self.lives.push(worker.life());
     }
 
-    /// Kills a worker. No other worker may take over its lock files before the cluster has evicted
-    /// it.
+    /// Kills a worker. Checks, by the shards' lock files, that no other worker starts on its shards
+    /// before the cluster has evicted it.
     async fn a_worker_is_killed(&mut self, seed: &mut Seed) {
         let id = self.any_worker(seed).await;
         let pid = self.workers[&id].pid();
@@ -271,9 +272,9 @@ impl Scenario {
         let mut turn = nodes.iter().cycle();
         until("the worker is evicted", TTL * 20, async || {
             let now = self.locks_of(pid);
-            // Other workers may take over the lock files only after the eviction. The files were
-            // read before this request, so if the worker is still registered now, they must be
-            // unchanged.
+            // Other workers may take over this worker's shards, and so its lock files, only after
+            // its eviction. The files were read before the request below. So if that request finds
+            // the worker still registered, the files must be unchanged.
             let node = turn.next().expect("they come again");
             match client.at(*node).get(&path).await {
                 Ok(_) if now == *left => Err("it is there".to_owned()),
@@ -319,7 +320,8 @@ impl Scenario {
         self.transports.insert((app, id), kept);
     }
 
-    /// Removes a transport, by deregistering it or by stopping its heartbeats.
+    /// Removes a transport (an instance that is a shard). Deregisters it if `in_order` is set, and
+    /// otherwise stops its heartbeats.
     async fn remove_transport(
         &mut self,
         (app, id): (String, String),

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Number of registrations in one call, and maximum number of concurrent calls.
+/// Number of registrations in one request. At most `BATCHES_AT_ONCE` such requests run at a time.
 const BATCH: usize = 500;
 const BATCHES_AT_ONCE: usize = 8;
 
@@ -34,7 +34,8 @@ pub struct Member {
     pub ttl: Duration,
     session: String,
     begun: Instant,
-    /// Send time of the last acknowledged call, in microseconds after `begun`.
+    /// Send time of this instance's last acknowledged heartbeat or registration, in microseconds
+    /// after `begun`.
     heard_us: AtomicU64,
     silent: AtomicBool,
 }
@@ -59,7 +60,7 @@ impl Member {
         self.heard_us.fetch_max(us, Ordering::Relaxed);
     }
 
-    /// Returns the send time of the last acknowledged call.
+    /// Returns the send time of this instance's last acknowledged heartbeat or registration.
     pub fn last_heard(&self) -> Instant {
         self.begun + Duration::from_micros(self.heard_us.load(Ordering::Relaxed))
     }
@@ -120,7 +121,8 @@ enum Encoding {
 }
 
 impl Population {
-    /// Registers all instances; each batch begins its heartbeats as soon as its instances exist.
+    /// Registers all instances, in groups of `group_size` that share one heartbeat request. Each
+    /// group begins its heartbeats as soon as its own instances are registered.
     pub async fn start(
         client: &Client,
         new_instances: Vec<NewInstance>,
@@ -182,7 +184,7 @@ impl Population {
         group.members.lock().expect("a lock").push(member);
     }
 
-    /// Returns the number of acknowledged heartbeats, counted per instance.
+    /// Returns the total number of acknowledged heartbeats. A request for n instances counts as n.
     pub fn acknowledged(&self) -> u64 {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
@@ -207,12 +209,12 @@ impl HeartbeatGroup {
     }
 }
 
-/// The task that sends the heartbeats of one batch.
+/// The task that registers one group of instances and then sends its heartbeats.
 struct HeartbeatLoad {
     shared: Arc<Shared>,
     group: Arc<HeartbeatGroup>,
     seed: Seed,
-    /// Send time of the last acknowledged call.
+    /// Send time of the last heartbeat request that was answered.
     heard: Instant,
 }
 
@@ -227,8 +229,8 @@ impl HeartbeatLoad {
             };
             let body = json!({"items": new_instances.iter().map(item).collect::<Vec<_>>()});
             let key = format!("group-{number}-{part}");
-            // Take the time before the first attempt, which may have taken effect although it got
-            // no answer.
+            // Take the time before the first attempt: even an attempt without an answer may have
+            // registered the instances, and their TTL would then count from that attempt.
             let sent = Instant::now();
             let answer = loop {
                 let node = any_node(&self.shared.client, &mut self.seed);
@@ -338,7 +340,8 @@ struct FailedHeartbeat {
 }
 
 impl FailedHeartbeat {
-    /// Returns the session, or the app and the id, by which the error refers to an instance.
+    /// Returns `(session, app, id)`, which say whose heartbeat failed. Either the session is set,
+    /// or the app and the instance id.
     fn name(&self) -> (Option<&str>, Option<&str>, Option<&str>) {
         (self.session.as_deref(), self.app.as_deref(), self.id.as_deref())
     }

@@ -1,4 +1,5 @@
-//! Follows the evictions in one node's watch across restarts of the node.
+//! Records the evictions that a watch on one node reports. Resumes the watch when the node
+//! restarts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +15,7 @@ use tokio::time::sleep;
 /// Pause before the next attempt to connect to a node that is down.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Removal of one incarnation, as reported by a node.
+/// Removal of one registration (incarnation) of an instance, as reported by a node.
 #[derive(Clone, Debug)]
 pub struct Removal {
     pub revision: u64,
@@ -28,9 +29,9 @@ pub struct ObservedEvictions {
     pub removals: BTreeMap<Incarnation, Removal>,
     /// The keys of `removals` in the order of the events.
     pub order: Vec<Incarnation>,
-    /// Incarnations whose removal was reported more than once.
+    /// Instance registrations (incarnations) whose removal was reported more than once.
     pub duplicates: Vec<String>,
-    /// Number of times that an instance became suspect.
+    /// Number of times that an instance became suspect: expired, but not evicted yet.
     pub suspicions: usize,
     /// Number of times that self-preservation began, and number of times that it ended.
     pub preserved_scopes: (usize, usize),

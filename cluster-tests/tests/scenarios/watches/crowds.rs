@@ -15,10 +15,11 @@ use crate::three_nodes;
 /// Number of instances on one session, which are removed in one log entry.
 const DEPARTING: usize = 2_000;
 
-/// Metadata per instance, in bytes: together more than the buffers of a connection hold.
+/// Bytes of metadata per instance. Chosen so that the metadata of all `DEPARTING` instances exceeds
+/// the buffers of a connection.
 const BYTES: usize = 1_700;
 
-/// Number of concurrent registrations.
+/// Number of registrations that run concurrently with the removal of the `DEPARTING` instances.
 const BESIDE: usize = 100;
 
 #[tokio::test]
@@ -101,12 +102,13 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
     let mut watches = Vec::new();
     for node in cluster.ids() {
         watches.push(watch_from_snapshot(&client, node).await);
-        // This client does not read yet, so the following events exceed its queue.
+        // This client does not read yet, so the following events do not fit into the queue that the
+        // node keeps for it.
         let stream = Stream::open_small(cluster.api(node), "").await;
         watches.push((stream, Listener::new(format!("node {node}"), Interest::all(), None)));
     }
-    // With concurrent writes, nodes apply several entries at once, whose events exceed a watcher's
-    // queue.
+    // Concurrent writes make the nodes apply several log entries at once. The events of these
+    // entries are more than a watcher's queue holds.
     let mut writes = JoinSet::new();
     for i in 0..BESIDE {
         let client = client.clone();

@@ -11,7 +11,8 @@ use cluster_tests::watch::Chronicle;
 use super::{reference, register, resume_from_each_revision, written_to_history};
 use crate::three_nodes;
 
-/// Number of changes in each round, more than the watch cache keeps.
+/// Number of changes that a test makes in a row. A node keeps fewer in memory
+/// (`--watch-cache-size`), so watches have to read the older ones from disk.
 const CHANGES: usize = 120;
 
 fn little_in_memory() -> Plan {

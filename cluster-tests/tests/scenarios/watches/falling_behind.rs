@@ -1,5 +1,5 @@
-//! Watches at a node that was paused, in one test for so long that it has to catch up from a
-//! snapshot.
+//! Tests of watches on a node that was paused. In one test, the pause is so long that the node has
+//! to catch up from a snapshot.
 
 use std::time::Duration;
 
@@ -55,15 +55,17 @@ async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_ev
         }
         chronicle.told(listener);
     }
-    // New watches get everything or are refused.
+    // A new watch from any of these revisions must either deliver all later changes or be refused
+    // as `compacted`.
     let refused = resume_from_each_revision(&client, asleep, before..=after, &chronicle).await;
     println!("{refused} of {} revisions were refused", after - before + 1);
     let checked = chronicle.check();
     assert!(checked.covered.1 >= after, "{checked:?}");
 }
 
-/// Pauses a node until it has to catch up from a snapshot. A short pause may not be enough, because
-/// the leader keeps the entries that it was just sending to the node.
+/// Pauses and resumes the node `asleep`, for longer each time, until it has to catch up from a
+/// snapshot. A short pause may not be enough, because the leader does not purge log entries that it
+/// is still sending to the node.
 async fn sleeps_until_it_needs_a_snapshot(cluster: &Cluster, asleep: u64, writer: u64) {
     let client = cluster.client();
     let received = || cluster.last_log(asleep).matches("snapshot received").count();

@@ -1,4 +1,5 @@
-//! Long polls return when their own result has changed, and not before.
+//! Tests that a long poll returns when the object or list that it reads has changed, and not when
+//! something else changes.
 
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
         let reading = poll(&client, node, &one, known);
         sleeps_through(&listing, other_change).await;
 
-        // A change of another instance affects the list, but not the instance.
+        // A change of instance `b` ends the long poll on the list, but not the one on instance `a`.
         let changed = register(&client, writer, "pay", "b").await;
         let listed = answer(listing).await.expect("listed");
         assert!(listed.revision >= changed, "the list is of {} < {changed}", listed.revision);

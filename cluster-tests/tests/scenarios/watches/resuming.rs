@@ -90,7 +90,7 @@ struct Outcomes {
     compacted: AtomicUsize,
     too_early: AtomicUsize,
     unavailable: AtomicUsize,
-    /// Streams that the node ended with an announcement.
+    /// Streams whose end the node announced with a last message: `bye`, `lagging` or `compacted`.
     told_the_end: AtomicUsize,
     broke: AtomicUsize,
 }
@@ -254,8 +254,9 @@ impl RandomReader {
         let number = |name: &str| problem.body[name].as_u64();
         let count = match (failed.status(), failed.code()) {
             (Some(410), "compacted") => {
-                // `restart_from` must be at least `from`, unless `from` may be a future revision:
-                // higher than any that a client has seen.
+                // The error's `restart_from` must not be before `from`, the revision that the watch
+                // asked for. The check is skipped if `from` is higher than any revision that a
+                // client has seen, since the cluster may not have reached it.
                 assert!(
                     number("restart_from") >= Some(from) || from > known,
                     "S10: restart_from went back: {problem:?}"

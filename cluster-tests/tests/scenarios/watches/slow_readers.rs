@@ -12,15 +12,17 @@ const READERS: usize = 8;
 
 const MIB: u64 = 1 << 20;
 
-/// Number of log entries and of instances in each. Their events are many times larger than what a
-/// node keeps for its watchers.
+/// The test with many stalled watchers writes `ENTRIES` log entries. Each updates `INSTANCES`
+/// instances with `BYTES` of metadata each. Together, their events are many times larger than what
+/// a node keeps in memory for its watchers.
 const ENTRIES: usize = 64;
 const INSTANCES: usize = 15;
 const BYTES: usize = 15_000;
 
 /// Numbers of large and of small changes in the tests with a single slow client. The large changes
-/// fill the buffers of the client's connection. In the test with a small watch cache, the small
-/// changes that follow overflow the cache, so the watch has to continue from the history on disk.
+/// fill the buffers of the client's connection. One test also shrinks the watch cache, which holds
+/// the node's recent changes in memory. There, the small changes overflow that cache, so the watch
+/// has to continue from the history on disk.
 const LARGE_CHANGES: usize = 18;
 const SMALL_CHANGES: usize = 128;
 const AT_ONCE: usize = 32;

@@ -35,8 +35,8 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
         assert!(is_current(refused.problem().body["restart_from"].as_u64()), "{refused:?}");
     }
 
-    // Without a majority, the node cannot tell whether the revision does not exist or the node
-    // merely lags behind. So it waits for the revision and times out.
+    // Without a majority, node 1 cannot tell whether revision `from` does not exist or it merely
+    // has not received that revision yet. So it waits for the revision and times out.
     cluster.kill(2);
     cluster.kill(3);
     let query = format!("from={from}&wait=200ms");
@@ -87,8 +87,8 @@ async fn a_node_restarted_from_a_complete_snapshot_serves_watches_at_once() {
         let applied = client.at(node).node().await.map_err(|e| e.to_string())?.applied;
         match applied.max(written) - newest {
             0 => return Ok(()),
-            // The next snapshot is already due. Wait for it without writing, because the snapshot
-            // would not include a further write.
+            // Enough entries were written to trigger the next snapshot. Only wait for it: a further
+            // write could come too late to be included.
             new if new >= due_after => {}
             _ => written = register(&client, leader, "pay", "i").await,
         }

@@ -72,7 +72,7 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
             self._report_state,
             args=[service, registrar, joined],
             # The same delay as in nova's own drivers, but at most the report interval, so that the
-            # registration does not expire before the first report.
+            # registration does not expire before the timer's first heartbeat.
             initial_delay=min(api.INITIAL_REPORTING_DELAY, service.report_interval),
         )
 

@@ -1,10 +1,10 @@
-"""This process's copy of a group. A watch keeps the copy up to date, and regular checks confirm
-that it is.
+"""This process's copy of the member list of a Nova service group. A watch keeps the copy up to
+date, and regular checks confirm that it is.
 
 A watch alone does not show how old its data is: a node that is partitioned from the others
-continues to send bookmarks. So the check asks for changes after the position of the copy, which
-requires an answer from a majority of the nodes. Nearly always, the answer is small and says that
-there are no changes.
+continues to send bookmarks, the watch's keep-alive events. So a check asks for changes after the
+revision of the copy, which requires an answer from a majority of the nodes. Nearly always, the
+answer is small and says that there are no changes.
 """
 
 from __future__ import annotations
@@ -22,23 +22,26 @@ from .local_copy import LocalCopy, host_of
 
 LOG = logging.getLogger(__name__)
 
-# Maximum time for which the first calls wait for the initial list, counted from the first call.
+# Maximum time for which queries wait for a group's first member list, counted from the creation of
+# the :class:`Group`.
 FIRST_LIST_SECONDS_MAX = 5.0
 
-# Number of checks per `limit`, the maximum age of the copy, so that a few may fail before the copy
-# is too old. Also the longest interval between checks, and the longest timeout of one.
+# A check asks the cluster whether the local copy of the member list is up to date. Several checks
+# run within `limit`, the copy's maximum age, so that a few may fail before the copy is too old.
+# `_CHECK_SECONDS_MAX` caps both the interval between checks and the timeout of each.
 _CHECKS_PER_LIMIT = 6
 _CHECK_SECONDS_MAX = 10.0
 
-# Interval between checks until the copy is first confirmed. Short, because callers may be waiting.
+# Interval between checks until the cluster first confirms that the local member list is up to date.
+# Short, because callers may be waiting for that.
 _FIRST_CHECKS_SECONDS = 0.05
 
-# Minimum time that one node gets to answer a check. Short, so that all nodes get a turn before the
-# copy is too old.
+# Minimum time that one node gets to confirm that the local member list is up to date. Short, so
+# that all nodes can be tried before the list is too old to use.
 _CHECK_NODE_SECONDS = 0.5
 
-# Longest time for which the watch may miss changes that a check has found. After that it moves to
-# another node.
+# Longest time for which the watch may deliver nothing although the cluster reports newer changes.
+# After that, the watch is closed and started again.
 _LAG_SECONDS_MAX = 2.0
 
 # Pause before a failed watch is started again.
@@ -54,8 +57,8 @@ _TIMES_PAUSE_SECONDS = 30.0
 
 
 class GroupUnknown(Exception):
-    """The members of the group are unknown: there is no copy, or it was not confirmed for too
-    long."""
+    """The members of the group are unknown: this process has no copy of the member list, or the
+    cluster has not confirmed for too long that the copy is up to date."""
 
 
 class _Lag(NamedTuple):
@@ -64,8 +67,9 @@ class _Lag(NamedTuple):
 
 
 class Group:
-    """A local copy of a group, kept up to date by two threads that the constructor starts. The copy
-    is used for up to ``limit`` seconds after its last confirmation."""
+    """A local copy of a service group's member list. The constructor starts two threads: one
+    updates the copy from a watch, the other regularly asks the cluster to confirm that the copy is
+    up to date. The copy is used for up to ``limit`` seconds after the last confirmation."""
 
     def __init__(self, client: Client, app: str, limit: float) -> None:
         self.app = app
@@ -75,7 +79,7 @@ class Group:
         self._error: Optional[Exception] = None
         self._logged_unknown = False
         self._watch: Optional[Watch] = None
-        # Set while the watch misses changes that a check has found.
+        # Set while the cluster reports changes that the watch has not delivered yet.
         self._lag: Optional[_Lag] = None
         self._check_now = threading.Event()
         self._first_list = threading.Event()
@@ -85,9 +89,9 @@ class Group:
         self._start(self._run_checks, "check")
 
     def is_up(self, host: str) -> bool:
-        """Returns whether a process of this host is in the group. Waits for the initial list.
+        """Returns whether a process of this host is in the group. Waits for the first member list.
 
-        Raises :class:`GroupUnknown` if the copy is missing or too old."""
+        Raises :class:`GroupUnknown` if the local copy of that list is missing or too old."""
         self._require_recent_copy()
         return self._copy.is_up(host)
 
@@ -97,7 +101,7 @@ class Group:
         return self._copy.hosts()
 
     def close(self) -> None:
-        """Makes both threads end soon."""
+        """Tells the watch thread and the check thread to end, without waiting for them."""
         self._closed.set()
         self._check_now.set()
         self._close_watch()
@@ -152,8 +156,8 @@ class Group:
             self._release_first_questions()
 
     def _release_first_questions(self) -> bool:
-        """Returns whether the copy is confirmed. If it is, calls no longer wait for the initial
-        list."""
+        """Wakes the callers that wait for the first member list, if the cluster has confirmed that
+        list as up to date. Returns whether it has."""
         known = self._copy.age(lease_now()) is not None
         if known:
             self._first_list.set()
@@ -230,8 +234,8 @@ class HeartbeatTimes:
         self._times: Dict[str, datetime.datetime] = {}
 
     def last_heartbeat(self, host: str) -> Optional[datetime.datetime]:
-        """Returns the time in UTC; ``None`` if it is unknown. If the cluster does not answer,
-        returns the last known time."""
+        """Returns the time of the host's last heartbeat in UTC; ``None`` if it is unknown. If the
+        cluster does not answer, returns the last known time."""
         if self._is_due():
             # One thread reads. The others use the known times, unless there are none yet.
             if self._lock.acquire(blocking=self._read_at is None):
@@ -259,5 +263,5 @@ class HeartbeatTimes:
         except RosterError as error:
             LOG.debug("Cannot read the heartbeat times of service group %s: %s", self._app, error)
         finally:
-            # Set the time after a failure as well, so that the next call does not wait again.
+            # A failed read counts too, so that the next call does not wait for another timeout.
             self._read_at = lease_now()

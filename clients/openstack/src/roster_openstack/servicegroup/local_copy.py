@@ -1,4 +1,5 @@
-"""The known members of a group, and the time at which they were last confirmed.
+"""A local copy of the members of a Nova service group, and the time at which the cluster last
+confirmed that the copy was up to date.
 
 This module uses no clock and no sockets. Times are arguments, in seconds of one monotonic clock.
 """
@@ -20,9 +21,9 @@ class _PendingConfirmation(NamedTuple):
 
 
 def host_of(instance: str, value: Any) -> str:
-    """Returns the host of an instance, from its metadata. The id is only used without metadata,
-    because it is ambiguous: hosts may contain slashes, and ids may have more parts than host and
-    process."""
+    """Returns the host of an instance, from its metadata. Falls back on the id, usually
+    ``host/pid``, only if the metadata names no host. The id is ambiguous, because a host name may
+    contain slashes and an id may have a third part."""
     metadata = value.get("metadata") if isinstance(value, Mapping) else None
     host = metadata.get("host") if isinstance(metadata, Mapping) else None
     return host if isinstance(host, str) and host else instance.rpartition("/")[0] or instance
@@ -37,11 +38,12 @@ class LocalCopy:
         self._host_of: Dict[str, str] = {}
         # Number of instances per host.
         self._processes: Dict[str, int] = {}
-        # The instances of an incomplete initial state. Reads use the earlier copy until it is
-        # complete.
+        # Collects instances and their hosts while the watch sends its initial state. Reads use the
+        # earlier data until the initial state is complete.
         self._initial_state: Optional[Dict[str, str]] = None
-        # Events of an incomplete revision, to be applied together. A takeover, for example, deletes
-        # and registers in one revision, and readers must not see the host as down in between.
+        # Events of an incomplete revision, to be applied together. For example, when a process
+        # replaces another one with the same id, one revision has a delete and a put, and readers
+        # must not see the host as down in between.
         self._buffered: List[Event] = []
         self._position: Optional[int] = None
         self._confirmed_at: Optional[float] = None
@@ -63,7 +65,8 @@ class LocalCopy:
             return sorted(self._processes)
 
     def age(self, now: float) -> Optional[float]:
-        """Returns the time since the last confirmation in seconds; ``None`` if there was none."""
+        """Returns the seconds since the copy was last known to be up to date; ``None`` if it never
+        was."""
         confirmed_at = self._confirmed_at
         return None if confirmed_at is None else max(now - confirmed_at, 0.0)
 
@@ -87,14 +90,15 @@ class LocalCopy:
                     self._advance(event.revision)
 
     def confirm(self, asked_at: float) -> None:
-        """Records that the copy had all changes when the cluster was asked."""
+        """Records that the copy is known to be up to date as of ``asked_at``: asked at that time,
+        the cluster reported no changes that the copy lacks."""
         with self._lock:
             self._set_confirmed(asked_at)
             self._pending = None
 
     def confirm_at_revision(self, revision: int, asked_at: float) -> None:
-        """Records that the cluster was at ``revision`` when it was asked at ``asked_at``. The copy
-        counts as confirmed as of that time once it reaches this revision."""
+        """Records that the cluster was at ``revision`` when it was asked at ``asked_at``. Once the
+        copy reaches this revision, it counts as up to date as of that time."""
         with self._lock:
             if self._position is not None and self._position >= revision:
                 self._set_confirmed(asked_at)

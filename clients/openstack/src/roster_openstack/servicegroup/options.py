@@ -83,7 +83,7 @@ class Settings:
     report_interval: float
 
     def app(self, group: str) -> str:
-        """Returns the name of a group's app."""
+        """Returns the name of the Roster app that holds the members of a Nova service group."""
         return f"{self.prefix}{group}"
 
 

@@ -18,7 +18,7 @@ from .registrar import Member, Registrar
 
 T = TypeVar("T")
 
-# Minimum time that one node gets when the heartbeat times are read.
+# Minimum time that each node gets to answer a request for the hosts' last heartbeat times.
 _TIMES_NODE_SECONDS = 0.5
 
 
@@ -54,7 +54,7 @@ class ProcessState:
         return self._get_or_create(self._groups, app, lambda: Group(self._client, app, limit))
 
     def heartbeat_times(self, name: str) -> HeartbeatTimes:
-        """Returns the heartbeat times of a group."""
+        """Returns the reader of the last heartbeat time of each host in a group."""
         app = self.settings.app(name)
         interval = self.settings.report_interval / 2
         return self._get_or_create(
@@ -62,7 +62,8 @@ class ProcessState:
         )
 
     def registrar(self, host: str) -> Registrar:
-        """Returns the registrar of a host."""
+        """Returns the :class:`Registrar` that keeps this process's services on a host
+        registered."""
         ttl = self.settings.service_down_time
         name = f"{host}/{os.getpid()}"
         return self._get_or_create(

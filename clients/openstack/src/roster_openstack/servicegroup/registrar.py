@@ -18,29 +18,31 @@ _UNREGISTERED = ("unknown-instance", "unknown-app", "unknown-session")
 # before the next heartbeat.
 _HEARTBEAT_NODE_SECONDS = 0.25
 
-# Limit for leaving a group. After that the registration is left to expire.
+# Time limit for leaving a service group. After that the registration is left to expire.
 _LEAVE_SECONDS_MAX = 3.0
 
 
-# Members are compared by identity: two of them may have the same name.
+# Members are compared by identity: two of them may have the same app and id.
 @dataclass(eq=False)
 class Member:
-    """A service of this process in its group. Only :class:`Registrar` changes it."""
+    """A Nova service of this process, as a member of its service group (such as ``compute``). Only
+    :class:`Registrar` changes it."""
 
     app: str
     id: str
     registration: Registration
     """The data for the next registration, including changes that others have made."""
     incarnation: Optional[int] = None
-    """The registered incarnation; ``None`` if there is none, as far as this process knows."""
+    """The number that identifies the member's current registration; ``None`` if it is not
+    registered, as far as this process knows."""
     record_revision: int = 0
     """The revision of the data in ``registration``."""
     left: bool = False
 
 
 class Registrar:
-    """Keeps the members of this process registered. They expire after ``ttl`` seconds without a
-    heartbeat. Threads may share it."""
+    """Keeps the Nova services of this process registered. They expire after ``ttl`` seconds without
+    a heartbeat. This class is thread-safe."""
 
     def __init__(self, client: Client, name: str, ttl: float) -> None:
         self._client = client
@@ -69,7 +71,7 @@ class Registrar:
             return not member.left
 
     def leave(self, member: Member) -> None:
-        """Deregisters a member for good, but never a newer one of the same name.
+        """Deregisters a member for good, unless another process has registered its id since.
 
         Raises a :class:`roster_client.RosterError` if the member may still be registered. Then the
         registration expires."""
@@ -102,8 +104,9 @@ class Registrar:
         except Conflict as error:
             if error.code != "stale-incarnation":
                 raise
-            # Another process with the same host and process id uses this name, as in containers
-            # that each have a process 1. So this process continues under another name.
+            # Another process with the same host name and process id has taken this instance id, as
+            # in containers that each have a process 1. So this process continues under another
+            # instance id.
             member.id = f"{self._name}/{uuid.uuid4().hex[:8]}"
         except NotFound as error:
             if error.code not in _UNREGISTERED:
@@ -112,8 +115,8 @@ class Registrar:
         return False
 
     def _read_record(self, member: Member, timeout: float) -> None:
-        """Reads a member's changed record. If this fails, it is tried again after the next
-        heartbeat."""
+        """Reads a member's record after somebody else has changed it, so that a later registration
+        keeps the change. If the read fails, it is tried again after the next heartbeat."""
         known = member.registration
         changed = read_record(
             self._client, member.app, member.id, member.incarnation, known, timeout

@@ -1,5 +1,5 @@
-// Shows on the dashboard's pages what they leave out: why rules cannot be shown, and that Roster does not answer. Also
-// links to the history of the rules.
+// Adds two things to the pages of Sentinel's dashboard: a link to the history of the rules, and an error bar. The bar
+// appears if Roster does not answer, or if rules cannot be read, and says why.
 (() => {
   const link = document.createElement("a");
   link.textContent = "Rule history";
@@ -11,7 +11,7 @@
   bar.hidden = true;
   document.body.append(link, bar);
 
-  /** Messages of this page by the address that answered with them. */
+  /** Error messages to show on the current page, by the URL of the request that failed. */
   const problems = new Map();
   let silentSince = null;
 
@@ -28,7 +28,7 @@
     if (!request.getResponseHeader("Content-Type")?.includes("json")) return;
     silentSince = request.getResponseHeader("Roster-Silent-Since");
     problems.delete(url);
-    // The pages themselves show why a change was refused.
+    // Collect only errors of reads: Sentinel's pages already show the errors of writes.
     if (method === "GET" && request.responseText.includes('"Roster: ')) {
       problems.set(url, JSON.parse(request.responseText).msg);
     }

@@ -21,8 +21,8 @@ import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
 /**
- * A dashboard with the jar roster-sentinel-dashboard, in its own process: the one that SENTINEL_DASHBOARD_JAR names, or
- * else the stand-in.
+ * A Sentinel dashboard that runs in its own process, with the jar roster-sentinel-dashboard added. Runs the real
+ * dashboard if SENTINEL_DASHBOARD_JAR names its jar, or else the imitation in the module dashboard-stand-in.
  */
 final class DashboardProcess implements AutoCloseable {
     private static final HttpClient HTTP = HttpClient.newHttpClient();
@@ -87,7 +87,7 @@ final class DashboardProcess implements AutoCloseable {
     }
 
     List<JSONObject> machineRecords(String app) throws Exception {
-        // The page's scripts do not encode slashes.
+        // Leave slashes in the app's name unencoded, as the dashboard's own JavaScript does.
         String path = "/app/" + Nodes.encode(app).replace("%2F", "/") + "/machines.json";
         List<JSONObject> machines = call("GET", path, null).getObject("data", new TypeReference<>() { });
         return machines == null ? List.of() : machines;

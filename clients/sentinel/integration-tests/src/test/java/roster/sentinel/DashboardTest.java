@@ -36,20 +36,20 @@ class DashboardTest {
     private static DashboardProcess second;
     /** Time in ms of the first whole second after test 5 killed a service. */
     private static long twoMachinesSince;
-    /** Completes when a dashboard shows the killed service of test 5 as unhealthy. Other tests run meanwhile. */
+    /** Completes when a dashboard shows the service "it/other", which test 5 starts and stops, as unhealthy. */
     private static CompletableFuture<Void> newcomerIsUnhealthy;
 
     @BeforeAll
     static void start() throws Exception {
         cluster = new TestCluster();
-        // Each transport names another node.
+        // Each service sends its heartbeats to a different node.
         services = List.of(
             SampleProcess.unmodified("shop", cluster.addresses.get(0)),
             SampleProcess.unmodified("shop", cluster.addresses.get(1)),
             SampleProcess.unmodified("shop", cluster.addresses.get(2)));
         proxy = new Proxy(cluster.addresses);
-        // With a token but without TLS, the dashboard does not learn the nodes' own addresses. The nodes require no
-        // token.
+        // The first dashboard must reach the nodes only through the proxy. So it gets a token, although the nodes need
+        // none: a dashboard with a token but without TLS does not discover the nodes' own addresses.
         Path token = Files.writeString(Path.of("target", "unused-token"), "rst_unused_token");
         first = new DashboardProcess(proxy.url(), Map.of("ROSTER_TOKEN_FILE", token.toAbsolutePath().toString()));
         second = new DashboardProcess(cluster.nodes());
@@ -90,7 +90,8 @@ class DashboardTest {
         assertEquals(0, first.call("POST", "/authority/rule", authorityRule(machine, "a", "x")).getIntValue("code"));
         assertEquals(0, other.join().getIntValue("code"));
         for (SampleProcess service : services) {
-            // If the dashboard cannot recognize a machine by its metric log, it waits up to 15 s for a heartbeat.
+            // Before it sends rules, the dashboard verifies that the address still belongs to this service. If the
+            // service's metric log does not prove that, the dashboard waits up to 15 s for a heartbeat.
             eventually("all rules on " + service.id(), Duration.ofSeconds(40), () -> {
                 String rules = service.command("getRules?type=authority");
                 return rules.contains("\"old\"") && rules.contains("\"a\"") && rules.contains("\"b+c 100%\"");
@@ -131,7 +132,7 @@ class DashboardTest {
         eventually("the page names the field", Duration.ofSeconds(10), () -> first.call("GET",
             "/authority/rules?app=shop&ip=127.0.0.1&port=" + services.get(0).port, null)
             .getString("msg").contains("authority rule 1 has no \"limitApp\""));
-        // The dashboard's own scripts show an empty list instead of the message, so the page must load roster.js.
+        // Sentinel's own scripts would hide this error behind an empty list, so the page must load roster.js.
         assertTrue(first.send("GET", "/index.htm", null).body().contains("<script src=\"./roster.js\">"));
         assertEquals(3, JSON.parseArray(services.get(0).command("getRules?type=authority")).size());
 
@@ -208,8 +209,8 @@ class DashboardTest {
             });
         }
         first.close();
-        // By now, a machine without heartbeats has been evicted. The remaining dashboard must have recognized the
-        // machines of the other one, and sent heartbeats for them.
+        // Wait until a machine without heartbeats would be evicted. Both machines must stay: the second dashboard has
+        // to take over those that the first one polled, and send heartbeats on their behalf.
         Thread.sleep(Math.max(0, lost + TestCluster.TTL.plusSeconds(2).toMillis() - System.currentTimeMillis()));
         assertEquals(2, second.machines("shop").size());
     }

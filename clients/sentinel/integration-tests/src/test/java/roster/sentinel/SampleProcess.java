@@ -44,13 +44,13 @@ final class SampleProcess implements AutoCloseable {
         String own = "roster-sentinel" + File.separator + "target";
         String classPath = Stream.of(System.getProperty("java.class.path").split(File.pathSeparator))
             .filter(entry -> !entry.contains(own))
-            // The manifest of the sample's jar names the jar roster-sentinel.
+            // Use the sample's classes instead of its jar, whose manifest puts roster-sentinel on the class path.
             .map(entry -> entry.replaceFirst("sample-service-[^/]*[.]jar$", "classes"))
             .collect(Collectors.joining(File.pathSeparator));
         return new SampleProcess(app, nodes, classPath, freePort(), options);
     }
 
-    /** Starts an unmodified service of another app at the address of this one, which must have stopped. */
+    /** Starts a service of another app with this process's address and class path. Stop this process first. */
     SampleProcess successor(String app, String nodes) throws Exception {
         return new SampleProcess(app, nodes, command.get(command.indexOf("-cp") + 1), port);
     }
@@ -104,14 +104,14 @@ final class SampleProcess implements AutoCloseable {
         start();
     }
 
-    /** Returns the answer of the transport's command port. */
+    /** Sends a command to the HTTP port that Sentinel opens in the service, and returns the answer. */
     String command(String command) throws Exception {
         URI uri = URI.create("http://" + id() + "/" + command);
         HttpRequest request = HttpRequest.newBuilder(uri).timeout(Duration.ofSeconds(3)).build();
         return HttpClient.newHttpClient().send(request, HttpResponse.BodyHandlers.ofString()).body();
     }
 
-    /** Returns the number of calls in each second as the service has logged them, by time in ms. */
+    /** Returns the calls of {@link #RESOURCE} that the service has logged: a count for each second, keyed in ms. */
     Map<Long, Long> calls(long from, long to) throws Exception {
         return command("metric?startTime=" + from + "&endTime=" + to + "&identity=" + RESOURCE).lines()
             .filter(line -> line.contains("|")).map(MetricNode::fromThinString)

@@ -58,7 +58,7 @@ final class SecuredNode implements AutoCloseable {
         createFirstToken(writeToken(token, "admin"));
     }
 
-    /** Writes a new token to a file and returns it. */
+    /** Generates a token, writes it to the file, and returns the token. */
     private static String writeToken(Path file, String name) throws IOException {
         byte[] secret = new byte[32];
         new SecureRandom().nextBytes(secret);
@@ -91,7 +91,7 @@ final class SecuredNode implements AutoCloseable {
     /** Creates a token with these grants and returns its file. If there is one of this name, its secret is replaced. */
     Path token(String name, String... grants) throws Exception {
         Path file = folder.resolve(name + ".token").toAbsolutePath();
-        // Clients find the new token as soon as the earlier one is refused.
+        // Write the file before sending the request, so that a client whose old token is refused finds the new one.
         send("PUT", "/v1/tokens/" + name, body(writeToken(file, name), grants));
         return file;
     }

@@ -16,7 +16,10 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 
-/** Both jars, and an unmodified transport, with the grants that the README names. */
+/**
+ * Tests the service jar, the dashboard jar and an unmodified Sentinel transport against a node that requires TLS and
+ * tokens. The tokens have the grants that clients/sentinel/README.md names.
+ */
 class SecuredNodeTest {
     private static SecuredNode node;
 

@@ -17,7 +17,7 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 
-/** Services that have the jar roster-sentinel. */
+/** Tests services that use Sentinel and have the jar roster-sentinel on their class path. */
 class ServiceTest {
     private static TestCluster cluster;
 
@@ -49,7 +49,7 @@ class ServiceTest {
         }
     }
 
-    /** Returns null if the service is not registered. */
+    /** Returns the time of the service's last heartbeat, or null if the service is not registered. */
     private static Instant lastHeartbeat(TestCluster cluster, SampleProcess service) throws Exception {
         String path = "/v1/apps/" + Nodes.encode(service.app) + "/instances?heartbeats=true";
         JSONArray instances = cluster.get(path).getJSONArray("instances");
@@ -66,7 +66,8 @@ class ServiceTest {
             cluster.putDocument("shop", "flow", "[{'resource':'checkout','count':8}]".replace('\'', '"'));
             eventually("a change arrives", Duration.ofSeconds(10), () -> limit(service) == 8);
 
-            // A rule of Sentinel for Go. Sentinel for Java would read its limit as 0, so the service must refuse it.
+            // This rule has the format of Sentinel for Go: threshold instead of count. Sentinel for Java would read its
+            // limit as 0, so the service must refuse it.
             cluster.putDocument("shop", "flow", "[{'resource':'checkout','threshold':9}]".replace('\'', '"'));
             cluster.putDocument("shop", "flow", "\"\"");
             // Sentinel for Java would drop this rule, so the service must refuse it.

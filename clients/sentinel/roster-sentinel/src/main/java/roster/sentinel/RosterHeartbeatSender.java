@@ -44,7 +44,10 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
         return INTERVAL_MS;
     }
 
-    /** Sends one heartbeat. Returns false if the command port is not open yet, or if no node accepted the heartbeat. */
+    /**
+     * Sends one heartbeat. Returns false if no node accepted it, or if Sentinel has not yet opened the port on which
+     * this process takes commands from the dashboard.
+     */
     @Override
     public synchronized boolean sendHeartbeat() {
         if (nodes == null || closed || TransportConfig.getRuntimePort() <= 0) {

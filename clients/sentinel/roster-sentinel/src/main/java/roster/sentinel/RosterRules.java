@@ -14,8 +14,8 @@ import java.util.HashMap;
 import java.util.Map;
 
 /**
- * Applies the rules of this process's app, of all kinds, at start and after every change. Rules that Sentinel could not
- * use are logged, and the last good ones of their kind stay.
+ * Reads the Sentinel rules of this process's app from Roster and applies them, at start and after every change. Rules
+ * that Sentinel could not use are logged, and the last good ones of their kind stay.
  *
  * <p>Sentinel runs this class automatically, before the first guarded call. The rules go through the same command
  * handlers that dashboards use, so a kind of rule works whenever its Sentinel module is on the class path.
@@ -28,7 +28,7 @@ public final class RosterRules implements InitFunc {
     public void init() {
         Nodes nodes = Settings.nodes();
         if (nodes != null && Settings.appliesRules()) {
-            // This long poll ends with the process.
+            // Nothing stops this long poll: it runs until the process exits.
             new LongPoll(nodes, "/v1/apps/" + Nodes.encode(AppNameUtil.getAppName()) + "/documents", this::update);
         }
     }
@@ -54,8 +54,7 @@ public final class RosterRules implements InitFunc {
             if (handler == null) {
                 throw new IllegalStateException("the Sentinel module for this kind is not on the class path");
             }
-            // The handlers URL-decode the rules themselves, even though a transport has already decoded the request. So
-            // they expect encoded rules here too.
+            // Sentinel's command handlers URL-decode the parameter "data" themselves, so it must be encoded here.
             CommandRequest request = new CommandRequest();
             request.addParam("type", kind.document).addParam("data", Nodes.encode(rules));
             CommandResponse<?> result = handler.handle(request);

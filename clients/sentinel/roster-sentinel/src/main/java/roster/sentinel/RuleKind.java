@@ -19,7 +19,10 @@ import com.alibaba.fastjson.parser.Feature;
 import java.util.LinkedHashMap;
 import java.util.function.Predicate;
 
-/** The kinds of Sentinel's rules. Each is a document of the app: a JSON array, as Sentinel for Java writes it. */
+/**
+ * The kinds of Sentinel's rules. An app's rules of one kind are stored in one Roster document: a JSON array, as
+ * Sentinel for Java writes it.
+ */
 public enum RuleKind {
     FLOW("flow", "getRules", "setRules",
         rule -> FlowRuleUtil.isValidRule(JSON.parseObject(rule, FlowRule.class)), "resource", "count"),
@@ -37,11 +40,13 @@ public enum RuleKind {
     GATEWAY_API("gw-api-group", "gateway/getApiDefinitions", "gateway/updateApiDefinitions", rule -> true,
         "apiName", "predicateItems");
 
-    /** The document's name, as in the {@code rule-type} of Spring Cloud Alibaba. */
+    /**
+     * The name of the Roster document with the rules of this kind; equal to Spring Cloud Alibaba's {@code rule-type}.
+     */
     public final String document;
-    /** The command that reads the rules from a machine's command port. */
+    /** The Sentinel command that reads these rules from a service, through the HTTP port that Sentinel opens in it. */
     public final String getCommand;
-    /** The command that replaces the rules through a machine's command port. */
+    /** The Sentinel command that replaces these rules in a service, through the HTTP port that Sentinel opens in it. */
     public final String setCommand;
     /** Sentinel's own validity check for one rule, which it takes as JSON text. */
     private final Predicate<String> validator;
@@ -56,7 +61,7 @@ public enum RuleKind {
         this.requiredFields = requiredFields;
     }
 
-    /** Returns the kind with this document, or null. */
+    /** Returns the kind of rules that is stored in the Roster document of this name, or null. */
     public static RuleKind of(String document) {
         for (RuleKind kind : values()) {
             if (kind.document.equals(document)) {

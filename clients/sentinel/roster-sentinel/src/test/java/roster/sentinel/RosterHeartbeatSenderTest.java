@@ -18,7 +18,10 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import org.junit.jupiter.api.Test;
 
 class RosterHeartbeatSenderTest {
-    /** Returns the queries of the requests with which this process leaves, if its address has this record. */
+    /**
+     * Deregisters this process from a fake node, which reports a machine with the given hostname and start time at the
+     * process's address. Returns the query strings of the DELETE requests that the node received.
+     */
     private static List<String> leave(String hostname, long startTime) throws Exception {
         String record = new JSONObject().fluentPut("incarnation", 7).fluentPut("hostname", hostname)
             .fluentPut("metadata", Map.of("pid", "" + ProcessHandle.current().pid(), "start_time", "" + startTime))

@@ -14,7 +14,7 @@ final class Assigned {
     /** The machine's record in Roster. */
     JSONObject record;
 
-    /** Time in ms at which the last requested window of metrics ends. */
+    /** Timestamp in ms up to which this dashboard has requested the machine's metrics. */
     long asked;
     /** True while a request for metrics is in flight. */
     boolean isBusy;
@@ -22,7 +22,7 @@ final class Assigned {
     /** Time in ms at which this dashboard got the machine. */
     final long assignedAt;
 
-    /** Revisions of the rules that the machine has. */
+    /** For each kind of rule, the revision of the rules that were last sent to the machine. */
     final Map<RuleKind, Long> applied = new EnumMap<>(RuleKind.class);
     /**
      * Kinds of rules with a request to the machine in flight. Newer rules of the same kind wait for that request,
@@ -32,11 +32,13 @@ final class Assigned {
     /** Time in ms since which changed rules wait to be sent to the machine, or 0 if there are none. */
     long rulesWait;
     /**
-     * True if the metric log or a heartbeat has proved, since {@link #rulesWait}, that the address still belongs to
-     * this machine. The waiting rules can then be sent safely.
+     * True if the machine's metric log or a heartbeat has proved, since {@link #rulesWait}, that the address still
+     * belongs to this machine. Waiting rules need this proof, because another app may have taken over the address.
      */
     boolean isRecognized;
-    /** Time in ms of the machine's last heartbeat as a node last reported it, and the time in ms of that query. */
+    /**
+     * Time in ms of the machine's last heartbeat, as reported by Roster when it was asked at {@link #heartbeatAskedAt}.
+     */
     long heartbeat;
     long heartbeatAskedAt;
     /** True once the rules that the machine already had have been passed to {@link Rules#adopt}. */

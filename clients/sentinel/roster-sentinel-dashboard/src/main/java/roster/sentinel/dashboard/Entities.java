@@ -24,7 +24,7 @@ import java.security.NoSuchAlgorithmException;
 import java.util.concurrent.ThreadLocalRandom;
 import roster.sentinel.RuleKind;
 
-/** Converts between the rules in documents and those of the dashboard's pages. */
+/** Converts Sentinel rules between the JSON in Roster's documents and the dashboard's {@link RuleEntity} objects. */
 final class Entities {
     /** The largest id. JavaScript cannot represent all larger numbers exactly. */
     private static final long ID_MAX = (1L << 53) - 1;

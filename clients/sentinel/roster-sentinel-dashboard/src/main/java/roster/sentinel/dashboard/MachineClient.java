@@ -19,7 +19,7 @@ import org.apache.http.util.EntityUtils;
 import roster.sentinel.Nodes;
 import roster.sentinel.RuleKind;
 
-/** Sends commands to the command ports of machines. */
+/** Calls the HTTP API (the command port) that Sentinel's client opens in each instance, called a machine. */
 class MachineClient {
     private static final int TIMEOUT_MS = 3_000;
     private static final int CONNECTIONS_MAX = 200;
@@ -68,8 +68,8 @@ class MachineClient {
     }
 
     /**
-     * Sends a request. Any status other than 200 is a failure, because it may come from a gateway in front of a machine
-     * that is gone, and so must not count as a sign of life.
+     * Sends a request, and fails on any status other than 200. Such a status must not count as a sign of life, because
+     * it may come from a gateway in front of a machine that is gone.
      */
     private CompletableFuture<String> send(HttpRequestBase request) {
         CompletableFuture<String> answer = new CompletableFuture<>();

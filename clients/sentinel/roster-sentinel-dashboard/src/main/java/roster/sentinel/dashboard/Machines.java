@@ -21,7 +21,10 @@ import org.springframework.web.context.request.RequestContextHolder;
 import org.springframework.web.context.request.ServletRequestAttributes;
 import roster.sentinel.Nodes;
 
-/** The machines of all apps, the same on every dashboard. Passes heartbeats that reach this dashboard on to Roster. */
+/**
+ * The machines (Sentinel's word for instances) of all apps. They are read from Roster, so every dashboard shows the
+ * same list. Passes heartbeats that reach this dashboard on to Roster.
+ */
 class Machines extends SimpleMachineDiscovery {
     private static final Logger LOG = LoggerFactory.getLogger(Machines.class);
     private static final String FILTER = "filter=" + Nodes.encode("\"app_type\" in metadata");
@@ -30,7 +33,7 @@ class Machines extends SimpleMachineDiscovery {
 
     private final Nodes nodes;
     private final Watch watch;
-    /** Times of the machines' own heartbeats, in ms since 1970, as a node reported them at {@link #heardAt}. */
+    /** Time of the last heartbeat that each machine sent itself, in ms since 1970, as of {@link #heardAt}. */
     private volatile Map<String, Long> heartbeats = new HashMap<>();
     /**
      * Times in ms at which the machines last answered a dashboard's poll. The pages show an answer like a heartbeat, so
@@ -108,7 +111,10 @@ class Machines extends SimpleMachineDiscovery {
         } while (cursor != null);
     }
 
-    /** Returns the time in ms of the last answer of a node, or 0 if that was less than {@link #SILENT_MS} ago. */
+    /**
+     * Returns when Roster last answered, in ms since 1970, if it has been silent for more than {@link #SILENT_MS}.
+     * Otherwise returns 0.
+     */
     long silentSince() {
         return System.currentTimeMillis() - heardAt > SILENT_MS ? heardAt : 0;
     }

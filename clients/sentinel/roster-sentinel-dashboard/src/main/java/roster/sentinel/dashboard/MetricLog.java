@@ -7,21 +7,25 @@ import java.util.Set;
 import java.util.TreeMap;
 
 /**
- * The dashboards' progress in reading one machine's metric log.
+ * The Sentinel dashboards' progress in reading the metric log of one machine (an instance of an app).
  *
- * <p>The last line read also serves as the machine's fingerprint. A command port does not report its app, and addresses
- * are reused, but no other app has logged the same line. So a response that contains the line comes from the same
- * machine. Dashboards exchange these objects, so that any of them can recognize any machine.
+ * <p>The last line read also serves as the machine's fingerprint. A machine's responses do not name its app, and
+ * another app may reuse its address. But no other app has logged the same line, so a response that contains the line
+ * comes from the same machine. Dashboards exchange these objects, so that any of them can recognize any machine.
  */
 final class MetricLog {
-    /** End in ms of the last window that was read. */
+    /** Time in ms up to which the machine's metrics have been read. */
     public volatile long until;
     /**
-     * Maps the start time in ms of each range of metrics to the incarnation of the dashboard that stores the range. A
-     * dashboard keeps its ranges when it hands the machine over.
+     * Records which dashboard stores which time range of the metrics. A key is the start of a range in ms; its value is
+     * the dashboard's incarnation (the number of its registration in Roster). A dashboard keeps its ranges when another
+     * one takes over polling the machine.
      */
     public volatile TreeMap<Long, Long> storedBy = new TreeMap<>();
-    /** The last line read, which is the machine's fingerprint, or null if the machine has not logged enough yet. */
+    /**
+     * The last log line read, which serves as the machine's fingerprint. Null if there is no usable line, for example
+     * because the machine has not logged metrics for two different seconds yet.
+     */
     public volatile String line;
     /**
      * Time in ms since which the machine's identity is in doubt, or 0 if it is not. A heartbeat after this time removes
@@ -32,15 +36,16 @@ final class MetricLog {
     MetricLog() {
     }
 
-    /** Returns the log that was read further. Either may be null. */
+    /** Returns the log with the later {@link #until}. Either argument may be null. */
     static MetricLog later(MetricLog one, MetricLog other) {
         return other == null || one != null && one.until > other.until ? one : other;
     }
 
     /**
-     * Returns the time in ms of the first metrics that no dashboard stores.
+     * Returns the time in ms from which metrics must be read: the start of the first range whose dashboard has left, or
+     * else {@link #until}.
      *
-     * @param alive incarnations of the registered dashboards
+     * @param alive incarnations (registration numbers) of the dashboards that are registered in Roster
      */
     long missingFrom(Set<Long> alive) {
         return storedBy.entrySet().stream().filter(part -> !alive.contains(part.getValue()))
@@ -56,7 +61,7 @@ final class MetricLog {
         return time >= until || part != null && !alive.contains(part.getValue());
     }
 
-    /** Records that a dashboard has stored all missing metrics before {@code end}. */
+    /** Records that {@code dashboard} has read and stored all metrics before {@code end} that no live dashboard had. */
     void stored(long dashboard, long end, Set<Long> alive) {
         TreeMap<Long, Long> parts = new TreeMap<>(storedBy);
         parts.replaceAll((from, former) -> alive.contains(former) ? former : dashboard);
@@ -76,7 +81,7 @@ final class MetricLog {
         return line == null ? from : Math.min(from, second());
     }
 
-    /** Returns the time of the last line in ms. */
+    /** Returns the timestamp in ms of {@link #line}, the last log line read. */
     long second() {
         return Long.parseLong(line.substring(0, line.indexOf('|')));
     }
@@ -92,8 +97,8 @@ final class MetricLog {
     }
 
     /**
-     * Checks that a response comes from this machine, and advances {@link #line}. The response must have been requested
-     * from {@link #overlap} on, so that it includes the previous line.
+     * Checks that a response comes from this machine, and advances {@link #line}. The caller must have requested the
+     * metrics from the time that {@link #overlap} returns, so that the machine's response includes the last line read.
      *
      * @param heartbeat time of the machine's last own heartbeat, in ms since 1970
      * @return false if another app may have answered
@@ -110,8 +115,8 @@ final class MetricLog {
         }
         long known = line == null ? 0 : second();
         MetricNode last = last(answer);
-        // Sentinel does not always find the first second of a log again, so a line from that second is no reliable
-        // fingerprint. Advance only if the response has at least two new seconds.
+        // Sentinel does not always return the lines of a log's first second again, so they are no reliable fingerprint.
+        // Therefore take a new line only if the response has lines for at least two new seconds.
         if (answer.stream().mapToLong(MetricNode::getTimestamp)
             .anyMatch(time -> time > known && time < last.getTimestamp())) {
             unprovenSince = line == null ? now : unprovenSince;
@@ -139,7 +144,7 @@ final class MetricLog {
         return answer.stream().anyMatch(node -> node.toThinString().equals(line));
     }
 
-    /** Returns whether only the machine itself can have logged the last line. */
+    /** Returns whether {@link #line} is known to come from this machine, and not from another app at its address. */
     boolean provesIdentity() {
         return line != null && unprovenSince == 0;
     }

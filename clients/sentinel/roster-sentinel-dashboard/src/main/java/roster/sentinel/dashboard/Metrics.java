@@ -66,7 +66,10 @@ class Metrics implements MetricsRepository<MetricEntity> {
             .merge(added.getTimestamp().getTime(), added, Metrics::sum);
     }
 
-    /** Adds two entities. Their {@code rt} can be added, because it is already the sum over the successful calls. */
+    /**
+     * Adds up two records of metrics. Their response times ({@code rt}) can be added, because each is a total over the
+     * successful calls, not an average.
+     */
     private static MetricEntity sum(MetricEntity one, MetricEntity other) {
         MetricEntity sum = new MetricEntity();
         sum.setApp(one.getApp());
@@ -94,7 +97,10 @@ class Metrics implements MetricsRepository<MetricEntity> {
         return found;
     }
 
-    /** Drops this dashboard's metrics after a takeover, because the other dashboards fetch them again. */
+    /**
+     * Drops this dashboard's metrics after other dashboards have taken over its machines. They fetch the same metrics
+     * again, which would otherwise count twice.
+     */
     void clear() {
         own.clear();
     }

@@ -56,7 +56,7 @@ final class Others implements Filter {
         return all;
     }
 
-    /** Returns what the other dashboards have read of each machine's metric log. */
+    /** Returns, for each machine, the furthest position that another dashboard has read in its metric log. */
     Map<String, MetricLog> progress() {
         Map<String, MetricLog> latest = new HashMap<>();
         for (String body : ask(PROGRESS)) {

@@ -34,8 +34,8 @@ class Pages {
     }
 
     /**
-     * Lists the machines of an app whose name contains a slash. The dashboard's own mapping takes precedence, but
-     * matches only names without slashes.
+     * Lists the machines of an app that has a slash in its name. Other apps are served by the handler of Sentinel's
+     * dashboard, which takes precedence but does not match names with slashes.
      */
     @GetMapping("/app/**" + MACHINES)
     Result<Collection<MachineInfo>> machines(HttpServletRequest request) {

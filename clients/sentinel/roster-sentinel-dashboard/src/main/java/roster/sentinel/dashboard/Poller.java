@@ -32,9 +32,11 @@ final class Poller {
      * their shares of a chart are complete up to the same second.
      */
     private static final long WINDOW_MS = 6_000;
-    /** Maximum delay with which a machine writes the metrics of a second to its log. */
+    /** Maximum time that a machine (a Sentinel client) needs to write a past second's metrics to its metric log. */
     private static final long WRITE_DELAY_MS = 2_000;
-    /** The requests for one window are spread over this time. */
+    /**
+     * Time over which the requests for one window of metrics are spread, so that not all machines are polled at once.
+     */
     private static final long SPREAD_MS = 3_000;
     private static final long TICK_MS = 500;
     private static final long REFRESH_EVERY_MS = 5_000;
@@ -101,19 +103,19 @@ final class Poller {
         };
     }
 
-    /** Returns the end in ms of the last window that all dashboards should have fetched. */
+    /** Returns the time in ms up to which all dashboards should have fetched the metrics: the end of a fetch window. */
     static long completeUntil(long now) {
         return (now - WRITE_DELAY_MS - SPREAD_MS - 2 * TICK_MS) / WINDOW_MS * WINDOW_MS;
     }
 
-    /** Looks for changes now instead of at the next tick. */
+    /** Runs {@link #tick} immediately, because the machines or the rules have changed. */
     void wake() {
         thread.execute(guarded(this::tick));
     }
 
     /**
-     * Drops all machines and metrics after the other dashboards have taken over. They fetch the same metrics again, so
-     * the charts would otherwise count them twice.
+     * Drops all machines and metrics after the other dashboards have taken over this one's machines. Those dashboards
+     * fetch the same metrics again, so the charts would otherwise count the metrics twice.
      */
     void evicted() {
         thread.execute(() -> {
@@ -158,7 +160,10 @@ final class Poller {
         askForHeartbeats(now);
     }
 
-    /** Asks a node for the last heartbeats of the machines whose rules wait for a heartbeat. */
+    /**
+     * Asks a node for the last heartbeats of the machines that wait for changed rules. A fresh heartbeat proves that a
+     * machine still has its address, so that {@link RuleDelivery} can send the rules there.
+     */
     private void askForHeartbeats(long now) {
         Set<String> apps = delivery.waitingApps(assigned.values());
         if (apps.isEmpty() || isAskingForHeartbeats) {
@@ -198,8 +203,8 @@ final class Poller {
         takeoverCheckedAt = now;
         Map<String, MetricLog> present = others.progress();
         present.values().removeIf(log -> log.until <= confirmed);
-        // A takeover also shows in machines that this dashboard handed over earlier: the others refetch the part of the
-        // metrics that it stores, and no longer list it in storedBy.
+        // Also check the machines that this dashboard polled earlier and whose old metrics it still stores. If the
+        // other dashboards consider it dead, they fetch those metrics again and remove it from storedBy.
         Predicate<String> isReadAgain =
             key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(worker.incarnation());
         if (present.keySet().stream().anyMatch(isReadAgain.or(assigned::containsKey))) {
@@ -256,7 +261,10 @@ final class Poller {
         return owners;
     }
 
-    /** Fetches the metrics that no live dashboard stores, up to the time {@code window} and at most 5 minutes back. */
+    /**
+     * Fetches those metrics of a machine that no live dashboard has stored. The fetched range ends at the time {@code
+     * window}, in ms, and is at most 5 minutes long.
+     */
     private void fetch(Assigned machine, long window, Set<Long> alive) {
         long self = worker.incarnation();
         long from = Math.max(machine.log.missingFrom(alive), window - Metrics.KEPT_MS);

@@ -106,7 +106,10 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
         return registration;
     }
 
-    /** Starts the worker and the poller once the web server is up, because the registration must include its port. */
+    /**
+     * Registers this dashboard in Roster as a worker, and starts polling its machines. This waits until the web server
+     * is up, because the registration must include the server's port.
+     */
     @Override
     public void onApplicationEvent(WebServerInitializedEvent event) {
         String address = settings.getAddress() == null ? HostNameUtil.getIp() : settings.getAddress();

@@ -27,7 +27,7 @@ public class RosterProperties {
     /** Time without heartbeats after which the other dashboards take over this one's machines. */
     private Duration ttl = Duration.ofSeconds(10);
 
-    /** Saves rules that exist only on machines as documents as soon as they are seen. Intended for migrations. */
+    /** If true, rules found on a machine but not in Roster are saved in Roster at once. Intended for migrations. */
     private boolean adoptRules;
 
     public String getNodes() {

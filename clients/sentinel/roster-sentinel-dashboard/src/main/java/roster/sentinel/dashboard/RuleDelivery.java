@@ -23,7 +23,7 @@ final class RuleDelivery {
     private static final Logger LOG = LoggerFactory.getLogger(RuleDelivery.class);
     /** Time after a registration during which the address is assumed to still belong to the registered app. */
     private static final long NEW_MS = 2_000;
-    /** Time after a heartbeat that is too short for another app to have started at the machine's address. */
+    /** Maximum age of a heartbeat that proves a machine's identity. No other app takes over an address so quickly. */
     private static final long JUST_NOW_MS = 1_000;
     /**
      * Tolerance within which two reported times count as the same heartbeat. The leader recomputes a heartbeat's time
@@ -34,7 +34,7 @@ final class RuleDelivery {
     private final MachineClient client;
     private final Machines machines;
     private final Rules rules;
-    /** The poller's thread. */
+    /** The thread of the {@link Poller}. Only this thread may use the {@link Assigned} objects. */
     private final Executor thread;
     private final boolean adoptRules;
 
@@ -78,9 +78,9 @@ final class RuleDelivery {
     }
 
     /**
-     * Records the time of a machine's last heartbeat, which is 0 if unknown. If the heartbeat is new, and the previous
-     * query was less than {@link #JUST_NOW_MS} ago, the machine has only just sent it. The machine must then still be
-     * at its address, so it gets its rules.
+     * Records the time of a machine's last heartbeat, as a node reported it; 0 if unknown. Delivers the machine's
+     * rules if the heartbeat is fresh, because the machine must then still be at its address. A heartbeat is fresh if
+     * the previous query for it, less than {@link #JUST_NOW_MS} ago, returned an older one.
      *
      * @param askedAt time in ms at which a node was asked for the heartbeat
      */
@@ -96,7 +96,7 @@ final class RuleDelivery {
 
     /**
      * Follows up on a successful metrics request: checks whether the machine has lost its rules in a restart, and
-     * adopts its existing rules if {@code roster.adopt-rules} is set.
+     * saves the rules that it already has in Roster if {@code roster.adopt-rules} is set.
      */
     void check(Assigned machine) {
         machine.isRecognized |= machine.log.provesIdentity();

@@ -24,11 +24,14 @@ import roster.sentinel.RuleKind;
  * rule, and a client that gets and sets the rules of one machine. This class intercepts the calls of both.
  */
 final class RuleInterceptor implements BeanPostProcessor {
-    /** Names of the store beans. */
+    /** The kind of rule that each of the dashboard's in-memory rule stores holds, by the name of the store's bean. */
     static final Map<String, RuleKind> STORES = new HashMap<>();
-    /** Methods of the client that return the rules of a machine, with the parameters app, ip and port. */
+    /**
+     * Names of the methods of {@code SentinelApiClient} that return the rules of a machine. Their parameters are app,
+     * ip and port.
+     */
     static final Map<String, RuleKind> GETTERS = new HashMap<>();
-    /** Methods of the client that replace the rules of a machine. */
+    /** Names of the methods of {@code SentinelApiClient} that replace the rules of a machine. */
     static final Map<String, RuleKind> SETTERS = new HashMap<>();
 
     static {
@@ -140,7 +143,7 @@ final class RuleInterceptor implements BeanPostProcessor {
         return all == null ? new ArrayList<>() : all;
     }
 
-    /** Returns the user's name and address, for the history. */
+    /** Returns the name and IP address of the current request's user, to record as the author of a rule change. */
     static String user() {
         RequestAttributes attributes = RequestContextHolder.getRequestAttributes();
         if (!(attributes instanceof ServletRequestAttributes)) {

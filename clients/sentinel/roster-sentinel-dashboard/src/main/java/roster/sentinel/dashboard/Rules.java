@@ -19,10 +19,10 @@ import roster.sentinel.Nodes;
 import roster.sentinel.RuleKind;
 
 /**
- * The rules of all apps. Each kind is one document of the app.
+ * The Sentinel rules of all apps. Roster stores an app's rules of one kind (flow, degrade and so on) as one document.
  *
- * <p>A rule's id is computed from its content, so it is the same on every dashboard, and a page that shows an old
- * version of a rule cannot overwrite a newer one.
+ * <p>A rule's id is computed from its content. So the id is the same on every dashboard, and changes with the rule: a
+ * page that shows an old version of a rule cannot overwrite a newer one.
  */
 class Rules {
     private static final Logger LOG = LoggerFactory.getLogger(Rules.class);
@@ -66,7 +66,7 @@ class Rules {
             String problem = null;
             try {
                 // Also check that each rule converts to the dashboard's entity class. That conversion rejects some
-                // values that machines accept.
+                // values that the Sentinel library in a service accepts.
                 kind.check(kind.parse(text), rule -> Entities.read(kind, app, null, null, rule) != null);
             } catch (IllegalArgumentException e) {
                 problem = e.getMessage();
@@ -86,7 +86,7 @@ class Rules {
         this.watch = new Watch(nodes, "kind=document", changed);
     }
 
-    /** Returns the last known version, or null if the app has no such document. */
+    /** Returns the rule document as the watch last delivered it, or null if the app has no such document. */
     Document known(RuleKind kind, String app) {
         String key = Watch.key(app, kind.document);
         JSONObject document = watch.values().get(key);
@@ -98,7 +98,7 @@ class Rules {
             old != null && old.revision == revision ? old : new Document(kind, document));
     }
 
-    /** Returns the present version, or the last known one if no node answers; null if there is none. */
+    /** Reads the rule document from Roster, or from the watch's copy if no node answers. Null if there is none. */
     Document current(RuleKind kind, String app) {
         try {
             return read(kind, app, PAGE_TIMEOUT_MS);
@@ -123,7 +123,7 @@ class Rules {
         return "/v1/apps/" + Nodes.encode(app) + "/documents/" + kind.document;
     }
 
-    /** Returns the rules of an app for a page, or null if no document has them. */
+    /** Returns an app's rules of one kind for display, or null if Roster has no document for that kind. */
     List<RuleEntity> list(RuleKind kind, String app, String ip, Integer port) {
         Document document = current(kind, app);
         if (document == null) {
@@ -151,14 +151,14 @@ class Rules {
         return entities;
     }
 
-    /** Remembers rules that exist only on a machine, so that the first change saves them along with it. */
+    /** Remembers rules that exist only on a machine, so that a user's first change saves them to Roster, too. */
     void remember(RuleKind kind, String app, List<? extends RuleEntity> entities) {
         JSONArray rules = new JSONArray();
         entities.forEach(entity -> rules.add(Entities.write(kind, entity)));
         unsaved.put(Watch.key(app, kind.document), new Document(kind, app, rules));
     }
 
-    /** Gives the rules of one app their ids, in place. */
+    /** Sets the id of each rule in {@code entities}, computed from its content. The rules must belong to one app. */
     <T> List<T> identify(RuleKind kind, List<T> entities) {
         JSONArray rules = new JSONArray();
         entities.forEach(entity -> rules.add(Entities.write(kind, (RuleEntity) entity)));
@@ -225,8 +225,8 @@ class Rules {
     }
 
     /**
-     * Remembers the rules that a machine has already. Otherwise they would be lost when the app's first rule is saved
-     * from a page that did not list them.
+     * Fetches the rules of the machine that {@code entity} names, so that the app's first saved document includes them.
+     * Otherwise, saving a rule from a page that has not listed the machine's rules would discard them.
      */
     private void rememberMachine(RuleKind kind, RuleEntity entity) {
         String address = Nodes.address(entity.getIp(), entity.getPort());
@@ -285,7 +285,10 @@ class Rules {
         throw new NotSaved("nothing was saved, because others kept changing these rules. Try again.");
     }
 
-    /** @param present the present version, or null */
+    /**
+     * Returns the error for a rule that was changed or deleted since the page was loaded. {@code present} is the
+     * current document, whose author and time the message names; it may be null.
+     */
     private static NotSaved changed(Document present) {
         return new NotSaved("this rule was changed or deleted since the page was loaded"
             + (present == null ? "" : ", the last change was by " + present.by + " at " + present.changedAt)
@@ -337,7 +340,7 @@ class Rules {
         }
     }
 
-    /** Returns the newest versions, newest first, as events of {@code GET /v1/events}. */
+    /** Returns the latest changes of an app's documents, newest first, as events of {@code GET /v1/events}. */
     JSONArray history(String app) {
         String path = "/v1/events?kind=document&limit=500&app=" + Nodes.encode(app);
         try {

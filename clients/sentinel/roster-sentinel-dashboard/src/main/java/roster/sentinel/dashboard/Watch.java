@@ -20,7 +20,10 @@ import roster.sentinel.Nodes;
  */
 final class Watch {
     private static final Logger LOG = LoggerFactory.getLogger(Watch.class);
-    /** Time without data after which the connection counts as dead. Nodes send a bookmark at least every 10 s. */
+    /**
+     * Time without data after which the connection counts as dead. Even without changes, nodes send a progress message
+     * (bookmark) at least every 10 s.
+     */
     private static final int SILENCE_MS = 15_000;
     private static final long PAUSE_MS_MIN = 200;
     private static final long PAUSE_MS_MAX = 5_000;
@@ -47,8 +50,8 @@ final class Watch {
     }
 
     /**
-     * Returns the objects by {@link #key}. An assignment is stored under the key of the instance whose shard it
-     * assigns.
+     * Returns the watched objects by {@link #key}. Each shard stands for one instance, so a shard's assignment to a
+     * worker is stored under the key of that instance.
      */
     Map<String, JSONObject> values() {
         return values;

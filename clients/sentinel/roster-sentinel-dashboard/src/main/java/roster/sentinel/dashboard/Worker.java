@@ -37,7 +37,7 @@ final class Worker {
     private final Runnable evicted;
     private final Watch assignments;
     private final Watch dashboards;
-    /** Incarnation of this dashboard's registration, or 0 while it is not registered. */
+    /** The number by which Roster identifies this dashboard's current registration, or 0 while it has none. */
     private volatile long incarnation;
     private volatile boolean replaced;
     /** True if this dashboard cannot reach any node, and the other dashboards have taken over its machines. */
@@ -65,7 +65,7 @@ final class Worker {
         thread.start();
     }
 
-    /** Assignments by the {@link Watch#key} of the machine. */
+    /** Returns the shards assigned to this dashboard, one per machine to poll, by the machine's {@link Watch#key}. */
     Map<String, JSONObject> assignments() {
         return replaced || suspended ? Collections.emptyMap() : assignments.values();
     }
@@ -80,7 +80,7 @@ final class Worker {
         suspended = true;
     }
 
-    /** Records of the other dashboards. */
+    /** Returns the instances as which the other dashboards are registered in Roster. */
     List<JSONObject> others() {
         List<JSONObject> others = new ArrayList<>(dashboards.values().values());
         others.removeIf(record -> record.getString("id").equals(id));
@@ -91,7 +91,7 @@ final class Worker {
         return incarnation;
     }
 
-    /** Returns the incarnations of all dashboards, including this one. */
+    /** Returns the numbers that identify the current registrations of all dashboards, including this one. */
     Set<Long> incarnations() {
         Set<Long> all = new HashSet<>();
         others().forEach(record -> all.add(record.getLong("incarnation")));
@@ -169,8 +169,8 @@ final class Worker {
 
     /**
      * Registers this process, replacing the current registration of its id, if any. The write is conditional, and
-     * returns 412 if that registration has changed since it was read. Otherwise a delayed request could take effect
-     * after its retry on another node has succeeded, and replace the new registration.
+     * returns 412 if that registration has changed since it was read. Without the condition, a delayed request could
+     * take effect after its retry on another node has succeeded, and replace the new registration.
      */
     private Nodes.Response takeOver(String record) throws IOException {
         JSONObject present = present();
@@ -179,7 +179,7 @@ final class Worker {
             present == null ? "*" : "\"r" + present.getLong("revision") + "\"");
     }
 
-    /** Returns the record that has this dashboard's id, or null if there is none. */
+    /** Reads the instance that is registered under this dashboard's id. Returns null if there is none. */
     private JSONObject present() throws IOException {
         Nodes.Response response = nodes.send("GET", instance(), TIMEOUT_MS);
         if (response.status != 200 && response.status != 404) {
@@ -229,8 +229,8 @@ final class Worker {
     }
 
     /**
-     * Returns whether this process registered the record. That is possible even if the incarnation is unknown here: a
-     * delayed registration request may have taken effect after an eviction.
+     * Returns whether this process registered the given instance. Compares the secret key, not {@link #incarnation}:
+     * a delayed request of this process may have registered it again after an eviction, with another incarnation.
      */
     private boolean isOwn(JSONObject record) {
         return record != null && key.equals(record.getJSONObject("metadata").getString("key"));

@@ -16,7 +16,10 @@ import org.junit.jupiter.api.Test;
 class MetricLogTest {
     private final MetricLog log = new MetricLog();
 
-    /** Reads a log until 15 s whose last line is proved by a heartbeat at 12 s. */
+    /**
+     * Reads a machine's metric lines up to second 15 into {@code log}. The machine's heartbeat at second 12 proves that
+     * the lines came from this machine, and not from another app at its address.
+     */
     private void readProvedLog() {
         assertTrue(log.read(lines(6, 9), 5_000, 10_000));
         assertFalse(log.provesIdentity());
@@ -102,7 +105,7 @@ class MetricLogTest {
         return JSON.parseObject(JSON.toJSONString(log), MetricLog.class);
     }
 
-    /** Returns one line for each second. */
+    /** Returns one line of Sentinel's metric log for each second from {@code first} to {@code last}. */
     private static List<MetricNode> lines(int first, int last) {
         return IntStream.rangeClosed(first, last).mapToObj(second -> {
             MetricNode node = new MetricNode();

@@ -22,11 +22,17 @@ import roster.sentinel.Nodes;
 class WorkerTest {
     private static final String INSTANCE = "/v1/apps/sentinel-dashboard-workers/instances/[::1]:8080";
 
-    /** Accepted heartbeats. */
+    /** Gets one permit for each heartbeat that the fake node accepts. */
     private final Semaphore heartbeats = new Semaphore(0);
-    /** The record with the dashboard's id. Each change begins a new incarnation. */
+    /**
+     * The instance that the fake node has registered under the dashboard's id, or null. Each change counts as a new
+     * registration and gets a new incarnation number.
+     */
     private volatile JSONObject registered;
-    /** The first registration, which takes effect only with the first heartbeat. */
+    /**
+     * Applies the dashboard's first registration late. The fake node answers that request with 503, and runs this when
+     * the first heartbeat arrives.
+     */
     private Runnable late;
 
     private void answer(HttpExchange exchange) throws IOException {
@@ -98,7 +104,8 @@ class WorkerTest {
             awaitHeartbeats();
             assertEquals(1, revision());
 
-            // After an eviction, a late request can register the dashboard.
+            // Simulate an eviction, after which a delayed request of the same dashboard registers it again (revision
+            // 2). The dashboard must recognize the record as its own and register once more (revision 3).
             replace(registered);
             awaitHeartbeats();
             assertEquals(3, revision());

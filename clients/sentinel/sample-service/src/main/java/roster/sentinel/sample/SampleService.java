@@ -17,7 +17,7 @@ public final class SampleService {
             try {
                 entry = SphU.entry(args[0]);
             } catch (BlockException e) {
-                // Blocked calls appear in the dashboard's charts.
+                // Nothing to do: Sentinel has already counted the blocked call for the dashboard's charts.
             } finally {
                 if (entry != null) {
                     entry.exit();
