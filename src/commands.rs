@@ -13,6 +13,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use roster::config::variables::{own_names, unknown_variables};
 use roster::config::{Config, ConfigError, Settings};
 use roster::node::runtimes::{RuntimeHandles, Threads};
+use roster::node::start_error::StartError;
 use roster::node::{process, start};
 use roster_cli::completion::{Completion, Manual};
 use roster_cli::output::{FAILED, USAGE, exit, fail};
@@ -57,9 +58,9 @@ enum Command {
     Backup(backup::Backup),
     /// Measure Roster's performance
     ///
-    /// The suites basic, watch, ring and lock put a heavy load on the cluster at --endpoint, and
-    /// delete their test data afterwards; do not run them in production. The suite scale starts its
-    /// own nodes, and kills only those.
+    /// The `basic`, `watch`, `ring` and `lock` suites put a heavy load on the cluster at
+    /// --endpoint, and delete their test data afterwards; do not run them in production. The
+    /// `scale` suite starts its own nodes, and kills only those.
     Bench(roster_bench::Bench),
     /// Check or show the settings that `roster serve` would use
     Config(Box<config::Config>),
@@ -138,7 +139,7 @@ async fn run_node(config: Config, runtimes: RuntimeHandles) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         // A restart would fail again, so `deploy/roster.service` does not restart the node after
         // this exit code.
-        Err(e @ (start::StartError::Config(_) | start::StartError::Removed(_))) => fail(USAGE, &e),
+        Err(e @ (StartError::Config(_) | StartError::Removed(_))) => fail(USAGE, &e),
         Err(e) => fail(FAILED, &e),
     }
 }

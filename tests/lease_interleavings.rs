@@ -56,7 +56,7 @@ fn touches(lease: &Arc<Lease>) -> JoinHandle<u64> {
 }
 
 /// Marks the lease for eviction. Returns the eviction to propose, if any.
-fn ends(lease: &Arc<Lease>) -> JoinHandle<Option<MarkedSession>> {
+fn evict(lease: &Arc<Lease>) -> JoinHandle<Option<MarkedSession>> {
     let lease = lease.clone();
     spawn(move || marked_session(lease.mark_for_eviction(NOW, PLAIN)))
 }
@@ -74,34 +74,34 @@ fn result<T>(thread: JoinHandle<T>) -> T {
 }
 
 /// Returns whether the lease is not marked for eviction, and lives for a TTL from `NOW`.
-fn lives(lease: &Lease) -> bool {
+fn is_alive(lease: &Lease) -> bool {
     lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Alive { deadline: NOW + TTL }
 }
 
 /// Runs a scenario that spawns three threads. Such a scenario has too many interleavings to explore
 /// them all, so loom explores only those with at most three preemptions, which finds most bugs.
-fn of_three(story: impl Fn() + Sync + Send + 'static) {
+fn check_bounded(scenario: impl Fn() + Sync + Send + 'static) {
     let mut model = Builder::new();
     model.preemption_bound = Some(3);
-    model.check(story);
+    model.check(scenario);
 }
 
 #[test]
 fn a_session_with_an_acknowledged_heartbeat_is_not_proposed_for_eviction() {
     loom::model(|| {
         let lease = lease();
-        let (heartbeats, ends) = (heartbeats(&lease), ends(&lease));
-        let (acknowledged, proposed) = (result(heartbeats), result(ends).is_some());
+        let (heartbeats, evict) = (heartbeats(&lease), evict(&lease));
+        let (acknowledged, proposed) = (result(heartbeats), result(evict).is_some());
         assert_ne!(acknowledged, proposed, "one of them, and not both");
-        assert_eq!(acknowledged, lives(&lease));
+        assert_eq!(acknowledged, is_alive(&lease));
     });
 }
 
 #[test]
 fn only_one_of_two_evictions_is_proposed() {
-    of_three(|| {
+    check_bounded(|| {
         let lease = lease();
-        let (one, other, heartbeats) = (ends(&lease), ends(&lease), heartbeats(&lease));
+        let (one, other, heartbeats) = (evict(&lease), evict(&lease), heartbeats(&lease));
         let proposed = [result(one), result(other)].iter().flatten().count();
         assert_eq!(proposed + usize::from(result(heartbeats)), 1);
     });
@@ -111,13 +111,13 @@ fn only_one_of_two_evictions_is_proposed() {
 fn a_concurrent_touch_leaves_the_session_alive_and_unmarked() {
     loom::model(|| {
         let lease = lease();
-        let (touches, ends) = (touches(&lease), ends(&lease));
-        let (deadline, proposed) = (result(touches), result(ends));
+        let (touches, evict) = (touches(&lease), evict(&lease));
+        let (deadline, proposed) = (result(touches), result(evict));
         assert_eq!(deadline, NOW + TTL);
         if let Some(marked) = proposed {
             assert_eq!(marked.touched, FIRST, "it would remove what was just registered");
         }
-        assert!(lives(&lease));
+        assert!(is_alive(&lease));
         assert!(lease.renew(None, Via::NONE, NOW).is_some(), "the mark is left behind");
     });
 }
@@ -126,11 +126,11 @@ fn a_concurrent_touch_leaves_the_session_alive_and_unmarked() {
 fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
     loom::model(|| {
         let lease = lease();
-        let (touched, ends) = (lease.clone(), ends(&lease));
+        let (touched, evict) = (lease.clone(), evict(&lease));
         // `touch` records a registration or update. This one has the time 0, as if its log entry
         // were applied late, so the lease stays expired.
         touched.touch(TTL, SECOND, 0, PLAIN);
-        let proposed = result(ends).expect("it is late all the time");
+        let proposed = result(evict).expect("it is late all the time");
         let marked = lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Marked;
         assert_eq!(proposed.touched == SECOND, marked, "apply drops what names the first touch");
     });
@@ -138,12 +138,12 @@ fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
 
 #[test]
 fn concurrent_touches_and_heartbeats_are_both_kept() {
-    of_three(|| {
+    check_bounded(|| {
         let lease = lease();
         let later = lease.clone();
         let heartbeats = spawn(move || later.renew(None, Via::NONE, NOW + 50).is_some());
-        let (touches, ends) = (touches(&lease), ends(&lease));
-        let (acknowledged, proposed) = (result(heartbeats), result(ends));
+        let (touches, evict) = (touches(&lease), evict(&lease));
+        let (acknowledged, proposed) = (result(heartbeats), result(evict));
         result(touches);
         let heard = if acknowledged { NOW + 50 } else { NOW };
         assert_eq!(lease.last_heard().0, heard);

@@ -58,8 +58,8 @@ export const caller = {
   grants: null,
   /** True if the node has refused a request because the token is missing or not valid. */
   isRefused: false,
-  /** Callback that reopens the current page. Runs when the caller's grants may have changed, and from `reconsider`. */
-  onDoubt: () => {},
+  /** Callback that reopens the current page. Runs when the caller's grants may have changed, and from `reopenPage`. */
+  onGrantsStale: () => {},
 };
 
 function storedToken() {
@@ -87,7 +87,7 @@ export async function send(to, { parameters, headers, token = caller.token, ...r
   });
   if (response.status === 401 && token === caller.token && !caller.isRefused) {
     Object.assign(caller, { name: null, grants: null, isRefused: true });
-    caller.onDoubt();
+    caller.onGrantsStale();
   }
   return response;
 }
@@ -98,9 +98,9 @@ export async function identify(signal) {
 }
 
 /** Reopens the current page, and makes it fetch the caller's grants again. */
-export function reconsider() {
+export function reopenPage() {
   caller.grants = null;
-  caller.onDoubt();
+  caller.onGrantsStale();
 }
 
 /** Uses another token from now on. Fails if the node does not accept it. */

@@ -5,9 +5,9 @@ import { caller, dryRun, get, getFile, may, path, post, put, remove, signIn } fr
 import { button, el, escaped, fill, name, number, percent, plural } from './dom.js';
 
 /** Shows a dialog, and resolves to whether the change was made. `fields`: see `input`; `preview()` returns DOM nodes
- *  that describe the effects; `act(values, signal)` makes the change, for which the caller needs `grant`. `signal` is
+ *  that describe the effects; `run(values, signal)` makes the change, for which the caller needs `grant`. `signal` is
  *  aborted when the dialog is closed. */
-export function confirm({ title, subject, text, preview, fields, verb, danger, act, grant, cancel = 'Cancel' }) {
+export function confirm({ title, subject, text, preview, fields, verb, danger, run, grant, cancel = 'Cancel' }) {
   return new Promise((resolve) => {
     const focusedBefore = document.activeElement;
     let done = false;
@@ -17,7 +17,7 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, a
     const inputs = fields.map((field) => input(field));
     const isMissing = grant && !may(...grant);
     const submit = el('button', { type: 'submit', class: danger ? 'danger' : 'primary', disabled: isMissing, title: isMissing && onlyWith(...grant) }, verb);
-    const form = el('form', { on: { submit: (event) => { event.preventDefault(); run(); } } },
+    const form = el('form', { on: { submit: (event) => { event.preventDefault(); onSubmit(); } } },
       el('h2', { id: 'dialog-title' }, title),
       subject ? el('p', { class: 'subject' }, subject) : null,
       text ? el('p', null, text) : null,
@@ -32,11 +32,11 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, a
       resolve(done);
     } } }, form);
 
-    async function run() {
+    async function onSubmit() {
       submit.disabled = true;
       problem.hidden = true;
       try {
-        await act(Object.fromEntries(inputs.map((each) => [each.id, each.value()])), closed.signal);
+        await run(Object.fromEntries(inputs.map((each) => [each.id, each.value()])), closed.signal);
         done = true;
         dialog.close();
       } catch (error) {
@@ -82,7 +82,7 @@ export function askForToken() {
       hint: 'Kept until you sign out or close this tab.',
     }],
     verb: 'Sign in',
-    act: ({ token }) => signIn(token),
+    run: ({ token }) => signIn(token),
   });
 }
 
@@ -92,8 +92,8 @@ export function onlyWith(level, covered = '*') {
 }
 
 /** Creates a button for a change. It is disabled if the caller lacks the grant, which the title then names. */
-export function changeButton([level, covered], text, act, props) {
-  return button(text, act, may(level, covered) ? props : { ...props, disabled: true, title: `${text}: ${onlyWith(level, covered)}` });
+export function changeButton([level, covered], text, onClick, props) {
+  return button(text, onClick, may(level, covered) ? props : { ...props, disabled: true, title: `${text}: ${onlyWith(level, covered)}` });
 }
 
 export const REASON = { id: 'reason', label: 'Reason', required: true, hint: 'Stored with the change, for other operators.' };
@@ -193,7 +193,7 @@ function putOverrides(instances, { state, ...texts }) {
     subject: subjectOf(instances),
     preview: async () => list(await movesWithout(instances), NO_MOVES),
     fields: [REASON, EXPIRES],
-    act: ({ reason, expires }, signal) => changeEach(instances, signal, (instance) => put(`${instancePath(instance)}/override`, { state, reason, ...(expires && { expires }) })),
+    run: ({ reason, expires }, signal) => changeEach(instances, signal, (instance) => put(`${instancePath(instance)}/override`, { state, reason, ...(expires && { expires }) })),
   });
 }
 
@@ -223,7 +223,7 @@ function resume(instances) {
     text: 'Draining and maintenance are overrides. Without its override, an instance is back in service at once.',
     fields: [],
     verb: 'Resume',
-    act: (_, signal) => changeEach(overridden, signal, (instance) => nullOn(['unknown-override'], remove(`${instancePath(instance)}/override`))),
+    run: (_, signal) => changeEach(overridden, signal, (instance) => nullOn(['unknown-override'], remove(`${instancePath(instance)}/override`))),
   });
 }
 
@@ -236,7 +236,7 @@ function removeInstances(instances) {
     fields: [REASON],
     verb: 'Remove',
     danger: true,
-    act: ({ reason }, signal) => changeEach(instances, signal, (instance) => nullOn(['unknown-instance'], remove(instancePath(instance), { incarnation: instance.incarnation, reason }))),
+    run: ({ reason }, signal) => changeEach(instances, signal, (instance) => nullOn(['unknown-instance'], remove(instancePath(instance), { incarnation: instance.incarnation, reason }))),
   });
 }
 
@@ -273,7 +273,7 @@ export function actionMenu(instance, onChange) {
   // Tables replace a cell only if its HTML has changed. These attributes change the HTML when the instance gets another
   // incarnation or state, so that the menu never acts on old data.
   return menuButton(['operate', instance.app], shortId(instance), choices([instance]).map(([text, dialog, explanation]) => ({
-    text, explanation, danger: dialog === removeInstances, act: async () => { if (await dialog([instance])) onChange(); },
+    text, explanation, danger: dialog === removeInstances, run: async () => { if (await dialog([instance])) onChange(); },
   })), { 'data-incarnation': instance.incarnation, 'data-state': instance.state });
 }
 
@@ -292,8 +292,8 @@ function openMenu(opener, items) {
       const all = [...menu.children];
       all.at((all.indexOf(document.activeElement) + step) % all.length).focus();
     },
-  } }, items.map(({ text, explanation, danger, act }) => el('button', {
-    type: 'button', role: 'menuitem', class: danger ? 'danger' : null, on: { click: () => { menu.hidePopover(); act(); } },
+  } }, items.map(({ text, explanation, danger, run }) => el('button', {
+    type: 'button', role: 'menuitem', class: danger ? 'danger' : null, on: { click: () => { menu.hidePopover(); run(); } },
   }, text, el('small', null, explanation))));
   document.body.append(menu);
   menu.showPopover();
@@ -323,7 +323,7 @@ export function overrideEvictions(app) {
       EXPIRES,
     ],
     verb: 'Set override',
-    act: ({ mode, reason, expires }) => put('v1/cluster/evictions', {
+    run: ({ mode, reason, expires }) => put('v1/cluster/evictions', {
       scope: app === null ? 'all' : 'app', ...(app !== null && { app }), mode, reason, ...(expires && { expires }),
     }),
   });
@@ -336,7 +336,7 @@ export function clearEvictionOverride(override) {
     text: `The override "${EVICTIONS[override.mode]}" is removed. Self-preservation then controls the evictions again.`,
     fields: [],
     verb: 'Remove override',
-    act: () => remove('v1/cluster/evictions', override.scope === 'all' ? { scope: 'all' } : { app: override.app }),
+    run: () => remove('v1/cluster/evictions', override.scope === 'all' ? { scope: 'all' } : { app: override.app }),
   });
 }
 
@@ -347,7 +347,7 @@ export function downloadBackup() {
     text: ['A backup has no secrets, but all names, addresses, documents and grants. ', el('code', null, 'roster backup check FILE'), ' verifies it, and ', el('code', null, 'roster serve --restore FILE'), ' restores it.'],
     fields: [],
     verb: 'Download',
-    act: async (_, signal) => {
+    run: async (_, signal) => {
       const { file, revision } = await getFile('v1/backup', signal);
       const time = new Date().toISOString().replace(/[-:]|\.\d+/g, '');
       const href = URL.createObjectURL(file);
@@ -364,7 +364,7 @@ export function upgradeCluster() {
     text: 'All nodes run a version with features that the cluster does not use yet. The upgrade turns them on. Afterwards, no node can go back to an older version.',
     fields: [],
     verb: 'Upgrade',
-    act: () => post('v1/cluster/upgrade'),
+    run: () => post('v1/cluster/upgrade'),
   });
 }
 
@@ -380,7 +380,7 @@ export function changeVoters(count) {
     verb: 'Change',
     // The API requires consent (`shrink`) for a single voter. The text of this choice names the risk, so selecting it
     // is the consent.
-    act: (values) => put(`v1/cluster/voters?shrink=${values.count === '1'}`, { count: Number(values.count) }),
+    run: (values) => put(`v1/cluster/voters?shrink=${values.count === '1'}`, { count: Number(values.count) }),
   });
 }
 
@@ -393,30 +393,30 @@ function nodeChoices(node) {
     node.drained && {
       text: 'Resume', explanation: 'Ends its maintenance', title: `Resume node ${node.id}`,
       consequences: 'The node may lead again and is ready, so that load balancers use it again.',
-      act: () => post(`${to}/resume`),
+      run: () => post(`${to}/resume`),
     },
     !node.drained && {
       text: 'Drain', explanation: 'For maintenance: it does not lead and is not ready', title: `Drain node ${node.id}`,
       consequences: `The node hands its leadership over and is not ready, so that load balancers leave it. It still stores all data, and a voter still votes. A restart ends this. ${REFUSED_AT_RISK}`,
-      act: () => post(`${to}/drain`),
+      run: () => post(`${to}/drain`),
     },
     node.role === 'follower' && !node.drained && {
       text: 'Lead', explanation: 'Makes it the leader', title: `Make node ${node.id} the leader`,
       consequences: 'The present leader hands over to this node. Writes pause for a moment.',
-      act: () => post(`${to}/lead`),
+      run: () => post(`${to}/lead`),
     },
     {
       text: 'Remove', explanation: 'Takes it out of the cluster for good', title: `Remove node ${node.id}`, danger: true,
       consequences: `The node stops, and can only return with an empty data folder. If it votes, a standby takes its place. ${REFUSED_AT_RISK}`,
-      act: () => remove(to),
+      run: () => remove(to),
     },
   ].filter(Boolean);
 }
 
 /** Creates a button that opens a menu with the actions for a node. */
 export function nodeMenu(node) {
-  const items = nodeChoices(node).map(({ text, explanation, danger, title, consequences, act }) => ({
-    text, explanation, danger, act: () => confirm({ title, text: consequences, fields: [], verb: text, danger, act }),
+  const items = nodeChoices(node).map(({ text, explanation, danger, title, consequences, run }) => ({
+    text, explanation, danger, run: () => confirm({ title, text: consequences, fields: [], verb: text, danger, run }),
   }));
   // The table replaces a cell only if its HTML has changed. This attribute changes the HTML when other actions become
   // possible, so that the menu is replaced.
@@ -432,7 +432,7 @@ export function forceRelease(set, shard) {
     fields: [],
     verb: 'Force release',
     danger: true,
-    act: async () => {
+    run: async () => {
       const { results } = await post(path`v1/shard-sets/${set}/release`, { shards: [{ shard: shard.shard, fencing_token: shard.fencing_token }] });
       if (results[0].code) throw new Error(results[0].detail);
     },

@@ -203,8 +203,8 @@ export function duration(seconds) {
 export const STATES = ['up', 'suspect', 'draining', 'maintenance'];
 
 /** Shows an instance's state as a word with a shape and a colour. */
-export function state(word) {
-  return el('span', { class: `state state-${STATES.includes(word) ? word : 'other'}` }, escaped(word));
+export function state(value) {
+  return el('span', { class: `state state-${STATES.includes(value) ? value : 'other'}` }, escaped(value));
 }
 
 /** Shows a value with its caption and an optional note. */
@@ -226,6 +226,6 @@ export function empty(...text) {
   return el('p', { class: 'empty' }, text);
 }
 
-export function button(text, act, props) {
-  return el('button', { type: 'button', ...props, on: { click: act } }, text);
+export function button(text, onClick, props) {
+  return el('button', { type: 'button', ...props, on: { click: onClick } }, text);
 }

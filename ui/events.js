@@ -53,10 +53,10 @@ function changeOf({ kind, event, revision, incarnation, value }) {
 
 /** Shows the change and its reason. */
 function change(event) {
-  const word = changeOf(event);
+  const label = changeOf(event);
   return [
-    el('span', { class: `change change-${word}` }, word),
-    event.reason && event.reason !== word ? [' ', el('b', { class: `reason reason-${event.reason}` }, event.reason)] : null,
+    el('span', { class: `change change-${label}` }, label),
+    event.reason && event.reason !== label ? [' ', el('b', { class: `reason reason-${event.reason}` }, event.reason)] : null,
   ];
 }
 
@@ -103,7 +103,7 @@ function earlierOverride({ revision, incarnation, value, detail }) {
 }
 
 /** Says when and why an instance left, from its `delete` event. */
-export function departure({ reason, time: at, detail }) {
+export function removalText({ reason, time: at, detail }) {
   const silence = /^no heartbeat for (.+)/.exec(detail)?.[1];
   return [`${reason} at `, time(at), silence ? `, last heartbeat ${silence} before` : [': ', name(detail, { class: 'sentence' })]];
 }

@@ -5,7 +5,7 @@
 //
 // `fetch` is used instead of `EventSource`, which does not report why a watch was refused.
 
-import { ApiError, markReachable, markUnreachable, reconsider, send } from './api.js';
+import { ApiError, markReachable, markUnreachable, reopenPage, send } from './api.js';
 
 /** Milliseconds without data after which a watch is closed. A healthy node sends a progress line (a bookmark) at least
  *  every 10 seconds. */
@@ -75,7 +75,7 @@ export async function watch(filter, from, { signal, onEvents, onCompacted }) {
     // page then updates only the parts that it polls.
     if (end === 'not permitted' && position === from) return;
     // The token was revoked, or has fewer grants now.
-    if (end === 'forbidden' || end === 'not permitted') return reconsider();
+    if (end === 'forbidden' || end === 'not permitted') return reopenPage();
     if (end === 'compacted') {
       try {
         position = await onCompacted();
@@ -186,10 +186,10 @@ export function sleep(milliseconds, signal) {
   });
 }
 
-/** Returns a function that requests a run of `act`. Runs never overlap, and requests during a run cause one more.
+/** Returns a function that requests a run of `callback`. Runs never overlap, and requests during a run cause one more.
  *  The pause after a run is `pause` milliseconds, or twice the duration of the run (at most `PAUSE_MAX`) if that is
  *  longer: a page that searches a hundred thousand instances must not keep its node busy. */
-export function throttled(act, pause, signal) {
+export function throttled(callback, pause, signal) {
   let requested = false;
   let running = false;
   const run = async () => {
@@ -198,7 +198,7 @@ export function throttled(act, pause, signal) {
       requested = false;
       const startedAt = Date.now();
       try {
-        await act();
+        await callback();
       } catch {
         // Ignore the error: the page's banner reports errors, and the next requested run tries again.
       }
@@ -216,13 +216,13 @@ export function throttled(act, pause, signal) {
  *  deleted. The reopened page says that the object does not exist, and waits for it to reappear. */
 export function untilDeleted(code, read, signal) {
   return () => read().catch((error) => {
-    if (error.code === code && !signal.aborted) reconsider();
+    if (error.code === code && !signal.aborted) reopenPage();
     throw error;
   });
 }
 
-/** Calls `act` periodically while the page is visible. */
-export function every(milliseconds, act, signal) {
-  const timer = setInterval(() => { if (!document.hidden) act(); }, milliseconds);
+/** Calls `callback` periodically while the page is visible. */
+export function every(milliseconds, callback, signal) {
+  const timer = setInterval(() => { if (!document.hidden) callback(); }, milliseconds);
   signal.addEventListener('abort', () => clearInterval(timer), { once: true });
 }

@@ -275,7 +275,7 @@ function start() {
   // the six connections that browsers open to a server.
   window.addEventListener('pagehide', () => currentPage.abort());
   window.addEventListener('pageshow', (event) => { if (event.persisted) showPage(); });
-  caller.onDoubt = showPage;
+  caller.onGrantsStale = showPage;
   const refresh = () => { showHealth(); showBanner(); };
   onCluster(refresh, forever);
   connection.listeners.add(refresh);

@@ -22,7 +22,7 @@ export async function scalingCard({ set, workers, scaling }, signal) {
   if (!scaling) {
     return card('Scaling', null, empty('This shard set has no scaling policy. ', el('code', null, 'roster shards create'), ' sets one with ', el('code', null, '--shards-per-worker'), '.'));
   }
-  const facts = el('div');
+  const figuresBox = el('div');
   const chart = el('div');
   const { events } = await get('v1/events', { app: workers, kind: 'instance', limit: EVENTS }, signal);
   let current = null;
@@ -31,12 +31,12 @@ export async function scalingCard({ set, workers, scaling }, signal) {
     current ??= workerCounts(answer.current, events);
     current.push({ at: Date.now(), value: answer.current });
     if (current.length > SAMPLES_MAX) current.shift();
-    fillIfChanged(facts, answer, () => showScaling(answer));
+    fillIfChanged(figuresBox, answer, () => showScaling(answer));
     chart.replaceChildren(draw(answer, current));
   };
   await read();
   every(READ_EVERY, throttled(read, 1_000, signal), signal);
-  return card('Scaling', null, el('div', { class: 'columns' }, facts, chart));
+  return card('Scaling', null, el('div', { class: 'columns' }, figuresBox, chart));
 }
 
 /** Computes how many workers were up over time, oldest first, from their current number and their events (newest

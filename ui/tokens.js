@@ -50,7 +50,7 @@ function revokeToken(token) {
     fields: [],
     verb: 'Revoke',
     danger: true,
-    act: () => remove(path`v1/tokens/${token.name}`),
+    run: () => remove(path`v1/tokens/${token.name}`),
   });
 }
 
@@ -67,7 +67,7 @@ export async function createToken() {
       { id: 'note', label: 'Note', hint: 'For other administrators.' },
     ],
     verb: 'Create',
-    act: async ({ name: id, grants, expires, note }) => {
+    run: async ({ name: id, grants, expires, note }) => {
       const secret = btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(32))));
       text = `rst_${id}_${secret.replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '')}`;
       const digest = new Uint8Array(await crypto.subtle.digest('SHA-256', new TextEncoder().encode(text)));
@@ -89,7 +89,7 @@ export async function createToken() {
     fields: [],
     cancel: 'Close',
     verb: 'Copy and close',
-    act: () => navigator.clipboard.writeText(text),
+    run: () => navigator.clipboard.writeText(text),
   });
   return true;
 }

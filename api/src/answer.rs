@@ -112,8 +112,8 @@ impl Answer {
 
     /// Sets the header `Roster-Consistency`.
     pub fn read(mut self, consistency: Consistency) -> Self {
-        let word = HeaderValue::from_static(consistency.as_str());
-        self.0.headers_mut().insert(CONSISTENCY, word);
+        let value = HeaderValue::from_static(consistency.as_str());
+        self.0.headers_mut().insert(CONSISTENCY, value);
         self
     }
 

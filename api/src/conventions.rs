@@ -374,7 +374,7 @@ fn is_sane(id: &[u8]) -> bool {
 struct FailureLog {
     second: AtomicU64,
     logged: AtomicU64,
-    left_out: AtomicU64,
+    suppressed_lines: AtomicU64,
 }
 
 impl FailureLog {
@@ -382,8 +382,8 @@ impl FailureLog {
         if !error.status().is_server_error() || PROBES.contains(&route) {
             return;
         }
-        let Some(left_out) = self.admit(unix_ms() / 1_000) else { return };
-        let left_out = Some(left_out).filter(|count| *count > 0);
+        let Some(suppressed_lines) = self.admit(unix_ms() / 1_000) else { return };
+        let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let status = error.status().as_u16();
         let (code, detail, outcome) = (error.code(), error.detail(), error.outcome());
         let (term, revision) = (header.term, header.applied.0);
@@ -395,15 +395,15 @@ impl FailureLog {
             outcome,
             term,
             revision,
-            left_out,
+            suppressed_lines,
             "request failed: {detail}"
         );
     }
 
     /// Logs a request that was refused for a missing token or grant.
     fn log_denial(&self, error: &ApiError, request_id: &str, (method, route): (&str, &str)) {
-        let Some(left_out) = self.admit(unix_ms() / 1_000) else { return };
-        let left_out = Some(left_out).filter(|count| *count > 0);
+        let Some(suppressed_lines) = self.admit(unix_ms() / 1_000) else { return };
+        let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let client = error.client().map(tracing::field::display);
         let code = error.code();
         tracing::warn!(
@@ -413,7 +413,7 @@ impl FailureLog {
             method,
             route,
             code,
-            left_out,
+            suppressed_lines,
             "request refused: {}",
             error.detail()
         );
@@ -426,9 +426,9 @@ impl FailureLog {
             self.logged.store(0, Ordering::Relaxed);
         }
         if self.logged.fetch_add(1, Ordering::Relaxed) < LINES_PER_SECOND_MAX {
-            return Some(self.left_out.swap(0, Ordering::Relaxed));
+            return Some(self.suppressed_lines.swap(0, Ordering::Relaxed));
         }
-        self.left_out.fetch_add(1, Ordering::Relaxed);
+        self.suppressed_lines.fetch_add(1, Ordering::Relaxed);
         None
     }
 }

@@ -228,12 +228,28 @@ pub(crate) struct FieldError {
     detail: String,
 }
 
+/// Minimum length of a token's secret. In `rst_NAME_TEXT` with a shorter text, the whole is taken
+/// for an ordinary name.
+const SECRET_CHARS_MIN: usize = 12;
+
+/// Hides the secret of a token in a message. Messages quote the names in a request, and a user
+/// may have pasted a token in place of a name.
+fn without_secrets(message: String) -> String {
+    let words = message.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'));
+    let secrets = words.filter_map(|word| word.strip_prefix("rst_")?.split_once('_'));
+    let secret = secrets.map(|(_name, secret)| secret).find(|it| it.len() >= SECRET_CHARS_MIN);
+    match secret {
+        Some(secret) => message.replace(secret, "…"),
+        None => message,
+    }
+}
+
 impl ApiError {
     fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(Arc::new(Problem {
             status: code.status(),
             code: code.as_str().into(),
-            detail: detail.into(),
+            detail: without_secrets(detail.into()),
             unknown: false,
             client: None,
             revision: None,
@@ -251,7 +267,8 @@ impl ApiError {
     }
 
     fn field(self, field: Cow<'static, str>, why: String) -> Self {
-        self.with(|p| p.fields.push(FieldError { field, code: p.code.clone(), detail: why }))
+        let detail = without_secrets(why);
+        self.with(|p| p.fields.push(FieldError { field, code: p.code.clone(), detail }))
     }
 
     /// Adds an invalid field, and puts the field's name into the error's code.
@@ -427,7 +444,7 @@ impl ApiError {
 
     /// Creates the error for a waiting lock request whose place in the queue was taken over by a
     /// later request from the same lock owner.
-    pub fn place_taken_over(lock: &LockKey) -> Self {
+    pub fn lock_request_taken_over(lock: &LockKey) -> Self {
         let detail = format!(
             "a later request of this owner has taken over its place in the queue of {lock}"
         );
@@ -583,7 +600,7 @@ pub(crate) struct ProblemDocument<'a> {
     detail: &'a str,
     #[schema(schema_with = any_code)]
     code: &'a str,
-    #[schema(schema_with = outcome_word)]
+    #[schema(schema_with = outcome_schema)]
     outcome: &'static str,
     /// True if the same request may succeed later.
     retryable: bool,
@@ -616,8 +633,8 @@ fn any_code() -> Ref {
     Ref::from_schema_name("Code")
 }
 
-fn outcome_word() -> Ref {
-    Ref::from_schema_name("OutcomeWord")
+fn outcome_schema() -> Ref {
+    Ref::from_schema_name("WriteOutcome")
 }
 
 impl IntoResponse for ApiError {

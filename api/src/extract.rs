@@ -132,7 +132,7 @@ pub(crate) struct Params {
 
 /// Returns true if a parameter's name is safe to use in the error code `invalid-<name>`: only
 /// lower-case letters and underscores, like the names of all known parameters.
-fn is_word(name: &str) -> bool {
+fn is_safe_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
 }
 
@@ -159,7 +159,8 @@ impl Params {
                 continue;
             }
             let Some(value) = form_text(value) else {
-                let field = if is_word(&name) { name.into_owned() } else { "query".to_owned() };
+                let field =
+                    if is_safe_name(&name) { name.into_owned() } else { "query".to_owned() };
                 return Err(Invalid::new(field, "is not UTF-8").into());
             };
             left.push((name.into_owned(), value.into_owned()));
@@ -409,7 +410,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Encoding {
 fn encoding(headers: &HeaderMap) -> Encoding {
     let accepts = |wanted: fn(&str) -> bool| {
         let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-        values.flat_map(|value| value.split(',')).any(|value| wanted(essence(value)))
+        values.flat_map(|value| value.split(',')).any(|value| wanted(media_type(value)))
     };
     match (accepts(is_msgpack), accepts(is_json), kind_of(headers)) {
         (true, ..) | (false, false, Kind::Msgpack) => Encoding::Msgpack,
@@ -478,12 +479,12 @@ async fn read(body: axum::body::Body, BodyLimit(limit): BodyLimit) -> Result<Byt
 
 fn kind_of(headers: &HeaderMap) -> Kind {
     let Some(value) = headers.get(CONTENT_TYPE) else { return Kind::Json };
-    let essence = essence(value.to_str().unwrap_or("?"));
-    if is_json(essence) {
+    let media_type = media_type(value.to_str().unwrap_or("?"));
+    if is_json(media_type) {
         Kind::Json
-    } else if is_msgpack(essence) {
+    } else if is_msgpack(media_type) {
         Kind::Msgpack
-    } else if essence.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
+    } else if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
         Kind::Form
     } else {
         Kind::Other
@@ -496,19 +497,19 @@ pub(crate) fn is_msgpack_array(bytes: &[u8]) -> bool {
 }
 
 /// A media type without its parameters.
-fn essence(value: &str) -> &str {
+fn media_type(value: &str) -> &str {
     value.split(';').next().unwrap_or_default().trim()
 }
 
-fn is_json(essence: &str) -> bool {
-    essence.eq_ignore_ascii_case("application/json")
-        || essence.to_ascii_lowercase().ends_with("+json")
+fn is_json(media_type: &str) -> bool {
+    media_type.eq_ignore_ascii_case("application/json")
+        || media_type.to_ascii_lowercase().ends_with("+json")
 }
 
-fn is_msgpack(essence: &str) -> bool {
+fn is_msgpack(media_type: &str) -> bool {
     ["application/msgpack", "application/x-msgpack", "application/vnd.msgpack"]
         .iter()
-        .any(|known| essence.eq_ignore_ascii_case(known))
+        .any(|known| media_type.eq_ignore_ascii_case(known))
 }
 
 impl Content {
@@ -656,25 +657,25 @@ fn explain_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> ApiError {
 
 /// Creates the error for well-formed data of the wrong type. The error names the field.
 pub(crate) fn data_error(path: &serde_path_to_error::Path, why: &str) -> ApiError {
-    match misfit(path, why) {
-        Misfit::Unknown(field) => ApiError::unknown_field(field, why.to_owned()),
-        Misfit::Invalid(invalid) => invalid.into(),
+    match classify_mismatch(path, why) {
+        FieldMismatch::Unknown(field) => ApiError::unknown_field(field, why.to_owned()),
+        FieldMismatch::Invalid(invalid) => invalid.into(),
     }
 }
 
-enum Misfit {
+enum FieldMismatch {
     Unknown(String),
     Invalid(Invalid),
 }
 
-fn misfit(path: &serde_path_to_error::Path, why: &str) -> Misfit {
+fn classify_mismatch(path: &serde_path_to_error::Path, why: &str) -> FieldMismatch {
     if let Some(field) = quoted_after(why, "unknown field ") {
-        return Misfit::Unknown(field);
+        return FieldMismatch::Unknown(field);
     }
     let named =
         quoted_after(why, "missing field ").or_else(|| quoted_after(why, "duplicate field "));
     let field = named.or_else(|| last_name(path)).unwrap_or_else(|| "body".to_owned());
-    Misfit::Invalid(Invalid::new(field, format!("is not valid: {why}")))
+    FieldMismatch::Invalid(Invalid::new(field, format!("is not valid: {why}")))
 }
 
 fn quoted_after(text: &str, before: &str) -> Option<String> {
@@ -708,9 +709,9 @@ pub(crate) fn item_from_json<'a, T: Deserialize<'a>>(raw: &'a str) -> Result<T, 
         // Parse the item again, with a slower parser that reports where the error is.
         let mut reader = serde_json::Deserializer::from_str(raw);
         serde_path_to_error::deserialize(&mut reader).map_err(|e| {
-            match misfit(e.path(), &e.inner().to_string()) {
-                Misfit::Unknown(_) => ("unknown-field".to_owned(), e.inner().to_string()),
-                Misfit::Invalid(invalid) => (invalid.code(), invalid.detail()),
+            match classify_mismatch(e.path(), &e.inner().to_string()) {
+                FieldMismatch::Unknown(_) => ("unknown-field".to_owned(), e.inner().to_string()),
+                FieldMismatch::Invalid(invalid) => (invalid.code(), invalid.detail()),
             }
         })
     })

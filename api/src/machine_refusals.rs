@@ -86,7 +86,7 @@ impl MachineRefusals {
     /// the log.
     pub fn record(&self, why: MachineRefusal, machine: SmolStr, detail: &str) {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
-        if self.is_news(why, &machine, Instant::now()) {
+        if self.should_log(why, &machine, Instant::now()) {
             let (reason, remedy) = (why.as_str(), why.remedy());
             // Truncate `detail`, which may quote a value of any length from the client.
             let detail = format!("{detail:.200}");
@@ -94,7 +94,7 @@ impl MachineRefusals {
         }
     }
 
-    fn is_news(&self, why: MachineRefusal, machine: &SmolStr, now: Instant) -> bool {
+    fn should_log(&self, why: MachineRefusal, machine: &SmolStr, now: Instant) -> bool {
         let mut logged = self.logged.lock();
         let key = (why, machine.clone());
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < LOGGED_EVERY;
@@ -117,22 +117,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_news_once_per_cause_machine_and_hour() {
+    fn a_refusal_is_logged_once_per_cause_machine_and_hour() {
         let (refusals, now) = (MachineRefusals::default(), Instant::now());
-        let news = |why, machine: &str, minutes: u64| {
-            refusals.is_news(why, &machine.into(), now + Duration::from_secs(minutes * 60))
+        let logs = |why, machine: &str, minutes: u64| {
+            refusals.should_log(why, &machine.into(), now + Duration::from_secs(minutes * 60))
         };
-        assert!(news(MachineRefusal::InvalidIp, "a", 0));
-        assert!(!news(MachineRefusal::InvalidIp, "a", 59));
-        assert!(news(MachineRefusal::InvalidPort, "a", 59));
-        assert!(news(MachineRefusal::InvalidIp, "b", 59));
-        assert!(news(MachineRefusal::InvalidIp, "a", 60));
+        assert!(logs(MachineRefusal::InvalidIp, "a", 0));
+        assert!(!logs(MachineRefusal::InvalidIp, "a", 59));
+        assert!(logs(MachineRefusal::InvalidPort, "a", 59));
+        assert!(logs(MachineRefusal::InvalidIp, "b", 59));
+        assert!(logs(MachineRefusal::InvalidIp, "a", 60));
         for machine in 0..2 * LOGGED_MAX {
-            news(MachineRefusal::InvalidIp, &machine.to_string(), 61);
+            logs(MachineRefusal::InvalidIp, &machine.to_string(), 61);
         }
         assert_eq!(refusals.logged.lock().len(), LOGGED_MAX);
-        assert!(!news(MachineRefusal::InvalidIp, "one more", 62));
-        assert!(news(MachineRefusal::InvalidIp, "one more", 122));
+        assert!(!logs(MachineRefusal::InvalidIp, "one more", 62));
+        assert!(logs(MachineRefusal::InvalidIp, "one more", 122));
     }
 
     #[test]

@@ -11,19 +11,9 @@ pub(crate) mod refusals;
 pub(crate) mod schemas;
 pub(crate) mod shapes;
 
-use std::sync::LazyLock;
-
-use axum::response::Response;
-use bytes::Bytes;
-use http::HeaderMap;
-use twox_hash::XxHash64;
 use utoipa::OpenApi;
 
-use crate::answer::cacheable;
 use crate::error::ProblemDocument;
-use crate::routes;
-use parameters::Cached;
-use refusals::{OVERLOADED, Refused};
 use schemas::{Name, Number, ReasonText, Replicas, SessionText, ShardText, Tag, TokenText};
 use shapes::WatchLine;
 
@@ -64,30 +54,9 @@ use shapes::WatchLine;
 )]
 struct Head;
 
-/// The encoded document and its ETag, built on first use.
-static DOCUMENT: LazyLock<(Bytes, String)> = LazyLock::new(|| {
-    let mut description = Head::openapi();
-    description.merge(routes::Descriptions::openapi());
+/// Returns the whole document as JSON, given the descriptions of all routes.
+pub(crate) fn encode(routes: utoipa::openapi::OpenApi) -> Vec<u8> {
+    let description = Head::openapi().merge_from(routes);
     // Encoding can only fail through a bug in the descriptions, which the tests find.
-    let json = serde_json::to_vec(&finish::finished(description)).expect("a JSON value");
-    let tag = format!("\"{:016x}\"", XxHash64::oneshot(0, &json));
-    (json.into(), tag)
-});
-
-/// Returns this OpenAPI document.
-#[utoipa::path(
-    get,
-    path = "/openapi.json",
-    operation_id = "readOpenApi",
-    tag = "cluster",
-    params(Cached),
-    responses(
-        (status = 200, description = "The document.", body = Value, headers(("ETag" = String))),
-        (status = 304, description = "The client's copy is current.", headers(("ETag" = String))),
-        Refused::<{ OVERLOADED }>,
-    ),
-)]
-pub(crate) async fn document(asked: HeaderMap) -> Response {
-    let (json, tag) = &*DOCUMENT;
-    cacheable(&asked, tag, "application/json", json.clone())
+    serde_json::to_vec(&finish::finished(description)).expect("a JSON value")
 }

@@ -72,41 +72,41 @@ mod tests {
 
     use super::*;
 
-    /// Refuses `crowd` clients at the same instant, and returns the number of clients for each
+    /// Refuses `clients` clients at the same instant, and returns the number of clients for each
     /// delay.
-    fn told(retry_after: &RetryAfter, now: u64, crowd: u64) -> BTreeMap<u64, u64> {
-        (0..crowd).fold(BTreeMap::new(), |mut told, _| {
-            *told.entry(retry_after.next_at(now)).or_default() += 1;
-            told
+    fn count_delays(retry_after: &RetryAfter, now: u64, clients: u64) -> BTreeMap<u64, u64> {
+        (0..clients).fold(BTreeMap::new(), |mut counts, _| {
+            *counts.entry(retry_after.next_at(now)).or_default() += 1;
+            counts
         })
     }
 
     #[test]
     fn a_few_clients_return_soon_but_not_all_in_the_same_second() {
-        let told = told(&RetryAfter::new(), 0, 10);
-        assert_eq!(told, [(1, 5), (2, 5)].into());
+        let counts = count_delays(&RetryAfter::new(), 0, 10);
+        assert_eq!(counts, [(1, 5), (2, 5)].into());
     }
 
     #[test]
-    fn a_crowd_is_spread_over_as_many_seconds_as_it_is_large() {
-        let told = told(&RetryAfter::new(), 0, 10 * PER_SECOND);
-        assert_eq!((told.keys().min(), told.keys().max()), (Some(&1), Some(&10)));
-        let most = told.values().max().expect("some");
-        assert!(*most < 4 * PER_SECOND, "{told:?}");
+    fn delays_are_spread_in_proportion_to_the_number_of_clients() {
+        let counts = count_delays(&RetryAfter::new(), 0, 10 * PER_SECOND);
+        assert_eq!((counts.keys().min(), counts.keys().max()), (Some(&1), Some(&10)));
+        let most = counts.values().max().expect("some");
+        assert!(*most < 4 * PER_SECOND, "{counts:?}");
     }
 
     #[test]
     fn the_delay_is_always_shorter_than_the_default_ttl() {
-        let told = told(&RetryAfter::new(), 0, 1_000_000);
-        assert_eq!(told.keys().max(), Some(&SPAN_MAX));
-        assert!(told.keys().all(|seconds| seconds * 1_000 < TTL_MS_DEFAULT), "{told:?}");
+        let counts = count_delays(&RetryAfter::new(), 0, 1_000_000);
+        assert_eq!(counts.keys().max(), Some(&SPAN_MAX));
+        assert!(counts.keys().all(|seconds| seconds * 1_000 < TTL_MS_DEFAULT), "{counts:?}");
     }
 
     #[test]
-    fn delays_are_short_again_after_a_crowd_has_returned() {
+    fn delays_are_short_again_after_a_burst_of_clients_has_returned() {
         let retry_after = RetryAfter::new();
-        told(&retry_after, 0, 1_000_000);
-        let told = told(&retry_after, (SPAN_MAX + 1) * PER_SECOND, 10);
-        assert!(told.keys().all(|seconds| *seconds <= SPAN_MIN), "{told:?}");
+        count_delays(&retry_after, 0, 1_000_000);
+        let counts = count_delays(&retry_after, (SPAN_MAX + 1) * PER_SECOND, 10);
+        assert!(counts.keys().all(|seconds| *seconds <= SPAN_MIN), "{counts:?}");
     }
 }

@@ -245,7 +245,7 @@ pub(crate) struct Begun {
 
 impl Begun {
     pub fn method(&self) -> &'static str {
-        method_word(self.method)
+        method_name(self.method)
     }
 }
 
@@ -281,7 +281,7 @@ impl RouteCounter {
     }
 }
 
-fn method_word(method: usize) -> &'static str {
+fn method_name(method: usize) -> &'static str {
     const WORDS: [&str; METHODS.len()] =
         ["GET", "PUT", "POST", "PATCH", "DELETE", "HEAD", "OPTIONS"];
     WORDS.get(method).copied().unwrap_or(OTHER_METHOD)
@@ -332,7 +332,7 @@ impl MethodCounters {
         let counts = self.answers.iter().map(|count| count.load(Ordering::Relaxed));
         Requests {
             route: route.template.clone(),
-            method: method_word(self.method),
+            method: method_name(self.method),
             answered: ANSWERS.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect(),
             times: self.times.read(),
         }
@@ -370,7 +370,7 @@ mod tests {
     #[test]
     fn labels_of_methods_are_their_names() {
         for (index, method) in METHODS.iter().enumerate() {
-            assert_eq!(method_word(index), method.as_str());
+            assert_eq!(method_name(index), method.as_str());
         }
     }
 

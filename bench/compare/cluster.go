@@ -14,8 +14,8 @@ import (
 	"time"
 )
 
-// patience is the maximum time for nodes to start or to accept writes.
-const patience = time.Minute
+// maxWait is the maximum time for nodes to start or to accept writes.
+const maxWait = time.Minute
 
 // cluster is three nodes of a system with their data in a temporary folder.
 type cluster struct {
@@ -72,13 +72,13 @@ func (c *cluster) startAll() error {
 			if err == nil {
 				break
 			}
-			if time.Since(begun) > patience || n.process.hasEnded() {
+			if time.Since(begun) > maxWait || n.process.hasEnded() {
 				text, _ := os.ReadFile(n.log())
 				return fmt.Errorf("node %d is not ready: %w\n%s", n.number, err, text)
 			}
 		}
 	}
-	for begun := time.Now(); time.Since(begun) < patience; time.Sleep(20 * time.Millisecond) {
+	for begun := time.Now(); time.Since(begun) < maxWait; time.Sleep(20 * time.Millisecond) {
 		for i, n := range c.nodes {
 			if c.isLeader(n.client) {
 				c.nodes[0], c.nodes[i] = n, c.nodes[0]
@@ -154,13 +154,13 @@ func (c *cluster) within(limit time.Duration, n *node, run func(connection) erro
 	}
 }
 
-// settle waits until the nodes have finished earlier work, but no longer than 10 seconds.
-func (c *cluster) settle() {
-	const look = 500 * time.Millisecond
+// waitUntilIdle waits until the nodes have finished earlier work, but no longer than 10 seconds.
+func (c *cluster) waitUntilIdle() {
+	const sampleTime = 500 * time.Millisecond
 	for begun := time.Now(); time.Since(begun) < 10*time.Second; {
 		before := c.cpu()
-		time.Sleep(look)
-		if c.cpu()-before < 0.1*look.Seconds() {
+		time.Sleep(sampleTime)
+		if c.cpu()-before < 0.1*sampleTime.Seconds() {
 			return
 		}
 	}

@@ -53,7 +53,7 @@ func memoryAndRestart(c *cluster, f figures) error {
 	if err := fill(c); err != nil {
 		return err
 	}
-	c.settle()
+	c.waitUntilIdle()
 	// Allocators return unused memory with a delay.
 	time.Sleep(settleTime)
 	full, err := c.mean(c.memory)
@@ -92,9 +92,9 @@ func restartFollower(c *cluster) (float64, error) {
 	if err := c.start(follower); err != nil {
 		return 0, err
 	}
-	for time.Since(begun) < patience {
+	for time.Since(begun) < maxWait {
 		count := 0
-		err := c.within(patience, follower, func(one connection) (err error) {
+		err := c.within(maxWait, follower, func(one connection) (err error) {
 			count, err = one.listFleet()
 			return err
 		})
@@ -163,7 +163,7 @@ func runLoad(
 	if err != nil {
 		return 0, 0, err
 	}
-	c.settle()
+	c.waitUntilIdle()
 	var done atomic.Int64
 	var stop atomic.Bool
 	result := make(chan error, 1)
@@ -214,7 +214,7 @@ func fanOut(c *cluster, f figures) error {
 			for range watchers {
 				select {
 				case <-arrived:
-				case <-time.After(patience):
+				case <-time.After(maxWait):
 					return nil, errors.New("a change has not reached all watchers")
 				}
 			}
@@ -222,7 +222,7 @@ func fanOut(c *cluster, f figures) error {
 		}
 		return times, nil
 	}
-	c.settle()
+	c.waitUntilIdle()
 	if _, err := run(warmUp); err != nil {
 		return err
 	}
@@ -243,7 +243,7 @@ func outages(c *cluster, f figures) error {
 		if err := c.startAll(); err != nil {
 			return err
 		}
-		c.settle()
+		c.waitUntilIdle()
 		begun := time.Now()
 		c.kill(c.nodes[0])
 		for number := 0; ; number++ {
@@ -253,7 +253,7 @@ func outages(c *cluster, f figures) error {
 			if err == nil {
 				break
 			}
-			if time.Since(begun) > patience {
+			if time.Since(begun) > maxWait {
 				return fmt.Errorf("no write after a kill: %w", err)
 			}
 		}

@@ -38,7 +38,7 @@ var rows = []*figure{idleCPU, emptyMemory, instanceMemory, outage, registerCPU, 
 
 const notes = `
 - Ratio: how many times better %s is than the best other column. Goals are for %[1]s.
-- Lists are linearizable.
+- Lists of 100 are linearizable. A restarted follower lists its own state.
 - CPU: user and system time of all three nodes, without the load generator.
 - Memory per instance: growth of the resident memory; for ZooKeeper, growth of the heap after a full
   collection.

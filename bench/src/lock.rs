@@ -35,7 +35,7 @@ pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
 
 /// Returns the benchmark's workloads, in the order in which they run.
 fn loads(session: &str) -> Vec<Load> {
-    let of_its_own = |connections: usize| Load {
+    let uncontended = |connections: usize| Load {
         name: format!(
             "acquire, then release a free lock, {connections} connection{}",
             if connections == 1 { "" } else { "s" }
@@ -45,14 +45,14 @@ fn loads(session: &str) -> Vec<Load> {
         round: 2,
         job: take_and_release(session, |worker| format!("of-{worker}")),
     };
-    let of_all = Load {
+    let contended = Load {
         name: format!("one lock, {MANY} connections in turn"),
         connections: MANY,
         per_call: 1,
         round: 2,
         job: take_and_release(session, |_| "of-all".into()),
     };
-    vec![of_its_own(1), of_its_own(MANY), of_all]
+    vec![uncontended(1), uncontended(MANY), contended]
 }
 
 /// Returns a job that alternately acquires and releases a lock. Each connection acts as a separate

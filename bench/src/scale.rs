@@ -120,8 +120,8 @@ pub async fn run(
     let figures = plan.figures.iter();
     let lines: Vec<Line> =
         figures.filter_map(|figure| Line::new(*figure, plan.fleet, &measured)).collect();
-    say(&format!("\n{HEADER}"));
-    lines.iter().for_each(|line| say(&line.to_string()));
+    print_line(&format!("\n{HEADER}"));
+    lines.iter().for_each(|line| print_line(&line.to_string()));
     if let Some(file) = &options.json {
         write_json(file, &machine, &plan, lines)?;
     }
@@ -161,33 +161,33 @@ fn plan(options: &Options, duration: Duration, only: Option<&str>) -> Result<Pla
 }
 
 fn print_environment(machine: &Machine, plan: &Plan) {
-    say(&machine.to_string());
-    say(&format!(
+    print_line(&machine.to_string());
+    print_line(&format!(
         "roster {} ({}), three nodes, default settings, durable storage",
         env!("CARGO_PKG_VERSION"),
         plan.program.display()
     ));
-    say(&format!(
+    print_line(&format!(
         "{} instances, {} bytes of metadata each; {} per load; the load generator runs on the same cores",
         grouped(plan.fleet as f64),
         metadata::METADATA_BYTES,
         humantime::format_duration(plan.duration)
     ));
     if !crate::IS_OPTIMIZED {
-        say(
+        print_line(
             "\nNOT OPTIMIZED: the results are meaningless, since this program is many times slower than \
              one built with `cargo build --profile dist`.\n",
         );
     }
     if machine.is_busy() {
-        say(&format!(
+        print_line(&format!(
             "\nTHIS MACHINE IS BUSY: its load was {:.1} before the servers were started. Rates and \
              latencies will be worse than on an idle machine, CPU figures somewhat.\n",
             machine.load_before
         ));
     }
     if machine.writes_to_memory() {
-        say(
+        print_line(
             "\nTHE DATA IS IN MEMORY, where syncs cost nothing, so the results are too good. Choose a \
              directory on a disk with --data-dir.\n",
         );
@@ -222,7 +222,7 @@ impl Sink {
 
 /// Prints a line. Ignores errors, so that the results still reach the JSON file after the terminal
 /// was closed.
-fn say(text: &str) {
+fn print_line(text: &str) {
     let _ = write_line(text);
 }
 

@@ -27,7 +27,7 @@ const OPENING: usize = 64;
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time for a node's memory to settle after connections were opened or closed.
-const SETTLE: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Runs the fan-out measurement and the measurement with idle watchers.
 pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
@@ -94,10 +94,10 @@ async fn idle(nodes: &[String], app: &str) -> Result<(), CommandError> {
     let arrivals = Arc::new(Arrivals::default());
     let path = format!("/v1/watch?app={app}-idle");
     let watchers = open_watchers(node, IDLE, &path, &arrivals).await?;
-    sleep(SETTLE).await;
+    sleep(SETTLE_TIME).await;
     let (cpu, begun) = (cpu_seconds(node).await?, Instant::now());
     let after = memory(&node[0]).await?;
-    sleep(SETTLE * 5).await;
+    sleep(SETTLE_TIME * 5).await;
     let cpu = (cpu_seconds(node).await? - cpu) / begun.elapsed().as_secs_f64();
     drop(watchers);
     print(&format!(

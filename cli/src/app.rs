@@ -225,18 +225,18 @@ const COLUMNS: [&str; 13] = [
 const LISTED: [&str; 8] =
     ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", "+>KIND", "+>REVISION"];
 
-fn listed_row(grid: &mut Table, app: &Value) {
+fn listed_row(table: &mut Table, app: &Value) {
     let [instances, up, suspect, draining, maintenance] = counts(app);
     let (kind, revision) = (&app["kind"], &app["revision"]);
     let name = str_or_dash(&app["app"]);
-    grid.row(&[&name, &instances, &up, &suspect, &draining, &maintenance, kind, revision]);
+    table.row(&[&name, &instances, &up, &suspect, &draining, &maintenance, kind, revision]);
 }
 
-fn row(grid: &mut Table, app: &Value) {
+fn row(table: &mut Table, app: &Value) {
     let [instances, up, suspect, draining, maintenance] = counts(app);
     let spans = ["ttl", "ttl_min", "ttl_max", "remove_when_empty_after"];
     let [ttl, min, max, empty] = spans.map(|field| str_or_dash(&app[field]));
-    grid.row(&[
+    table.row(&[
         &str_or_dash(&app["app"]),
         &instances,
         &up,
@@ -389,11 +389,11 @@ impl Documents {
     }
 }
 
-fn document_row(grid: &mut Table, document: &Value) {
+fn document_row(table: &mut Table, document: &Value) {
     let [name, changed_at, by] =
         ["name", "changed_at", "by"].map(|field| str_or_dash(&document[field]));
     let bytes = document["value"].to_string().len();
-    grid.row(&[&name, &bytes, &changed_at, &by, &document["revision"]]);
+    table.row(&[&name, &bytes, &changed_at, &by, &document["revision"]]);
 }
 
 impl DocumentName {

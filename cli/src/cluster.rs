@@ -81,11 +81,11 @@ const COLUMNS: [&str; 8] =
     ["NODE", "ROLE", "API", "+PEER", ">APPLIED", ">LAG", "+STATE HASH", "VERSION"];
 
 fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle) -> String {
-    let mut grid = Table::with(&COLUMNS, style);
+    let mut table = Table::with(&COLUMNS, style);
     for node in &status.nodes {
         let role = role(node);
         let number = |number: Option<u64>| number.map_or_else(|| "-".into(), |n| n.to_string());
-        grid.row(&[
+        table.row(&[
             &node.id,
             &role,
             &node.api,
@@ -109,13 +109,13 @@ fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle)
         Some((time, id)) => format!("last backup at {}, by node {}", escaped(time), escaped(id)),
         None => "no backup since the nodes started".to_owned(),
     };
-    let mut text = format!("{}\n{writes}\n{backup}\n\n{}", headline(status), grid.text());
+    let mut text = format!("{}\n{writes}\n{backup}\n\n{}", headline(status), table.text());
     if !status.alarms.is_empty() {
-        let mut grid = Table::with(&["ALARM", "SINCE", "DETAILS"], style);
+        let mut table = Table::with(&["ALARM", "SINCE", "DETAILS"], style);
         for alarm in &status.alarms {
-            grid.row(&[&alarm.code, &alarm.since, &alarm.detail]);
+            table.row(&[&alarm.code, &alarm.since, &alarm.detail]);
         }
-        text += &format!("\n\n{}", grid.text());
+        text += &format!("\n\n{}", table.text());
     }
     text
 }

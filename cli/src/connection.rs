@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use roster_client::{Client, Error, Options, Token};
 
+use crate::files::trusted_metadata;
 use crate::login::Login;
 
 /// The API addresses of the nodes that `roster dev` starts by default.
@@ -64,7 +65,8 @@ impl ConnectionOptions {
     /// help of `--endpoint` gives their order of precedence.
     ///
     /// # Errors
-    /// The file of `roster login` cannot be read.
+    /// The file of `roster login` cannot be read, or another user may have planted the admin
+    /// socket.
     pub fn connection(&self) -> Result<Connection, Error> {
         let token = match (variable(TOKEN_FILE), variable(TOKEN)) {
             (Some(file), _) => Some(Token::File(file.into())),
@@ -73,7 +75,7 @@ impl ConnectionOptions {
         };
         if self.endpoint.is_none()
             && token.is_none()
-            && let Some(socket) = admin_socket()
+            && let Some(socket) = admin_socket().map_err(Error::Invalid)?
         {
             return Ok(Connection::open(format!("unix://{}", socket.display())));
         }
@@ -99,10 +101,12 @@ impl ConnectionOptions {
 /// Returns the path of a local node's admin socket, if the environment names one (as in the node's
 /// container) and the socket exists. Also returns the path if this user may not check whether it
 /// exists, so that connecting fails with an error that tells the user why.
-fn admin_socket() -> Option<PathBuf> {
+/// Fails if another user may have put a socket at ROSTER_ADMIN_SOCKET to pose as the node.
+fn admin_socket() -> Result<Option<PathBuf>, String> {
     let socket = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from);
+    socket.as_deref().map(trusted_metadata).transpose()?;
     let in_data = || Some(PathBuf::from(variable("ROSTER_DATA_DIR")?).join("admin.sock"));
-    socket.or_else(in_data).filter(|socket| socket.try_exists().unwrap_or(true))
+    Ok(socket.or_else(in_data).filter(|socket| socket.try_exists().unwrap_or(true)))
 }
 
 /// The addresses of nodes, with the CA file and token for requests to them.

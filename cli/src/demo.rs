@@ -2,15 +2,15 @@
 //! happens when a worker and five instances die. Then the demo keeps generating changes for the
 //! dashboard.
 //!
-//! [`Story`] runs the scripted part and [`Life`] the random changes after it. [`Fleet`] has all
-//! registered instances, and [`Ledger`] counts the moved shards. The demo uses the public client
-//! library against a real cluster. Everything that it creates has a unique name and is deleted at
-//! the end.
+//! [`Scenario`] runs the scripted part and [`Churn`] the random changes after it. [`Fleet`] has all
+//! registered instances, and [`AssignmentDiff`] counts the moved shards. The demo uses the public
+//! client library against a real cluster. Everything that it creates has a unique name and is
+//! deleted at the end.
 
+mod assignment_diff;
+mod churn;
 mod fleet;
-mod ledger;
-mod life;
-mod story;
+mod scenario;
 
 use std::time::{Duration, Instant};
 
@@ -19,9 +19,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Connection, ConnectionOptions, url};
+use crate::demo::churn::{ChangeRate, Churn};
 use crate::demo::fleet::Fleet;
-use crate::demo::life::{ChangeRate, Life};
-use crate::demo::story::Story;
+use crate::demo::scenario::Scenario;
 use crate::dev::LocalCluster;
 use crate::health;
 use crate::nodes::find_nodes;
@@ -40,7 +40,7 @@ pub struct Demo {
     /// Start a temporary cluster, even if --endpoint is set or a cluster is running
     #[arg(long)]
     own_cluster: bool,
-    /// Number of instances to register; the workers divide them among themselves
+    /// Number of simulated service instances; each is one piece of work, assigned to one worker
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(10..=5_000))]
     instances: u16,
     /// Number of workers
@@ -67,7 +67,7 @@ pub async fn run(demo: Demo) -> Result<(), CommandError> {
         cluster = Cluster::of(&demo) => cluster?,
         () = asked.stop.cancelled() => return Err(CommandError::Failed(INTERRUPTED.into())),
     };
-    let result = run_story(&cluster, &demo, begun, &asked).await;
+    let result = run_scenario(&cluster, &demo, begun, &asked).await;
     cluster.stop(&asked.force).await;
     result?;
     let seconds = begun.elapsed().as_secs_f64();
@@ -75,7 +75,7 @@ pub async fn run(demo: Demo) -> Result<(), CommandError> {
 }
 
 /// Runs the demo on the cluster and deletes what it created.
-async fn run_story(
+async fn run_scenario(
     cluster: &Cluster,
     demo: &Demo,
     begun: Instant,
@@ -87,7 +87,7 @@ async fn run_story(
     let fleet = Fleet::new(&cluster.connection, demo.instances, demo.workers);
     let mut fleet = fleet.map_err(|e| e.to_string())?;
     let result = tokio::select! {
-        result = Story::of(&mut fleet).run_story() => result,
+        result = Scenario::of(&mut fleet).run() => result,
         () = stop.cancelled() => Err(CommandError::Failed(INTERRUPTED.into())),
     };
     let result = match result {
@@ -134,7 +134,7 @@ async fn generate_changes(
         }
     };
     tokio::select! {
-        end = Life::of(fleet, change_rate).run() => end,
+        end = Churn::of(fleet, change_rate).run() => end,
         () = over => Ok(()),
         () = stop.cancelled() => Ok(()),
     }

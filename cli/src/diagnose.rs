@@ -145,7 +145,8 @@ impl Collected {
             Ok(value) => value.clone(),
             Err(e) => json!({ "error": e.to_string() }),
         };
-        let answers = self.answers.iter().map(|(path, told)| ((*path).to_owned(), answer(told)));
+        let answers =
+            self.answers.iter().map(|(path, result)| ((*path).to_owned(), answer(result)));
         json!({
             "endpoint": self.endpoint,
             "clock_ahead_seconds": self.clock.map(|(ahead, _)| ahead),

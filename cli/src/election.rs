@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::event_lines::escaped;
 use crate::lists::{Follow, List, Source, changes_of, show_and_watch};
-use crate::lock::{release, session_settings, take_away};
+use crate::lock::{force_release, release, session_settings};
 use crate::output::{
     CONFLICT, CommandError, Output, Target, note, print, print_answer, print_json, print_name,
 };
@@ -144,10 +144,10 @@ impl Election {
 
 const COLUMNS: [&str; 5] = ["ELECTION", "VALUE", ">TOKEN", "LEADER", ">WAITING"];
 
-fn row(grid: &mut Table, election: &Value) {
+fn row(table: &mut Table, election: &Value) {
     let [name, value, leader] =
         ["name", "value", "leader"].map(|field| str_or_dash(&election[field]));
-    grid.row(&[&name, &value, &number(&election["fencing_token"]), &leader, &election["waiting"]]);
+    table.row(&[&name, &value, &number(&election["fencing_token"]), &leader, &election["waiting"]]);
 }
 
 fn number(value: &Value) -> String {
@@ -155,16 +155,16 @@ fn number(value: &Value) -> String {
 }
 
 fn election_text(target: &Target, election: &Value) -> String {
-    let mut leader = target.grid(&COLUMNS);
+    let mut leader = target.table(&COLUMNS);
     row(&mut leader, election);
     let candidates = election["candidates"].as_array().map_or(&[][..], Vec::as_slice);
     if candidates.is_empty() {
         return leader.text();
     }
-    let mut next = target.grid(&["NEXT", "SESSION", "VALUE"]);
-    for (place, candidate) in candidates.iter().enumerate() {
+    let mut next = target.table(&["NEXT", "SESSION", "VALUE"]);
+    for (position, candidate) in candidates.iter().enumerate() {
         next.row(&[
-            &(place + 1),
+            &(position + 1),
             &str_or_dash(&candidate["session"]),
             &str_or_dash(&candidate["value"]),
         ]);
@@ -213,8 +213,8 @@ impl Campaign {
         let printed = match self.target.output {
             Output::Json => {
                 let name = &self.name;
-                let shown = json!({"name": name, "leader": true, "fencing_token": fencing_token, "session": session});
-                print_json(&shown.to_string())
+                let output = json!({"name": name, "leader": true, "fencing_token": fencing_token, "session": session});
+                print_json(&output.to_string())
             }
             Output::Name => print_name(&self.name),
             Output::Table | Output::Wide => print(&format!(
@@ -254,6 +254,6 @@ impl StepDown {
     async fn run(self) -> Result<(), CommandError> {
         let path = path(&["v1", "elections", &self.name])?;
         let Self { name, fencing_token, reason, target } = &self;
-        take_away(target, path, name, *fencing_token, reason.as_ref(), "leadership of").await
+        force_release(target, path, name, *fencing_token, reason.as_ref(), "leadership of").await
     }
 }

@@ -15,19 +15,19 @@ pub(super) const HEADER: &str = "TIME                              REVISION  CHA
 /// state rather than a change.
 pub(super) fn row(event: &Event, is_listed: bool, coloured: bool) -> String {
     // The numbers are ANSI colour codes: 32 is green, 31 is red.
-    let (word, colour) = match event.action {
+    let (action, colour) = match event.action {
         _ if is_listed => ("initial", None),
         Action::Put => ("put", Some(32)),
         Action::Delete => ("delete", Some(31)),
     };
-    let word = format!("{word:<8}");
+    let action = format!("{action:<8}");
     let row = format!(
         "{:<24}  {:>16}  {}  {:<8}  {:<30}  {}",
         escaped(event.time.as_deref().unwrap_or("-")),
         event.revision,
         match colour.filter(|_| coloured) {
-            Some(colour) => format!("\x1b[{colour}m{word}\x1b[0m"),
-            None => word,
+            Some(colour) => format!("\x1b[{colour}m{action}\x1b[0m"),
+            None => action,
         },
         escaped(&event.kind),
         escaped(&name(event)),
@@ -176,8 +176,8 @@ pub fn escaped(text: &str) -> String {
 pub fn escaped_json(json: &str) -> String {
     let mut safe = String::with_capacity(json.len());
     for c in json.chars() {
-        let shown = matches!(c, '\n' | '\'' | '"' | '\\') || c.escape_debug().len() == 1;
-        match shown {
+        let is_printable = matches!(c, '\n' | '\'' | '"' | '\\') || c.escape_debug().len() == 1;
+        match is_printable {
             true => safe.push(c),
             false => c.encode_utf16(&mut [0; 2]).iter().for_each(|unit| {
                 // Writing to a String cannot fail.

@@ -52,14 +52,14 @@ pub struct Events {
     #[arg(long, default_value_t = 500, value_name = "COUNT")]
     limit: usize,
     /// Sort by revision: oldest first (asc) or newest first (desc)
-    #[arg(long, value_enum, default_value_t = OrderWord::Desc, value_name = "ORDER")]
-    order: OrderWord,
+    #[arg(long, value_enum, default_value_t = OrderArg::Desc, value_name = "ORDER")]
+    order: OrderArg,
     #[command(flatten)]
     target: Target,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum OrderWord {
+enum OrderArg {
     Asc,
     Desc,
 }
@@ -93,8 +93,8 @@ impl Events {
             since: self.since,
             until: self.until,
             order: match self.order {
-                OrderWord::Asc => Order::Ascending,
-                OrderWord::Desc => Order::Descending,
+                OrderArg::Asc => Order::Ascending,
+                OrderArg::Desc => Order::Descending,
             },
             limit: Some(self.limit),
         }

@@ -43,26 +43,9 @@ impl<'a> StagedFile<'a> {
 
     /// Copies the owner, group and mode from the file that will be replaced, if there is one, so
     /// that everyone who could read the old file can read the new one.
-    ///
-    /// In a folder that other users can write to, an attacker may have planted the old file to get
-    /// access to the new contents. So in such a folder, this fails if the old file is a link or
-    /// belongs to another user.
+    /// Fails if an attacker may have planted the old file to get access to the new contents.
     pub fn with_access_of_replaced(self) -> Result<Self, String> {
-        let folder = fs::metadata(folder_of(self.path)).map_err(|e| problem(self.path, &e))?;
-        let is_shared = folder.mode() & WRITABLE_BY_OTHERS != 0;
-        let replaced = match is_shared {
-            true => fs::symlink_metadata(self.path),
-            false => fs::metadata(self.path),
-        };
-        let Ok(replaced) = replaced else { return Ok(self) };
-        let is_link = replaced.is_symlink() || replaced.nlink() > 1;
-        if is_shared && (is_link || replaced.uid() != geteuid().as_raw()) {
-            return Err(format!(
-                "{} is a link or belongs to another user, and others can write to its folder; \
-                 remove it, or use a folder that only its owner can write to",
-                self.path.display()
-            ));
-        }
+        let Some(replaced) = trusted_metadata(self.path)? else { return Ok(self) };
         copy_access(&replaced, self.file.as_file()).map_err(|e| problem(self.path, &e))?;
         Ok(self)
     }
@@ -75,6 +58,24 @@ impl<'a> StagedFile<'a> {
         };
         persisted.map(drop).map_err(|e| problem(self.path, &e.error))
     }
+}
+
+/// Returns the metadata of a file, or `None` if there is no such file. Fails if another user may
+/// have planted the file: others can write to its folder, and it is a link or not the caller's.
+pub(crate) fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, String> {
+    let Ok(folder) = fs::metadata(folder_of(path)) else { return Ok(None) };
+    if folder.mode() & WRITABLE_BY_OTHERS == 0 {
+        return Ok(fs::metadata(path).ok());
+    }
+    let Ok(file) = fs::symlink_metadata(path) else { return Ok(None) };
+    if file.is_symlink() || file.nlink() > 1 || file.uid() != geteuid().as_raw() {
+        return Err(format!(
+            "{} is a link or belongs to another user, and others can write to its folder; remove \
+             it, or use a folder that only its owner can write to",
+            path.display()
+        ));
+    }
+    Ok(Some(file))
 }
 
 fn folder_of(path: &Path) -> &Path {
@@ -100,7 +101,7 @@ pub(crate) fn write(path: &Path, mode: u32, text: &str, replaces: bool) -> Resul
 
 /// Adds `.old` to the name of a file, and a number if that name is taken, so that another file can
 /// take its place. Returns the new name; `None` if there is no such file.
-pub(crate) fn set_aside(path: &Path) -> Option<PathBuf> {
+pub(crate) fn rename_to_old(path: &Path) -> Option<PathBuf> {
     let named = |number: u32| {
         let mut old = path.as_os_str().to_owned();
         old.push(".old");

@@ -30,11 +30,11 @@ impl Health {
         let endpoints = connection.nodes();
         let asked = endpoints.iter().map(|node| ask(connection.at(node.clone()), self.live));
         let answers = join_all(asked).await;
-        let mut grid = self.target.grid(&["NODE", "HEALTH"]);
+        let mut table = self.target.table(&["NODE", "HEALTH"]);
         for (endpoint, answer) in endpoints.iter().zip(&answers) {
             let health = answer.as_ref().map_or_else(ToString::to_string, |()| "ok".into());
             match self.target.output {
-                Output::Table | Output::Wide => grid.row(&[endpoint, &health]),
+                Output::Table | Output::Wide => table.row(&[endpoint, &health]),
                 Output::Name => print(endpoint)?,
                 Output::Json => {
                     print_json(
@@ -45,7 +45,7 @@ impl Health {
             }
         }
         if self.target.output.is_table() {
-            print_next(&mut grid)?;
+            print_next(&mut table)?;
         }
         answers.into_iter().collect::<Result<(), Error>>().map_err(CommandError::AlreadyPrinted)
     }

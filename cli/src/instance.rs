@@ -253,7 +253,7 @@ const COLUMNS: [&str; 14] = [
     "+METADATA",
 ];
 
-fn row(grid: &mut Table, instance: &Value) {
+fn row(table: &mut Table, instance: &Value) {
     let [app, id, state, zone, version] =
         ["app", "id", "state", "zone", "version"].map(|field| or_dash(&instance[field]));
     let [hostname, ttl, session, registered_at, last_heartbeat] =
@@ -263,7 +263,7 @@ fn row(grid: &mut Table, instance: &Value) {
     let metadata: Vec<_> =
         metadata.map(|(key, value)| format!("{key}={}", str_or_dash(value))).collect();
     let weight = instance["weight"].as_u64().map_or_else(|| "-".into(), |w| w.to_string());
-    grid.row(&[
+    table.row(&[
         &app,
         &id,
         &address(instance),
@@ -342,21 +342,21 @@ impl List {
     /// instances there are.
     async fn follow(&self, request: WatchRequest) -> Result<(), CommandError> {
         let mut watch = self.target.client()?.watch(request);
-        let mut grid = self.target.grid(&COLUMNS);
+        let mut table = self.target.table(&COLUMNS);
         shutdown::until_signal(async {
             loop {
                 match watch.next().await? {
                     Item::Listed(event) => {
-                        self.show_event(&mut grid, &event)?;
-                        if grid.rows() >= ROWS_MAX {
-                            self.show_rows(&mut grid)?;
+                        self.show_event(&mut table, &event)?;
+                        if table.rows() >= ROWS_MAX {
+                            self.show_rows(&mut table)?;
                         }
                     }
                     Item::Changed(event) => {
-                        self.show_event(&mut grid, &event)?;
-                        self.show_rows(&mut grid)?;
+                        self.show_event(&mut table, &event)?;
+                        self.show_rows(&mut table)?;
                     }
-                    Item::InitialStateEnd { .. } => self.show_rows(&mut grid)?,
+                    Item::InitialStateEnd { .. } => self.show_rows(&mut table)?,
                     Item::Bookmark { .. } if output_closed() => {
                         return Err(CommandError::OutputClosed);
                     }
@@ -375,11 +375,11 @@ impl List {
         .await
     }
 
-    fn show_rows(&self, grid: &mut Table) -> Result<(), CommandError> {
-        if self.target.output.is_table() { print_next(grid) } else { Ok(()) }
+    fn show_rows(&self, table: &mut Table) -> Result<(), CommandError> {
+        if self.target.output.is_table() { print_next(table) } else { Ok(()) }
     }
 
-    fn show_event(&self, grid: &mut Table, event: &Event) -> Result<(), CommandError> {
+    fn show_event(&self, table: &mut Table, event: &Event) -> Result<(), CommandError> {
         let instance = match event.action {
             Action::Put => event.value_as::<Value>().unwrap_or_default(),
             Action::Delete => gone(event),
@@ -389,7 +389,7 @@ impl List {
             (Output::Name, Action::Put) => print_name(&name(&instance)),
             (Output::Name, Action::Delete) => Ok(()),
             (Output::Table | Output::Wide, _) => {
-                row(grid, &instance);
+                row(table, &instance);
                 Ok(())
             }
         }
@@ -458,20 +458,20 @@ impl Show {
     /// Shows the instance's row, its metadata, and any drain or maintenance that an operator set.
     async fn describe(&self, call: Call) -> Result<(), CommandError> {
         let instance: Value = self.target.client()?.send(call).await?.json()?;
-        let mut grid = self.target.grid(&COLUMNS);
-        row(&mut grid, &instance);
-        let mut text = grid.text();
+        let mut table = self.target.table(&COLUMNS);
+        row(&mut table, &instance);
+        let mut text = table.text();
         if let Some(metadata) = instance["metadata"].as_object().filter(|all| !all.is_empty()) {
-            let mut grid = self.target.grid(&["METADATA", "VALUE"]);
-            metadata.iter().for_each(|(key, value)| grid.row(&[key, &str_or_dash(value)]));
-            text += &format!("\n\n{}", grid.text());
+            let mut table = self.target.table(&["METADATA", "VALUE"]);
+            metadata.iter().for_each(|(key, value)| table.row(&[key, &str_or_dash(value)]));
+            text += &format!("\n\n{}", table.text());
         }
         if let Some(set) = instance.get("override") {
             let [since, expires, reason] =
                 ["since", "expires", "reason"].map(|field| or_dash(&set[field]));
-            let mut grid = self.target.grid(&["OVERRIDE", "SINCE", "EXPIRES", "REASON"]);
-            grid.row(&[&str_or_dash(&instance["state"]), &since, &expires, &reason]);
-            text += &format!("\n\n{}", grid.text());
+            let mut table = self.target.table(&["OVERRIDE", "SINCE", "EXPIRES", "REASON"]);
+            table.row(&[&str_or_dash(&instance["state"]), &since, &expires, &reason]);
+            text += &format!("\n\n{}", table.text());
         }
         print(&text)
     }

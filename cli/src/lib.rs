@@ -99,9 +99,10 @@ pub enum Command {
     Ring(ring::Ring),
     /// Show which worker holds which shard; create and change shard sets
     ///
-    /// A shard set divides registered instances among workers, which are the instances of another
-    /// app. For example, it divides 1,000 instances among 10 workers that poll them. Each of the
-    /// 1,000 is called a shard. To divide arbitrary keys instead, see `roster ring`.
+    /// A shard set divides work among workers: for example, 10 workers share the polling of 1,000
+    /// registered instances. Each polled instance is a shard, and is assigned to one worker. The
+    /// workers register as instances of an app of their own. To divide arbitrary keys instead, see
+    /// `roster ring`.
     Shards(shards::Shards),
     /// Run a command while holding a lock; show, acquire and release locks
     ///
@@ -140,9 +141,9 @@ pub enum Command {
     ///
     /// Queries all nodes and prints the most likely problems, each with what to do next. The file
     /// has the nodes' states, metrics, settings, log lines and recent changes. App names, instance
-    /// ids and addresses appear in it; tokens, documents and the metadata and payloads of instances
-    /// do not. In a secured cluster, collecting settings and log lines needs a token with the grant
-    /// `admin *`.
+    /// ids and addresses appear in it. Tokens, documents and the data that instances attach (such
+    /// as metadata) do not. In a secured cluster, collecting settings and log lines needs a token
+    /// with the grant `admin *`.
     Diagnose(diagnose::Diagnose),
     /// Check whether nodes are ready to serve requests
     ///

@@ -81,9 +81,9 @@ impl Source<'_> {
     /// selects the events that trigger a new read.
     pub async fn show(self, follow: Follow, request: WatchRequest) -> Result<(), CommandError> {
         let client = self.target.client()?;
-        let mut grid = self.target.grid(self.columns);
+        let mut table = self.target.table(self.columns);
         if !follow.watch {
-            return self.print(&client, &mut grid).await;
+            return self.print(&client, &mut table).await;
         }
         let mut known = BTreeMap::new();
         let read = async || {
@@ -99,15 +99,15 @@ impl Source<'_> {
         // Reading a single object fails once it is deleted. Treat that error as an empty list, so
         // that the object's row is shown as deleted.
         let show =
-            |now: Result<_, _>| self.show_changes(&mut grid, &mut known, now.unwrap_or_default());
+            |now: Result<_, _>| self.show_changes(&mut table, &mut known, now.unwrap_or_default());
         show_each(&client, request, read, show).await
     }
 
     /// Prints all objects, page by page.
-    async fn print(&self, client: &Client, grid: &mut Table) -> Result<(), CommandError> {
+    async fn print(&self, client: &Client, table: &mut Table) -> Result<(), CommandError> {
         let mut shown = Ok(());
         each_page(client, &self.call, self.items, self.name, self.limit, |answer, items| {
-            shown = self.show_page(grid, answer, &items);
+            shown = self.show_page(table, answer, &items);
             shown.is_ok()
         })
         .await?;
@@ -116,7 +116,7 @@ impl Source<'_> {
 
     fn show_page(
         &self,
-        grid: &mut Table,
+        table: &mut Table,
         answer: &Answer,
         items: &[Value],
     ) -> Result<(), CommandError> {
@@ -124,8 +124,8 @@ impl Source<'_> {
             Output::Json => print_json(&String::from_utf8_lossy(&answer.body)),
             Output::Name => items.iter().try_for_each(|item| print_name(&(self.name)(item))),
             Output::Table | Output::Wide => {
-                items.iter().for_each(|item| (self.row)(grid, item));
-                print_next(grid)
+                items.iter().for_each(|item| (self.row)(table, item));
+                print_next(table)
             }
         }
     }
@@ -133,7 +133,7 @@ impl Source<'_> {
     /// Adds a row for each object that is new, changed or deleted.
     fn show_changes(
         &self,
-        grid: &mut Table,
+        table: &mut Table,
         known: &mut BTreeMap<String, Rows>,
         now: Vec<Value>,
     ) -> Result<(), CommandError> {
@@ -142,26 +142,26 @@ impl Source<'_> {
             let name = (self.name)(&item);
             let rows = self.rows(&item);
             if known.remove(&name).is_none_or(|before| before != rows) {
-                self.show_one(grid, &item, &name, &rows)?;
+                self.show_one(table, &item, &name, &rows)?;
             }
             seen.insert(name, rows);
         }
         for (name, rows) in std::mem::replace(known, seen) {
-            self.show_gone(grid, &name, rows)?;
+            self.show_gone(table, &name, rows)?;
         }
         // Print the header even if the list is empty.
-        if self.target.output.is_table() { print_next(grid) } else { Ok(()) }
+        if self.target.output.is_table() { print_next(table) } else { Ok(()) }
     }
 
     fn rows(&self, item: &Value) -> Rows {
-        let mut grid = Table::new(self.columns);
-        (self.row)(&mut grid, item);
-        grid.take_rows()
+        let mut table = Table::new(self.columns);
+        (self.row)(&mut table, item);
+        table.take_rows()
     }
 
     fn show_one(
         &self,
-        grid: &mut Table,
+        table: &mut Table,
         item: &Value,
         name: &str,
         rows: &Rows,
@@ -170,18 +170,18 @@ impl Source<'_> {
             Output::Json => print_json(&item.to_string()),
             Output::Name => print_name(name),
             Output::Table | Output::Wide => {
-                grid.add(rows.clone());
+                table.add(rows.clone());
                 Ok(())
             }
         }
     }
 
-    fn show_gone(&self, grid: &mut Table, name: &str, rows: Rows) -> Result<(), CommandError> {
+    fn show_gone(&self, table: &mut Table, name: &str, rows: Rows) -> Result<(), CommandError> {
         match self.target.output {
             Output::Json => print_json(&json!({"name": name, "deleted": true}).to_string()),
             Output::Name => Ok(()),
             Output::Table | Output::Wide => {
-                grid.add(rows.into_iter().map(|row| gone(self.columns, row)).collect());
+                table.add(rows.into_iter().map(|row| gone(self.columns, row)).collect());
                 Ok(())
             }
         }
@@ -344,8 +344,8 @@ fn gone(columns: &[&str], mut row: Vec<String>) -> Vec<String> {
 }
 
 /// Prints the rows that have not been printed yet.
-pub(super) fn print_next(grid: &mut Table) -> Result<(), CommandError> {
-    grid.next_text().map_or(Ok(()), |text| print(&text))
+pub(super) fn print_next(table: &mut Table) -> Result<(), CommandError> {
+    table.next_text().map_or(Ok(()), |text| print(&text))
 }
 
 /// Waits for the watch's next change or bookmark (a progress message, sent at least every 10 s).

@@ -187,9 +187,9 @@ impl Lock {
 const COLUMNS: [&str; 6] = ["LOCK", "MODE", ">TOKEN", "SESSION", "OWNER", ">WAITING"];
 
 /// Adds a row for each holder.
-fn rows(grid: &mut Table, lock: &Value) {
+fn rows(table: &mut Table, lock: &Value) {
     for holder in lock["holders"].as_array().into_iter().flatten() {
-        grid.row(&[
+        table.row(&[
             &str_or_dash(&lock["name"]),
             &str_or_dash(&holder["mode"]),
             &holder["fencing_token"],
@@ -287,7 +287,7 @@ pub(super) async fn release(
 /// Takes a lock or leadership away from its holders. `what` starts the success message: "lock" or
 /// "leadership of". Without a fencing token, the call is not retried, since a second attempt could
 /// take the lock from the next holder.
-pub(super) async fn take_away(
+pub(super) async fn force_release(
     target: &Target,
     path: String,
     name: &str,
@@ -334,7 +334,7 @@ impl Break {
     async fn run(self) -> Result<(), CommandError> {
         let path = path(&["v1", "locks", &self.name])?;
         let Self { name, fencing_token, reason, target } = &self;
-        take_away(target, path, name, *fencing_token, reason.as_ref(), "lock").await
+        force_release(target, path, name, *fencing_token, reason.as_ref(), "lock").await
     }
 }
 

@@ -52,7 +52,7 @@ impl Colours {
 
 impl Target {
     /// Creates an empty table in the requested style.
-    pub fn grid(&self, columns: &[&'static str]) -> Table {
+    pub fn table(&self, columns: &[&'static str]) -> Table {
         Table::with(columns, self.style())
     }
 

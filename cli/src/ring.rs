@@ -213,9 +213,9 @@ fn ring_text(target: &Target, ring: &RingDescription, left_out: &[String]) -> St
     let RingDescription { group, epoch, seed, replicas, workers, slots, .. } = ring;
     let vacant = slots.iter().filter(|holder| **holder < 0).count();
     let total: u64 = workers.iter().map(|(_, weight)| weight).sum();
-    let mut grid = target.grid(&["WORKER", ">WEIGHT", ">SHARE"]);
+    let mut table = target.table(&["WORKER", ">WEIGHT", ">SHARE"]);
     for (id, weight) in workers {
-        grid.row(&[id, weight, &percent(*weight as f64 / total.max(1) as f64)]);
+        table.row(&[id, weight, &percent(*weight as f64 / total.max(1) as f64)]);
     }
     let summary = format!(
         "ring {}: epoch {epoch}, {} workers, {} slots, {vacant} vacant, seed {seed}, replicas \
@@ -224,7 +224,7 @@ fn ring_text(target: &Target, ring: &RingDescription, left_out: &[String]) -> St
         workers.len(),
         slots.len(),
     );
-    let mut text = format!("{summary}\n{}", grid.text());
+    let mut text = format!("{summary}\n{}", table.text());
     if !left_out.is_empty() {
         let ids = left_out.iter().map(|id| escaped(id)).collect::<Vec<_>>().join(", ");
         text += &format!("\nnot on the ring, which is full: {ids}");
@@ -267,15 +267,15 @@ impl Lookup {
     }
 
     fn text(&self, found: Found) -> String {
-        let mut grid = self.target.grid(&["KEY", "OWNERS"]);
+        let mut table = self.target.table(&["KEY", "OWNERS"]);
         for (key, Owners { owners }) in self.keys.iter().zip(&found.results) {
             let owners = match owners.is_empty() {
                 true => "(no workers)".into(),
                 false => owners.join(", "),
             };
-            grid.row(&[key, &owners]);
+            table.row(&[key, &owners]);
         }
-        format!("epoch {}\n{}", found.epoch, grid.text())
+        format!("epoch {}\n{}", found.epoch, table.text())
     }
 }
 
@@ -338,22 +338,22 @@ fn simulated_text(target: &Target, simulated: &Simulated) -> String {
     if *moved > 0 && workers.iter().all(|worker| worker.weight_after == 0) {
         text += "nobody would own the keys, because no other worker is in service\n\n";
     }
-    let mut grid = target.grid(&["WORKER", ">WEIGHT", ">NEW WEIGHT", ">SHARE", ">NEW SHARE"]);
+    let mut table = target.table(&["WORKER", ">WEIGHT", ">NEW WEIGHT", ">SHARE", ">NEW SHARE"]);
     for worker in workers {
         let (before, after) = (percent(worker.share_before), percent(worker.share_after));
-        grid.row(&[&worker.id, &worker.weight_before, &worker.weight_after, &before, &after]);
+        table.row(&[&worker.id, &worker.weight_before, &worker.weight_after, &before, &after]);
     }
-    text += &grid.text();
+    text += &table.text();
     if !moves.is_empty() {
-        let mut grid = target.grid(&["KEY", "FROM", "TO"]);
+        let mut table = target.table(&["KEY", "FROM", "TO"]);
         for one in moves {
-            grid.row(&[
+            table.row(&[
                 &str_or_dash(&one["key"]),
                 &str_or_dash(&one["from"]),
                 &str_or_dash(&one["to"]),
             ]);
         }
-        text += &format!("\n\n{}", grid.text());
+        text += &format!("\n\n{}", table.text());
     }
     // Without `--key`, the API lists no individual moves, so do not mention omitted ones.
     if !moves.is_empty() && *moves_left_off > 0 {

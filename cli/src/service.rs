@@ -101,12 +101,13 @@ fn fold<'a>(rows: &mut Rows, instances: impl Iterator<Item = &'a Value>) {
 }
 
 fn as_table(rows: &Rows, style: TableStyle) -> String {
-    let mut grid = Table::with(&["Binary", "Host", "Zone", "Status", "State", "Updated_At"], style);
+    let mut table =
+        Table::with(&["Binary", "Host", "Zone", "Status", "State", "Updated_At"], style);
     for ((binary, host), row) in rows {
         let updated_at = row.updated_at.as_deref().map_or_else(|| "-".into(), to_seconds);
-        grid.row(&[binary, host, &row.zone, &"-", &":-)", &updated_at]);
+        table.row(&[binary, host, &row.zone, &"-", &":-)", &updated_at]);
     }
-    grid.text()
+    table.text()
 }
 
 /// Converts `2026-11-21T20:36:17.350Z` to the format of `nova-manage`, `2026-11-21 20:36:17`.

@@ -118,10 +118,10 @@ async fn list_sessions(List { paging, target }: List) -> Result<(), CommandError
         call: Call::get("/v1/sessions".into()),
         items: Some("sessions"),
         columns: &["SESSION", "NAME", "TTL", "KEEPS"],
-        row: |grid, session| {
+        row: |table, session| {
             let [id, name, ttl] =
                 ["session", "name", "ttl"].map(|field| str_or_dash(&session[field]));
-            grid.row(&[&id, &name, &ttl, &belongings(session)]);
+            table.row(&[&id, &name, &ttl, &owned_text(session)]);
         },
         name: |session| str_or_dash(&session["session"]).to_owned(),
         limit: paging.limit(),
@@ -130,7 +130,7 @@ async fn list_sessions(List { paging, target }: List) -> Result<(), CommandError
 }
 
 /// Lists the instances, locks and elections that end with a session, in one line.
-fn belongings(session: &Value) -> String {
+fn owned_text(session: &Value) -> String {
     let list = |field: &str| session[field].as_array().into_iter().flatten();
     let instances =
         list("instances").map(|it| qualified(str_or_dash(&it["app"]), str_or_dash(&it["id"])));
@@ -184,7 +184,7 @@ impl Show {
 }
 
 /// Adds a row for each object that depends on the session, or one row if there are none.
-fn rows(grid: &mut Table, session: &Value) {
+fn rows(table: &mut Table, session: &Value) {
     let [id, name, ttl] = ["session", "name", "ttl"].map(|field| str_or_dash(&session[field]));
     let mut is_empty = true;
     let mut row = |kind: &str, what: &str, fencing_token: &Value| {
@@ -192,7 +192,7 @@ fn rows(grid: &mut Table, session: &Value) {
         let fencing_token = fencing_token
             .as_u64()
             .map_or_else(|| "-".into(), |fencing_token| fencing_token.to_string());
-        grid.row(&[&id, &name, &ttl, &kind, &what, &fencing_token]);
+        table.row(&[&id, &name, &ttl, &kind, &what, &fencing_token]);
     };
     let list = |field: &str| session[field].as_array().cloned().unwrap_or_default();
     for instance in list("instances") {
@@ -212,7 +212,7 @@ fn rows(grid: &mut Table, session: &Value) {
         row(kind, str_or_dash(&election["name"]), &election["fencing_token"]);
     }
     if is_empty {
-        grid.row(&[&id, &name, &ttl, &"-", &"-", &"-"]);
+        table.row(&[&id, &name, &ttl, &"-", &"-", &"-"]);
     }
 }
 

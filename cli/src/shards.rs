@@ -46,7 +46,7 @@ enum ShardsCommand {
         visible_alias = "get",
         after_help = "Example: roster shards show polling"
     )]
-    Get(Shown),
+    Get(WatchableSet),
     /// Create a shard set, or replace all its settings
     ///
     /// A shard set divides the instances of --apps among the instances of --workers, for example to
@@ -65,7 +65,7 @@ enum ShardsCommand {
     /// This is only advice, for example for an autoscaler. The set must have been created with
     /// --shards-per-worker and --max.
     #[command(after_help = "Example: roster shards scaling polling")]
-    Scaling(Shown),
+    Scaling(WatchableSet),
 }
 
 #[derive(Debug, clap::Args)]
@@ -77,7 +77,7 @@ struct Set {
 }
 
 #[derive(Debug, clap::Args)]
-struct Shown {
+struct WatchableSet {
     #[command(flatten)]
     of: Set,
     #[command(flatten)]
@@ -197,10 +197,10 @@ impl Shards {
             ShardsCommand::Sets(all) => show_sets(all).await,
             ShardsCommand::Plan(plan) => plan.run().await,
             ShardsCommand::Release(release) => release.run().await,
-            ShardsCommand::Get(shown) => shown.get().await,
+            ShardsCommand::Get(args) => args.get().await,
             ShardsCommand::Create(create) => create.run().await,
             ShardsCommand::Delete(set) => set.delete().await,
-            ShardsCommand::Scaling(shown) => shown.scaling().await,
+            ShardsCommand::Scaling(args) => args.scaling().await,
         }
     }
 }
@@ -235,10 +235,10 @@ impl List {
     }
 }
 
-fn shard_row(grid: &mut Table, shard: &Value) {
+fn shard_row(table: &mut Table, shard: &Value) {
     let [name, holder, next] = ["shard", "holder", "next"].map(|field| str_or_dash(&shard[field]));
     let (address, state) = (address(shard), shard_state(shard));
-    grid.row(&[&name, &address, &holder, &shard["fencing_token"], &next, &state]);
+    table.row(&[&name, &address, &holder, &shard["fencing_token"], &next, &state]);
 }
 
 fn shard_name(shard: &Value) -> String {
@@ -281,11 +281,11 @@ impl Workers {
     }
 }
 
-fn worker_row(grid: &mut Table, worker: &Value) {
+fn worker_row(table: &mut Table, worker: &Value) {
     let [id, state, zone] = ["id", "state", "zone"].map(|field| str_or_dash(&worker[field]));
     let numbers = ["weight", "held", "incoming", "revoking", "load"];
     let [weight, held, incoming, revoking, load] = numbers.map(|name| &worker[name]);
-    grid.row(&[&id, &address(worker), &state, &zone, weight, held, incoming, revoking, load]);
+    table.row(&[&id, &address(worker), &state, &zone, weight, held, incoming, revoking, load]);
 }
 
 async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandError> {
@@ -314,11 +314,11 @@ async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandErr
     source.show(paging.follow, request).await
 }
 
-fn sets_row(grid: &mut Table, set: &Value) {
+fn sets_row(table: &mut Table, set: &Value) {
     let counts = &set["counts"];
     let numbers = ["shards", "assigned", "pending", "unassigned", "available_workers"];
     let [shards, assigned, pending, unassigned, available] = numbers.map(|name| &counts[name]);
-    grid.row(&[
+    table.row(&[
         &str_or_dash(&set["set"]),
         &str_or_dash(&set["workers"]),
         shards,
@@ -346,7 +346,7 @@ impl Set {
     }
 }
 
-impl Shown {
+impl WatchableSet {
     async fn get(self) -> Result<(), CommandError> {
         let target = &self.of.target;
         self.show(&[], |set| set_text(target, set)).await
@@ -388,10 +388,10 @@ fn covered_text(set: &Value) -> String {
 
 fn set_text(target: &Target, set: &Value) -> String {
     let counts = &set["counts"];
-    let mut grid = target.grid(&["SET", "WORKERS", "APPS", ">COPIES", ">EPOCH"]);
+    let mut table = target.table(&["SET", "WORKERS", "APPS", ">COPIES", ">EPOCH"]);
     let name = str_or_dash(&set["set"]);
     let workers = str_or_dash(&set["workers"]);
-    grid.row(&[&name, &workers, &covered_text(set), &set["copies"], &set["epoch"]]);
+    table.row(&[&name, &workers, &covered_text(set), &set["copies"], &set["epoch"]]);
     let columns = [
         ">SHARDS",
         ">ASSIGNED",
@@ -402,14 +402,14 @@ fn set_text(target: &Target, set: &Value) -> String {
         ">AVAILABLE",
         ">IMBALANCE",
     ];
-    let mut counted = target.grid(&columns);
+    let mut counted = target.table(&columns);
     let names =
         ["shards", "assigned", "pending", "unassigned", "deleted", "workers", "available_workers"];
     let [shards, assigned, pending, unassigned, deleted, workers, available] =
         names.map(|name| &counts[name]);
     let imbalance = &set["imbalance"];
     counted.row(&[shards, assigned, pending, unassigned, deleted, workers, available, imbalance]);
-    format!("{}\n\n{}", grid.text(), counted.text())
+    format!("{}\n\n{}", table.text(), counted.text())
 }
 
 fn scaling_text(scaling: &Value) -> String {
@@ -451,21 +451,21 @@ fn plan_text(target: &Target, plan: &Value) -> String {
     if moves.iter().any(|one| one["to"].is_null()) {
         text += "nobody would work on these shards, because no other worker is in service\n\n";
     }
-    let mut grid = target.grid(&["WORKER", ">SHARDS", ">NEW SHARDS"]);
+    let mut table = target.table(&["WORKER", ">SHARDS", ">NEW SHARDS"]);
     for load in list("loads") {
-        grid.row(&[&str_or_dash(&load["worker"]), &load["before"], &load["after"]]);
+        table.row(&[&str_or_dash(&load["worker"]), &load["before"], &load["after"]]);
     }
-    text += &grid.text();
+    text += &table.text();
     if !moves.is_empty() {
-        let mut grid = target.grid(&["SHARD", "FROM", "TO"]);
+        let mut table = target.table(&["SHARD", "FROM", "TO"]);
         for one in &moves {
-            grid.row(&[
+            table.row(&[
                 &str_or_dash(&one["shard"]),
                 &str_or_dash(&one["from"]),
                 &str_or_dash(&one["to"]),
             ]);
         }
-        text += &format!("\n\n{}", grid.text());
+        text += &format!("\n\n{}", table.text());
     }
     if left_off > 0 {
         text += &format!("\n{left_off} more moves are not listed");
@@ -540,16 +540,16 @@ impl Release {
 }
 
 fn released_text(target: &Target, answer: &Value, shard_tokens: &[ShardToken]) -> String {
-    let mut grid = target.grid(&["SHARD", ">TOKEN", "RESULT"]);
+    let mut table = target.table(&["SHARD", ">TOKEN", "RESULT"]);
     let results = answer["results"].as_array().into_iter().flatten();
     for (result, ShardToken { fencing_token, .. }) in results.zip(shard_tokens) {
         let result_text = match result["code"].as_str() {
             None => "released".to_owned(),
             Some(code) => format!("{code}: {}", str_or_dash(&result["detail"])),
         };
-        grid.row(&[&str_or_dash(&result["shard"]), fencing_token, &result_text]);
+        table.row(&[&str_or_dash(&result["shard"]), fencing_token, &result_text]);
     }
-    grid.text()
+    table.text()
 }
 
 impl Create {

@@ -334,8 +334,8 @@ fn grouped<'a, K: Ord>(pairs: impl Iterator<Item = (K, &'a str)>) -> BTreeMap<K,
 
 /// Formats node ids as "node 1" or "nodes 1, 2".
 fn nodes(ids: &[&str]) -> String {
-    let word = if ids.len() == 1 { "node" } else { "nodes" };
-    format!("{word} {}", ids.join(", "))
+    let noun = if ids.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", ids.join(", "))
 }
 
 /// Returns the reason of an error without the node's address, because callers name the node

@@ -198,38 +198,38 @@ mod tests {
 
     #[test]
     fn columns_are_aligned_and_nothing_reaches_the_terminal_as_it_is() {
-        let mut grid = Table::new(&["WORKER", ">SHARDS", "ZONE"]);
-        grid.row(&[&"f1", &7, &"a"]);
-        grid.row(&[&"fetcher\u{1b}", &1200, &""]);
+        let mut table = Table::new(&["WORKER", ">SHARDS", "ZONE"]);
+        table.row(&[&"f1", &7, &"a"]);
+        table.row(&[&"fetcher\u{1b}", &1200, &""]);
         let lines =
             ["WORKER         SHARDS  ZONE", "f1                  7  a", r"fetcher\u{1b}    1200"];
-        assert_eq!(grid.text(), lines.join("\n"));
+        assert_eq!(table.text(), lines.join("\n"));
     }
 
     #[test]
     fn columns_are_aligned_beside_wide_characters() {
-        let mut grid = Table::new(&["APP", "STATE"]);
-        grid.row(&[&"应用", &"up"]);
-        grid.row(&[&"pay", &"up"]);
-        assert_eq!(grid.text(), "APP   STATE\n应用  up\npay   up");
+        let mut table = Table::new(&["APP", "STATE"]);
+        table.row(&[&"应用", &"up"]);
+        table.row(&[&"pay", &"up"]);
+        assert_eq!(table.text(), "APP   STATE\n应用  up\npay   up");
     }
 
     #[test]
     fn a_table_that_comes_in_parts_has_one_header_and_stays_aligned() {
-        let mut grid = Table::new(&["ID", "STATE"]);
-        grid.row(&[&"a-long-one", &"up"]);
-        assert_eq!(grid.next_text().as_deref(), Some("ID          STATE\na-long-one  up"));
-        grid.row(&[&"b", &"up"]);
-        assert_eq!(grid.next_text().as_deref(), Some("b           up"));
-        assert_eq!(grid.next_text(), None);
+        let mut table = Table::new(&["ID", "STATE"]);
+        table.row(&[&"a-long-one", &"up"]);
+        assert_eq!(table.next_text().as_deref(), Some("ID          STATE\na-long-one  up"));
+        table.row(&[&"b", &"up"]);
+        assert_eq!(table.next_text().as_deref(), Some("b           up"));
+        assert_eq!(table.next_text(), None);
     }
 
     #[test]
     fn wide_columns_headers_and_colours_are_shown_as_they_are_wanted() {
         let row = |style| {
-            let mut grid = Table::with(&["ID", "STATE", "+>TTL"], style);
-            grid.row(&[&"a", &"suspect", &"30s"]);
-            grid.text()
+            let mut table = Table::with(&["ID", "STATE", "+>TTL"], style);
+            table.row(&[&"a", &"suspect", &"30s"]);
+            table.text()
         };
         let bare = TableStyle { headers: false, ..TableStyle::default() };
         assert_eq!(row(bare), "a  suspect");

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 
 use crate::connection::ConnectionOptions;
 use crate::event_lines::escaped;
-use crate::files::{PRIVATE, StagedFile, set_aside};
+use crate::files::{PRIVATE, StagedFile, rename_to_old};
 use crate::output::{CommandError, Output, Target, note, print, print_answer, print_name};
 
 #[derive(Debug, clap::Args)]
@@ -113,7 +113,7 @@ struct Rotate {
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     overlap: Span,
     /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the new secret expires. Required
-    /// if the old one has expired [default: as long a duration as the old one had]
+    /// if the old one has expired [default: the old secret's full lifetime, counted from now]
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
     /// Write the token to this file instead of printing it. A new file is readable only by its
@@ -192,7 +192,7 @@ async fn list(target: &Target) -> Result<(), CommandError> {
 
 /// Returns a table of tokens.
 fn rows(target: &Target, tokens: &[TokenView]) -> String {
-    let mut table = target.grid(&["TOKEN", "GRANTS", "EXPIRES", "NOTE", "+>REVISION"]);
+    let mut table = target.table(&["TOKEN", "GRANTS", "EXPIRES", "NOTE", "+>REVISION"]);
     for TokenView { name, grants, note, secrets, revision } in tokens {
         let end = match secrets.last() {
             None if name == "anonymous" => "-",
@@ -298,17 +298,17 @@ impl<'a> NewToken<'a> {
     /// certainly failed.
     async fn register(self, client: &Client, call: Call) -> Result<(), CommandError> {
         match client.send(call).await {
-            Ok(_) => self.hand_out(),
+            Ok(_) => self.deliver(),
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {
-                    self.hand_out_in_doubt()?;
+                    self.deliver_unconfirmed()?;
                 }
                 Err(error.into())
             }
         }
     }
 
-    fn hand_out(self) -> Result<(), CommandError> {
+    fn deliver(self) -> Result<(), CommandError> {
         match self.out {
             Some((path, file)) => {
                 file.persist()?;
@@ -325,10 +325,10 @@ impl<'a> NewToken<'a> {
     /// Prints or saves the new token after a request whose outcome is unknown. If the cluster did
     /// not store the new token, a previous one is still valid, so an existing token file is
     /// renamed instead of overwritten.
-    fn hand_out_in_doubt(self) -> Result<(), CommandError> {
+    fn deliver_unconfirmed(self) -> Result<(), CommandError> {
         let name = self.name;
-        let old = self.out.as_ref().and_then(|(path, _)| set_aside(path));
-        self.hand_out()?;
+        let old = self.out.as_ref().and_then(|(path, _)| rename_to_old(path));
+        self.deliver()?;
         let old = old.map(|old| format!("; the replaced file is now {}", old.display()));
         note(&format!(
             "it is unknown whether the cluster has taken this token. Run `roster whoami` with it: \

@@ -106,7 +106,7 @@ impl LiveView {
     /// Returns the lines to draw; none before the first answer.
     fn lines(&mut self, width: usize, height: usize, colours: bool) -> Vec<String> {
         let Some(reading) = &self.reading else { return Vec::new() };
-        self.view.stay_within(reading, height);
+        self.view.clamp_scroll(reading, height);
         Frame { reading, view: &self.view, colours }.lines(width, height)
     }
 

@@ -129,7 +129,7 @@ class Cluster:
         for node in list(self._running):
             self.kill(node)
 
-    def begin_anew(self) -> None:
+    def recreate(self) -> None:
         """Empties all disks, and starts a new cluster at the same addresses."""
         self.stop()
         for node in NODES:

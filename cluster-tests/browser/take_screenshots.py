@@ -48,7 +48,7 @@ MISSING_SHARDS = 60 - sum(APPS[app][0] for app in SHARDS_OF)
 COLOURS = 160
 
 
-def company() -> list[Json]:
+def sample_instances() -> list[Json]:
     items = []
     for network, (app, (count, versions)) in enumerate(APPS.items(), start=10):
         count += MISSING_SHARDS if app == "pricing" else 0
@@ -129,7 +129,7 @@ def take(browser: Browser, folder: Path, name: str) -> None:
 def main(folder: Path) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder.mkdir(parents=True, exist_ok=True)
-    items = company()
+    items = sample_instances()
     with running_cluster() as cluster, running_browser() as browser:
         fill(cluster, items)
         with heartbeats(cluster, [item for item in items if item["id"] != "notifications-09"]):

@@ -16,7 +16,7 @@ TEMPLATE = "${window.ran = 'template'}/../%2e%2e/..\\&amp;"
 NAMES = [SCRIPT, IMAGE, BACKWARDS, LONG_NAME, ADDRESS, TEMPLATE]
 
 # Invisible characters are shown by their code points.
-SHOWN = {BACKWARDS: "payU+202Efdp.exeU+2066U+200B"}
+ESCAPED = {BACKWARDS: "payU+202Efdp.exeU+2066U+200B"}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -39,37 +39,37 @@ def assert_only_text(browser: Browser) -> None:
     assert browser.run("return window.ran ?? null") is None
     made = browser.run("return [...document.querySelectorAll('main script, main img, main iframe, dialog img, dialog script')].length")
     assert made == 0, "a name became markup"
-    strange = browser.run(
+    foreign_links = browser.run(
         "return [...document.querySelectorAll('a')].map(link => link.href).filter(href => !href.startsWith('http'))")
-    assert strange == [], "a name became an address"
+    assert foreign_links == [], "a name became an address"
 
 
-def shown(name: str) -> str:
-    return SHOWN.get(name, name)
+def escaped(name: str) -> str:
+    return ESCAPED.get(name, name)
 
 
 def test_the_lists_show_hostile_names_as_text(cluster: Cluster, browser: Browser) -> None:
     for page, table in (("apps", "Apps"), ("ring", "Rings"), ("shards", "Shard sets")):
         browser.open(cluster.base("1"), page)
-        assert {row[0] for row in browser.rows(table)} == {shown(name) for name in NAMES}
+        assert {row[0] for row in browser.rows(table)} == {escaped(name) for name in NAMES}
         assert_only_text(browser)
 
 
 @pytest.mark.parametrize("name", NAMES, ids=["script", "image", "backwards", "long", "address", "template"])
 def test_the_pages_of_a_hostile_name_show_it_as_text(cluster: Cluster, browser: Browser, name: str) -> None:
     browser.open(cluster.base("1"), "apps", name)
-    assert browser.row(f"Instances of {name}", shown(name))
+    assert browser.row(f"Instances of {name}", escaped(name))
     assert_only_text(browser)
     browser.open(cluster.base("1"), "apps", name, name)
-    assert shown(name) in browser.text("h1")
-    assert shown(name) in browser.text(".pairs")
+    assert escaped(name) in browser.text("h1")
+    assert escaped(name) in browser.text(".pairs")
     assert any("draining" in row[2] for row in browser.rows(f"History of {name}"))
     assert_only_text(browser)
     browser.open(cluster.base("1"), "ring", name)
-    assert shown(name) in browser.text("main table")
+    assert escaped(name) in browser.text("main table")
     assert_only_text(browser)
     browser.open(cluster.base("1"), "shards", name)
-    assert shown(name) in browser.text("main table")
+    assert escaped(name) in browser.text("main table")
     assert browser.run("return document.querySelectorAll('.cell').length") == 3
     assert_only_text(browser)
 
@@ -88,7 +88,7 @@ def test_events_and_dialogs_show_hostile_names_as_text(cluster: Cluster, browser
     browser.open(cluster.base("1"), "events")
     table = browser.text("main table")
     for name in NAMES:
-        assert shown(name) in table
+        assert escaped(name) in table
     assert_only_text(browser)
     browser.open(cluster.base("1"))
     assert_only_text(browser)

@@ -56,8 +56,8 @@ def test_an_operator_breaks_a_lock_and_the_waiter_gets_it(cluster: Cluster, brow
         expected = ["backup 1 waiter", "host-1", "nightly", "exclusive", str(held["fencing_token"])]
         browser.until("the holder is shown", lambda: [row[:5] for row in browser.rows("Locks")] == [expected])
         browser.open(cluster.base("2"), "locks", "backup")
-        places = [["holder", "host-1"], ["1 in the queue", "host-2"]]
-        browser.until("the queue is shown", lambda: [row[:2] for row in browser.rows("Queue of backup")] == places)
+        positions = [["holder", "host-1"], ["1 in the queue", "host-2"]]
+        browser.until("the queue is shown", lambda: [row[:2] for row in browser.rows("Queue of backup")] == positions)
         preview = press_in_dialog(browser, "[aria-label='Break: backup']", "Break this lock", "it hangs")
         assert "host-1 loses the lock" in preview and "host-2 gets the lock" in preview
         browser.until("the waiter holds the lock", lambda: [row[:2] for row in browser.rows("Queue of backup")] == [["holder", "host-2"]])

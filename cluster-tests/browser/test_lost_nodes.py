@@ -21,8 +21,8 @@ def is_listed(browser: Browser, instance: str) -> bool:
 def test_the_page_stays_live_when_the_leader_is_killed(cluster: Cluster, browser: Browser) -> None:
     cluster.register("pay", "before")
     leader = cluster.leader()
-    mine = next(node for node in NODES if node != leader)
-    browser.open(cluster.base(mine), "events")
+    page_node = next(node for node in NODES if node != leader)
+    browser.open(cluster.base(page_node), "events")
     browser.until("the cluster is healthy", lambda: browser.text("#health a") == "Healthy")
     cluster.kill(leader)
     cluster.register("pay", "during")
@@ -101,10 +101,10 @@ def test_without_a_quorum_no_page_names_a_leader_and_each_explains_the_consequen
 
 def test_a_page_that_is_opened_without_a_leader_shows_stale_data_at_once(cluster: Cluster, browser: Browser) -> None:
     cluster.register("pay", "kept")
-    mine, *others = NODES
+    page_node, *others = NODES
     for node in others:
         cluster.kill(node)
-    browser.open(cluster.base(mine), "apps", "pay")
+    browser.open(cluster.base(page_node), "apps", "pay")
     assert browser.run(REFUSED) == []
     assert browser.row("Instances of pay", "kept")
     assert "No leader" in browser.text("#banner")

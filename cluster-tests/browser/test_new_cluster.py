@@ -14,7 +14,7 @@ def test_an_open_page_goes_on_with_the_new_cluster(cluster: Cluster, browser: Br
     for number in range(EARLIER_WRITES):
         cluster.register("pay", f"earlier-{number}")
     browser.open(cluster.base("1"), "apps", "pay")
-    cluster.begin_anew()
+    cluster.recreate()
     cluster.register("pay", "new")
     browser.until("only the new instance is shown", lambda: [row[0] for row in browser.rows("Instances of pay") or []] == ["new"])
     assert browser.was_never_reloaded()

@@ -13,7 +13,7 @@ from cluster import LONG, NODES, Cluster, to, wait_until
 
 
 @pytest.fixture(scope="module", autouse=True)
-def company(cluster: Cluster) -> None:
+def sample_data(cluster: Cluster) -> None:
     """Creates the data for all tests here: the app ``pay`` with a ring of 12 instances, and the shard set ``poll``, in
     which 3 workers share 20 shards."""
     for number in range(12):

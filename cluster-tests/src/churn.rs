@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::client::{Answer, CallError, CallResult, Client, NodeClient, instance};
 use crate::seed::Seed;
-use crate::watch::{Chronicle, Write};
+use crate::watch::{WatchHistory, Write};
 
 /// Apps whose objects are changed.
 pub const APPS: [&str; 3] = ["ads", "orders", "pay"];
@@ -35,7 +35,12 @@ pub struct Churn {
 }
 
 impl Churn {
-    pub fn start(client: &Client, chronicle: &Chronicle, clients: usize, seed: &mut Seed) -> Self {
+    pub fn start(
+        client: &Client,
+        watch_history: &WatchHistory,
+        clients: usize,
+        seed: &mut Seed,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for number in 0..clients {
@@ -43,7 +48,7 @@ impl Churn {
                 number,
                 count: 0,
                 client: client.with_timeout(NODE_TIMEOUT),
-                chronicle: chronicle.clone(),
+                watch_history: watch_history.clone(),
                 seed: seed.split(),
             };
             tasks.spawn(churn_client.work(stop.clone()));
@@ -64,7 +69,7 @@ struct ChurnClient {
     number: usize,
     count: usize,
     client: Client,
-    chronicle: Chronicle,
+    watch_history: WatchHistory,
     seed: Seed,
 }
 
@@ -93,22 +98,22 @@ impl ChurnClient {
             3 => self.patch(&at, app, &id).await,
             4 => self.put(&at, app, &id, "?takeover=true", &self.record("10m")).await,
             5 => {
-                let gone = at.delete(&path).await?;
-                self.note(app, &id, "delete", &gone);
+                let deleted = at.delete(&path).await?;
+                self.record_write(app, &id, "delete", &deleted);
                 Ok(())
             }
-            6 => at.put(&format!("{path}/override"), &self.word()).await.map(drop),
+            6 => at.put(&format!("{path}/override"), &self.random_override()).await.map(drop),
             7 => at.delete(&format!("{path}/override")).await.map(drop),
             // This instance gets no heartbeats and expires after a second.
             8 => self.put(&at, app, &format!("brief-{id}"), "", &self.record("1s")).await,
-            9 => self.come_and_go_together(&at, app).await,
+            9 => self.register_batch_and_close_session(&at, app).await,
             10 => at.put(&format!("/v1/apps/{app}"), &json!({"ttl": "1m"})).await.map(drop),
             11 => {
                 let body = json!({"count": self.count});
                 at.put(&document(app, self.number), &body).await.map(drop)
             }
             12 => at.delete(&document(app, self.number)).await.map(drop),
-            _ => self.app_comes_and_goes(&at).await,
+            _ => self.create_and_delete_app(&at).await,
         }
     }
 
@@ -118,7 +123,7 @@ impl ChurnClient {
         json!({"ip": "192.0.2.1", "port": port, "ttl": ttl, "metadata": {"count": self.count.to_string()}})
     }
 
-    fn word(&mut self) -> Value {
+    fn random_override(&mut self) -> Value {
         match self.seed.below(3) {
             0 => json!({"state": "draining", "expires": "300ms"}),
             1 => json!({"state": "draining"}),
@@ -135,7 +140,7 @@ impl ChurnClient {
         record: &Value,
     ) -> Result<(), CallError> {
         let put = at.put(&format!("{}{how}", instance(app, id)), record).await?;
-        self.note(app, id, "put", &put);
+        self.record_write(app, id, "put", &put);
         Ok(())
     }
 
@@ -143,13 +148,17 @@ impl ChurnClient {
         let body = json!({"weight": 1 + self.count % 9, "metadata": {"patched": "yes"}});
         let request = at.request(reqwest::Method::PATCH, &instance(app, id));
         let patched: CallResult = at.send(request.json(&body)).await;
-        self.note(app, id, "put", &patched?);
+        self.record_write(app, id, "put", &patched?);
         Ok(())
     }
 
     /// Registers several instances on one session in one batch. Then closes the session, which
     /// removes all of them in one revision.
-    async fn come_and_go_together(&self, at: &NodeClient<'_>, app: &str) -> Result<(), CallError> {
+    async fn register_batch_and_close_session(
+        &self,
+        at: &NodeClient<'_>,
+        app: &str,
+    ) -> Result<(), CallError> {
         let key = format!("{}-{}", self.number, self.count);
         let session = at.post_once("/v1/sessions", &key, &json!({"ttl": "1m"})).await?.json();
         let items: Vec<_> = (0..ON_A_SESSION)
@@ -163,16 +172,16 @@ impl ChurnClient {
         at.delete(&format!("/v1/sessions/{session}")).await.map(drop)
     }
 
-    async fn app_comes_and_goes(&self, at: &NodeClient<'_>) -> Result<(), CallError> {
+    async fn create_and_delete_app(&self, at: &NodeClient<'_>) -> Result<(), CallError> {
         let app = format!("own-{}", self.number);
         self.put(at, &app, "only", "", &self.record("10m")).await?;
         at.delete(&format!("/v1/apps/{app}?cascade=true")).await.map(drop)
     }
 
-    fn note(&self, app: &str, id: &str, event: &'static str, answer: &Answer) {
+    fn record_write(&self, app: &str, id: &str, event: &'static str, answer: &Answer) {
         let revision = answer.json()["revision"].as_u64().expect("a write has a revision");
         let (app, id) = (app.to_owned(), id.to_owned());
-        self.chronicle.acknowledged(Write { app, id, revision, event });
+        self.watch_history.acknowledged(Write { app, id, revision, event });
     }
 }
 

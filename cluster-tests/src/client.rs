@@ -95,13 +95,13 @@ impl CallError {
 
     fn answered(status: u16, headers: &HeaderMap, text: &str) -> Self {
         let body: Value = serde_json::from_str(text).unwrap_or(Value::Null);
-        let word = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
+        let str_field = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
         let nothing = body["outcome"] == "none" || (400..500).contains(&status);
-        let detail = if body.is_null() { text.to_owned() } else { word("detail") };
+        let detail = if body.is_null() { text.to_owned() } else { str_field("detail") };
         let retry_after = header(headers, "retry-after").and_then(|seconds| seconds.parse().ok());
         let problem = Problem {
             status: Some(status),
-            code: word("code"),
+            code: str_field("code"),
             detail,
             body,
             retry_after: retry_after.map(Duration::from_secs),

@@ -34,17 +34,17 @@ impl LockFiles {
 
     /// Takes the lock of a shard. If another live process has it, records this violation and
     /// returns its description.
-    pub fn take(&self, shard: &str, mine: LockEntry) -> Result<(), String> {
+    pub fn take(&self, shard: &str, own: LockEntry) -> Result<(), String> {
         fs::create_dir_all(self.folder(shard)).expect("a folder");
-        fs::write(self.file(shard, mine), "").expect("written");
-        for theirs in self.entries(shard).filter(|entry| *entry != mine) {
-            let older = min_by_key(mine, theirs, |entry| entry.fencing_token);
-            let is_same_token = mine.fencing_token == theirs.fencing_token;
+        fs::write(self.file(shard, own), "").expect("written");
+        for other in self.entries(shard).filter(|entry| *entry != own) {
+            let older = min_by_key(own, other, |entry| entry.fencing_token);
+            let is_same_token = own.fencing_token == other.fencing_token;
             // The other process may have finished its work since the folder was read.
             if (is_same_token || !self.may_be_replaced(older.pid))
-                && self.file(shard, theirs).exists()
+                && self.file(shard, other).exists()
             {
-                return Err(self.violated(shard, mine, theirs));
+                return Err(self.violated(shard, own, other));
             }
             self.unlock(shard, older);
         }
@@ -97,8 +97,8 @@ impl LockFiles {
         state.is_none_or(|state| "TZX".contains(state)) || self.frozen(pid).exists()
     }
 
-    fn violated(&self, shard: &str, mine: LockEntry, theirs: LockEntry) -> String {
-        let text = format!("two workers on {shard}: {theirs:?} and {mine:?}");
+    fn violated(&self, shard: &str, own: LockEntry, other: LockEntry) -> String {
+        let text = format!("two workers on {shard}: {other:?} and {own:?}");
         let file = self.0.join("VIOLATIONS");
         let file = OpenOptions::new().create(true).append(true).open(file);
         file.and_then(|mut file| writeln!(file, "{text}")).expect("written down");

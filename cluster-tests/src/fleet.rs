@@ -50,7 +50,7 @@ struct Shared {
     calls: Vec<AtomicU64>,
     acknowledged: AtomicU64,
     /// TTL and interval from the latest answer.
-    told: Mutex<Option<LeaseTerms>>,
+    terms: Mutex<Option<LeaseTerms>>,
     /// Errors of sessions that have expired.
     lost: Mutex<Vec<String>>,
     stop: AtomicBool,
@@ -71,9 +71,9 @@ struct RawLeaseTerms {
 }
 
 impl From<RawLeaseTerms> for LeaseTerms {
-    fn from(words: RawLeaseTerms) -> Self {
+    fn from(raw: RawLeaseTerms) -> Self {
         let span = |text: &str| humantime::parse_duration(text).expect("a duration");
-        Self { ttl: span(&words.ttl), heartbeat_interval: span(&words.heartbeat_interval) }
+        Self { ttl: span(&raw.ttl), heartbeat_interval: span(&raw.heartbeat_interval) }
     }
 }
 
@@ -86,7 +86,7 @@ impl Fleet {
             begun: Instant::now(),
             calls: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
             acknowledged: AtomicU64::new(0),
-            told: Mutex::new(None),
+            terms: Mutex::new(None),
             lost: Mutex::default(),
             stop: AtomicBool::new(false),
         });
@@ -94,7 +94,7 @@ impl Fleet {
         let mut opened = stream::iter(opening).buffer_unordered(OPENED_AT_ONCE);
         let mut tasks = JoinSet::new();
         while let Some(session) = opened.next().await {
-            tasks.spawn(session.go_on());
+            tasks.spawn(session.run());
         }
         drop(opened);
         Self { shared, tasks }
@@ -106,8 +106,8 @@ impl Fleet {
     }
 
     /// Returns the TTL and the interval from the latest answer.
-    pub fn told(&self) -> Option<LeaseTerms> {
-        *self.shared.told.lock().expect("no panic meanwhile")
+    pub fn lease_terms(&self) -> Option<LeaseTerms> {
+        *self.shared.terms.lock().expect("no panic meanwhile")
     }
 
     /// Returns the errors of sessions that expired although they kept sending heartbeats.
@@ -151,9 +151,9 @@ struct HeartbeatLoad {
     shared: Arc<Shared>,
     seed: Seed,
     path: String,
-    rhythm: HeartbeatSchedule,
+    schedule: HeartbeatSchedule,
     ttl: Duration,
-    heard: Instant,
+    renewed_at: Instant,
 }
 
 impl HeartbeatLoad {
@@ -162,58 +162,58 @@ impl HeartbeatLoad {
         struct Opened {
             session: String,
             #[serde(flatten)]
-            told: LeaseTerms,
+            terms: LeaseTerms,
         }
         loop {
-            let place = shared.connections.acquire().await.expect("never closed");
+            let permit = shared.connections.acquire().await.expect("never closed");
             let sent = Instant::now();
             let at = shared.client.at(any_node(&shared.client, &mut seed));
             let request = at.request(Method::POST, "/v1/sessions").json(&json!({ "ttl": ttl }));
             if let Ok(answer) = at.send(request).await {
-                drop(place);
-                let Opened { session, told } = answer.parse();
+                drop(permit);
+                let Opened { session, terms } = answer.parse();
                 return Self {
                     shared,
                     seed,
                     path: format!("/v1/sessions/{session}/heartbeat"),
-                    rhythm: HeartbeatSchedule::new(told.heartbeat_interval),
-                    ttl: told.ttl,
-                    heard: sent,
+                    schedule: HeartbeatSchedule::new(terms.heartbeat_interval),
+                    ttl: terms.ttl,
+                    renewed_at: sent,
                 };
             }
-            drop(place);
+            drop(permit);
             sleep(SLOT).await;
         }
     }
 
-    async fn go_on(mut self) {
+    async fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let safe_for = self.ttl.saturating_sub(self.heard.elapsed());
+            let safe_for = self.ttl.saturating_sub(self.renewed_at.elapsed());
             let chance = self.seed.draw() as f64 / u64::MAX as f64;
-            sleep(self.rhythm.pause(safe_for, chance)).await;
+            sleep(self.schedule.pause(safe_for, chance)).await;
             let sent = Instant::now();
             match self.heartbeat().await {
-                Ok(told) => {
-                    self.rhythm.answered(told.heartbeat_interval, sent.elapsed());
-                    (self.ttl, self.heard) = (told.ttl, sent);
+                Ok(terms) => {
+                    self.schedule.answered(terms.heartbeat_interval, sent.elapsed());
+                    (self.ttl, self.renewed_at) = (terms.ttl, sent);
                 }
                 Err(failed) if failed.status() == Some(404) => {
                     let lost = format!("{}: {failed}", self.path);
                     return self.shared.lost.lock().expect("no panic meanwhile").push(lost);
                 }
-                Err(failed) => self.rhythm.failed(failed.problem().retry_after),
+                Err(failed) => self.schedule.failed(failed.problem().retry_after),
             }
         }
     }
 
     async fn heartbeat(&mut self) -> Result<LeaseTerms, CallError> {
-        let _place = self.shared.connections.acquire().await.expect("never closed");
+        let _permit = self.shared.connections.acquire().await.expect("never closed");
         let at = self.shared.client.at(any_node(&self.shared.client, &mut self.seed));
         self.shared.count_call();
-        let told: LeaseTerms = at.send(at.request(Method::PUT, &self.path)).await?.parse();
+        let terms: LeaseTerms = at.send(at.request(Method::PUT, &self.path)).await?.parse();
         self.shared.acknowledged.fetch_add(1, Ordering::Relaxed);
-        *self.shared.told.lock().expect("no panic meanwhile") = Some(told);
-        Ok(told)
+        *self.shared.terms.lock().expect("no panic meanwhile") = Some(terms);
+        Ok(terms)
     }
 }
 

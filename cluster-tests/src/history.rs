@@ -25,15 +25,15 @@ pub struct Incarnation {
 
 /// A node's log line about an instance that was evicted, deregistered or replaced.
 #[derive(Clone, Debug)]
-pub struct Departure {
+pub struct Removal {
     pub node: u64,
     /// Index of the process that logged the line: 0 for the node's first start, 1 after one
-    /// restart, and so on. A restarted node may apply a log entry again and log the same departure
+    /// restart, and so on. A restarted node may apply a log entry again and log the same removal
     /// again.
     pub process: usize,
     pub at: SystemTime,
     pub revision: u64,
-    pub life: Incarnation,
+    pub incarnation: Incarnation,
     pub reason: String,
 }
 
@@ -43,7 +43,7 @@ pub struct History(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    lives: BTreeMap<Incarnation, Known>,
+    incarnations: BTreeMap<Incarnation, Lease>,
     /// Times at which writes were acknowledged.
     writes: Vec<Instant>,
     /// Acknowledged revisions, each with the incarnation that was registered or updated.
@@ -56,7 +56,7 @@ struct Inner {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct Lease {
     ttl: Duration,
     /// Send time of the last acknowledged registration or heartbeat.
     sent: Sent,
@@ -103,7 +103,7 @@ impl History {
 
     /// Records that a registration sent at `sent` was acknowledged now.
     pub fn registered(&self, registered: &Registered, sent: Sent) -> Incarnation {
-        let life = Incarnation {
+        let incarnation = Incarnation {
             app: registered.app.clone(),
             id: registered.id.clone(),
             incarnation: registered.incarnation,
@@ -115,10 +115,10 @@ impl History {
         // acknowledged attempt. They differ if an earlier attempt took effect but got no answer, so
         // record both writes.
         for revision in [registered.incarnation, registered.revision] {
-            inner.written.insert(revision, life.clone());
+            inner.written.insert(revision, incarnation.clone());
         }
-        inner.lives.insert(life.clone(), Known { ttl, sent, deregistering: false });
-        life
+        inner.incarnations.insert(incarnation.clone(), Lease { ttl, sent, deregistering: false });
+        incarnation
     }
 
     /// Reads an instance at a node, and records the answer for [`History::check`]. Returns whether
@@ -140,22 +140,22 @@ impl History {
             }
             Err(failed) => return Err(failed),
         };
-        let is_there = found.is_some();
+        let is_present = found.is_some();
         let (app, id) = (app.to_owned(), id.to_owned());
         self.lock().reads.push(Read { node, app, id, revision, acknowledged, found });
-        Ok(is_there)
+        Ok(is_present)
     }
 
     /// Records that a heartbeat sent at `sent` was acknowledged.
-    pub fn beaten(&self, life: &Incarnation, sent: Sent) {
-        if let Some(known) = self.lock().lives.get_mut(life) {
+    pub fn renewed(&self, incarnation: &Incarnation, sent: Sent) {
+        if let Some(known) = self.lock().incarnations.get_mut(incarnation) {
             known.sent = sent;
         }
     }
 
     /// Records that the client is about to deregister an instance.
-    pub fn will_deregister(&self, life: &Incarnation) {
-        if let Some(known) = self.lock().lives.get_mut(life) {
+    pub fn will_deregister(&self, incarnation: &Incarnation) {
+        if let Some(known) = self.lock().incarnations.get_mut(incarnation) {
             known.deregistering = true;
         }
     }
@@ -167,7 +167,7 @@ impl History {
     }
 
     pub fn acknowledged(&self) -> usize {
-        self.lock().lives.len()
+        self.lock().incarnations.len()
     }
 
     /// Returns the longest time between `from` and `to` without an acknowledged write.
@@ -186,30 +186,30 @@ impl History {
         let now = (status.applied, status.state_hash.clone());
         let mut inner = self.lock();
         for (index, hash) in status.state_hashes.iter().cloned().chain([now]) {
-            let told = (hash, status.id.clone());
-            let first = inner.hashes.entry(index).or_insert_with(|| told.clone());
+            let reported = (hash, status.id.clone());
+            let first = inner.hashes.entry(index).or_insert_with(|| reported.clone());
             assert_eq!(
-                first.0, told.0,
+                first.0, reported.0,
                 "S9: states of nodes {} and {} differ at index {index}",
-                told.1, first.1
+                reported.1, first.1
             );
         }
     }
 
     /// Checks all invariants for the whole test. All nodes have to be reachable.
     pub async fn check(&self, cluster: &Cluster) {
-        let departures = departures(cluster);
-        check_once(&departures);
+        let removals = logged_removals(cluster);
+        check_once(&removals);
         self.check_locks();
-        self.check_reads(&departures);
-        self.check_not_early(&departures);
+        self.check_reads(&removals);
+        self.check_not_early(&removals);
         for status in cluster.converged().await {
             self.saw_state(&status);
         }
         let client = cluster.client();
         for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
             let (_, listed) = client.at(id).list_all().await.expect("a list");
-            self.check_kept(id, &listed, &departures);
+            self.check_kept(id, &listed, &removals);
         }
     }
 
@@ -229,20 +229,20 @@ impl History {
     /// Checks that every read, even if it found nothing, shows the result of all writes up to its
     /// revision (invariant S1). Also checks that this revision is at least as high as any that was
     /// acknowledged before the read (invariant S2).
-    fn check_reads(&self, departures: &[Departure]) {
+    fn check_reads(&self, removals: &[Removal]) {
         let inner = self.lock();
         // For each instance, the revisions at which it changed, each with the incarnation (the
         // number of the registration) that exists from then on, or `None` after a removal.
         let mut changes: BTreeMap<(&str, &str), BTreeMap<u64, Option<u64>>> = BTreeMap::new();
-        for Departure { revision, life, .. } in departures {
-            changes.entry((&life.app, &life.id)).or_default().insert(*revision, None);
+        for Removal { revision, incarnation, .. } in removals {
+            changes.entry((&incarnation.app, &incarnation.id)).or_default().insert(*revision, None);
         }
         // When a process takes over an instance id, one revision both removes the old registration
         // and creates the new one. Registrations are inserted last, so that they overwrite such a
         // removal.
-        for (revision, life) in &inner.written {
-            let known = changes.entry((&life.app, &life.id)).or_default();
-            known.insert(*revision, Some(life.incarnation));
+        for (revision, incarnation) in &inner.written {
+            let known = changes.entry((&incarnation.app, &incarnation.id)).or_default();
+            known.insert(*revision, Some(incarnation.incarnation));
         }
         for read in &inner.reads {
             let node = read.node;
@@ -265,15 +265,15 @@ impl History {
 
     /// Checks that no instance expired within its TTL after an acknowledged heartbeat (invariant
     /// S4).
-    fn check_not_early(&self, departures: &[Departure]) {
+    fn check_not_early(&self, removals: &[Removal]) {
         let inner = self.lock();
-        for departure in departures.iter().filter(|d| d.reason == "expired") {
-            let Some(known) = inner.lives.get(&departure.life) else { continue };
-            let lived = departure.at.duration_since(known.sent.wall).unwrap_or_default();
+        for removal in removals.iter().filter(|d| d.reason == "expired") {
+            let Some(known) = inner.incarnations.get(&removal.incarnation) else { continue };
+            let silence = removal.at.duration_since(known.sent.wall).unwrap_or_default();
             assert!(
-                lived >= known.ttl,
-                "S4: {:?} expired {lived:?} after its last acknowledged heartbeat; its TTL is {:?}",
-                departure.life,
+                silence >= known.ttl,
+                "S4: {:?} expired {silence:?} after its last acknowledged heartbeat; its TTL is {:?}",
+                removal.incarnation,
                 known.ttl
             );
         }
@@ -281,8 +281,8 @@ impl History {
 
     /// Checks that a node lists every instance whose registration was acknowledged, unless it was
     /// evicted or deregistered (invariant S7).
-    fn check_kept(&self, node: u64, listed: &[Listed], departures: &[Departure]) {
-        let there: BTreeSet<_> = listed
+    fn check_kept(&self, node: u64, listed: &[Listed], removals: &[Removal]) {
+        let present: BTreeSet<_> = listed
             .iter()
             .map(|i| Incarnation {
                 app: i.app.clone(),
@@ -290,38 +290,40 @@ impl History {
                 incarnation: i.incarnation,
             })
             .collect();
-        let gone: BTreeSet<_> = departures.iter().map(|departure| &departure.life).collect();
+        let removed: BTreeSet<_> = removals.iter().map(|removal| &removal.incarnation).collect();
         let inner = self.lock();
-        for (life, known) in &inner.lives {
-            let kept = there.contains(life) || known.deregistering || gone.contains(life);
-            assert!(kept, "S7: node {node} lost the acknowledged registration {life:?}");
+        for (incarnation, known) in &inner.incarnations {
+            let kept = present.contains(incarnation)
+                || known.deregistering
+                || removed.contains(incarnation);
+            assert!(kept, "S7: node {node} lost the acknowledged registration {incarnation:?}");
         }
     }
 
     /// Returns the instances whose registration was acknowledged, but that are not in `listed`.
     pub fn missing(&self, listed: &[Listed]) -> Vec<Incarnation> {
-        let there: BTreeSet<_> =
+        let present: BTreeSet<_> =
             listed.iter().map(|i| (i.app.as_str(), i.id.as_str(), i.incarnation)).collect();
         let inner = self.lock();
-        let is_there =
-            |l: &&Incarnation| there.contains(&(l.app.as_str(), l.id.as_str(), l.incarnation));
-        inner.lives.keys().filter(|life| !is_there(life)).cloned().collect()
+        let is_present =
+            |l: &&Incarnation| present.contains(&(l.app.as_str(), l.id.as_str(), l.incarnation));
+        inner.incarnations.keys().filter(|incarnation| !is_present(incarnation)).cloned().collect()
     }
 }
 
 /// Checks that all nodes remove a registered instance at the same revision, and that no node
 /// removes it twice without a restart in between (invariant S6).
-fn check_once(departures: &[Departure]) {
-    let mut told = BTreeSet::new();
+fn check_once(removals: &[Removal]) {
+    let mut seen = BTreeSet::new();
     let mut revisions = BTreeMap::new();
-    for departure in departures {
-        let first = told.insert((departure.node, departure.process, &departure.life));
-        assert!(first, "S6: node {} removed {:?} twice", departure.node, departure.life);
-        let revision = *revisions.entry(&departure.life).or_insert(departure.revision);
+    for removal in removals {
+        let first = seen.insert((removal.node, removal.process, &removal.incarnation));
+        assert!(first, "S6: node {} removed {:?} twice", removal.node, removal.incarnation);
+        let revision = *revisions.entry(&removal.incarnation).or_insert(removal.revision);
         assert_eq!(
-            revision, departure.revision,
+            revision, removal.revision,
             "S6: the nodes removed {:?} at different revisions",
-            departure.life
+            removal.incarnation
         );
     }
 }
@@ -344,27 +346,27 @@ pub fn check_leaders(cluster: &Cluster) {
 }
 
 /// Reads from the nodes' logs which instances were evicted, deregistered or replaced.
-pub fn departures(cluster: &Cluster) -> Vec<Departure> {
+pub fn logged_removals(cluster: &Cluster) -> Vec<Removal> {
     let mut found = Vec::new();
     for node in cluster.ids() {
         for (process, log) in cluster.logs(node).into_iter().enumerate() {
-            found.extend(log.lines().filter_map(|line| departure(node, process, line)));
+            found.extend(log.lines().filter_map(|line| parse_removal(node, process, line)));
         }
     }
     found
 }
 
-/// Waits for at least `count` log lines about departures; returns all. A node may answer requests
+/// Waits for at least `count` log lines about removals; returns all. A node may answer requests
 /// about a change before it has logged it.
-pub async fn wait_for_departures(cluster: &Cluster, count: usize) -> Vec<Departure> {
-    until(&format!("{count} departures are logged"), READY_WITHIN, async || {
-        let departed = departures(cluster);
-        if departed.len() >= count { Ok(departed) } else { Err(format!("{departed:?}")) }
+pub async fn wait_for_removals(cluster: &Cluster, count: usize) -> Vec<Removal> {
+    until(&format!("{count} removals are logged"), READY_WITHIN, async || {
+        let removals = logged_removals(cluster);
+        if removals.len() >= count { Ok(removals) } else { Err(format!("{removals:?}")) }
     })
     .await
 }
 
-fn departure(node: u64, process: usize, line: &str) -> Option<Departure> {
+fn parse_removal(node: u64, process: usize, line: &str) -> Option<Removal> {
     #[derive(Deserialize)]
     struct Line {
         timestamp: String,
@@ -379,12 +381,12 @@ fn departure(node: u64, process: usize, line: &str) -> Option<Departure> {
         return None;
     }
     let (app, id) = line.instance.split_once('/').expect("an app and an id");
-    Some(Departure {
+    Some(Removal {
         node,
         process,
         at: humantime::parse_rfc3339(&line.timestamp).expect("a time"),
         revision: line.revision,
-        life: Incarnation {
+        incarnation: Incarnation {
             app: app.into(),
             id: id.into(),
             incarnation: line.incarnation.parse().expect("an incarnation"),

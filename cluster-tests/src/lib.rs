@@ -8,7 +8,7 @@
 //! - [`history`] checks that acknowledged registrations are kept, [`watch`] that all watch streams
 //!   tell one history, [`rings`] that each version (epoch) of a ring has one assignment.
 //! - [`workers`] starts the processes `bin/shard-worker.rs` and `bin/lock-holder.rs`;
-//!   [`exclusive_work`] and [`ledger`] detect if two of these processes work on one shard at the
+//!   [`exclusive_work`] and [`work_log`] detect if two of these processes work on one shard at the
 //!   same time.
 //! - [`metrics`] reads `/metrics`, [`wait`] waits for conditions, [`seed`] makes random choices
 //!   reproducible.
@@ -24,7 +24,6 @@ pub mod exclusive_work;
 pub mod faults;
 pub mod fleet;
 pub mod history;
-pub mod ledger;
 pub mod load;
 pub mod locks;
 pub mod metrics;
@@ -35,4 +34,5 @@ pub mod seed;
 pub mod sets;
 pub mod wait;
 pub mod watch;
+pub mod work_log;
 pub mod workers;

@@ -1,5 +1,5 @@
 //! Clients that keep working during faults: writers register new instances, readers read these
-//! instances, keepers register once and then send heartbeats, and lockers compete for a lock. Each
+//! instances, renewers register once and then send heartbeats, and lockers compete for a lock. Each
 //! tries the next node when one does not answer.
 
 use std::sync::Arc;
@@ -35,8 +35,8 @@ pub struct Shape {
     /// Number of clients that read the writers' instances. Each reader follows one writer, so there
     /// must not be more readers than writers. A reader polls for an instance before it exists.
     pub readers: usize,
-    pub keepers: usize,
-    pub keepers_ttl: Duration,
+    pub renewers: usize,
+    pub renewer_ttl: Duration,
     /// Number of clients that compete for a lock, which has the name of the app.
     pub lockers: usize,
 }
@@ -66,8 +66,12 @@ impl Load {
         for writer in 0..shape.readers {
             tasks.spawn(load_client(seed).read(shape.app.clone(), writer));
         }
-        for keeper in 0..shape.keepers {
-            tasks.spawn(load_client(seed).keep(shape.app.clone(), keeper, shape.keepers_ttl));
+        for renewer in 0..shape.renewers {
+            tasks.spawn(load_client(seed).keep_alive(
+                shape.app.clone(),
+                renewer,
+                shape.renewer_ttl,
+            ));
         }
         for locker in 0..shape.lockers {
             tasks.spawn(load_client(seed).lock(shape.app.clone(), locker));
@@ -119,18 +123,18 @@ impl LoadClient {
         while self.is_running() {
             let node = nodes[self.seed.below(nodes.len())];
             match self.history.read(&self.client, node, &app, &format!("w{writer}-{count}")).await {
-                Ok(is_there) => count += usize::from(is_there),
+                Ok(exists) => count += usize::from(exists),
                 Err(_) => sleep(PAUSE).await,
             }
         }
     }
 
-    async fn keep(mut self, app: String, keeper: usize, ttl: Duration) {
-        let id = format!("k{keeper}");
+    async fn keep_alive(mut self, app: String, renewer: usize, ttl: Duration) {
+        let id = format!("k{renewer}");
         let ttl_text = humantime::format_duration(ttl).to_string();
-        let Some(life) = self.register(&app, &id, &ttl_text).await else { return };
+        let Some(incarnation) = self.register(&app, &id, &ttl_text).await else { return };
         while self.is_running() {
-            self.heartbeat(&life).await;
+            self.heartbeat(&incarnation).await;
             sleep(ttl / 8).await;
         }
     }
@@ -193,12 +197,17 @@ impl LoadClient {
         None
     }
 
-    async fn heartbeat(&mut self, life: &Incarnation) -> Option<()> {
+    async fn heartbeat(&mut self, incarnation: &Incarnation) -> Option<()> {
         for node in self.nodes() {
             let sent = Sent::now();
-            match self.client.at(node).heartbeat(&life.app, &life.id, life.incarnation).await {
+            match self
+                .client
+                .at(node)
+                .heartbeat(&incarnation.app, &incarnation.id, incarnation.incarnation)
+                .await
+            {
                 Ok(_) => {
-                    self.history.beaten(life, sent);
+                    self.history.renewed(incarnation, sent);
                     self.heartbeats.fetch_add(1, Ordering::Relaxed);
                     return Some(());
                 }

@@ -80,12 +80,12 @@ pub struct QueueEvent {
 impl QueueEvent {
     /// Parses an event about a lock or an election.
     pub fn of(event: &Value) -> Self {
-        let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let deleted = event["event"] == "delete";
         Self {
             revision: event["revision"].as_u64().expect("a revision"),
-            what: word(&event[if deleted { "reason" } else { "event" }]),
-            session: word(&event["value"]["session"]),
+            what: text(&event[if deleted { "reason" } else { "event" }]),
+            session: text(&event["value"]["session"]),
             fencing_token: event["value"]["fencing_token"].as_u64(),
         }
     }

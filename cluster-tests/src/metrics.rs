@@ -35,15 +35,15 @@ impl Metrics {
         assert!(text.ends_with("# EOF\n"), "incomplete answer: {text}");
         for line in text.lines().filter(|line| *line != "# EOF") {
             match line.strip_prefix("# ") {
-                Some(told) => metrics.describe(told),
+                Some(metadata) => metrics.describe(metadata),
                 None => metrics.samples.push(sample(line)),
             }
         }
         metrics
     }
 
-    fn describe(&mut self, told: &str) {
-        let mut words = told.splitn(3, ' ');
+    fn describe(&mut self, metadata: &str) {
+        let mut words = metadata.splitn(3, ' ');
         let (what, name) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
         let family = self.families.entry(name.to_owned()).or_default();
         let rest = words.next().unwrap_or_default().to_owned();
@@ -51,7 +51,7 @@ impl Metrics {
             "HELP" => family.help = rest,
             "TYPE" => family.kind = rest,
             "UNIT" => family.unit = rest,
-            other => panic!("unknown metadata {other}: {told}"),
+            other => panic!("unknown metadata {other}: {metadata}"),
         }
     }
 

@@ -45,7 +45,7 @@ impl Network {
     /// which the other nodes use.
     pub fn connect(&self, node: u64, own: SocketAddr) -> SocketAddr {
         let runtime = self.runtime.as_ref().expect("it is not dropped");
-        let _there = runtime.enter();
+        let _runtime_guard = runtime.enter();
         let listener = std::net::TcpListener::bind((own.ip(), 0)).expect("a free port");
         let public = listener.local_addr().expect("an address");
         listener.set_nonblocking(true).expect("a socket");

@@ -51,14 +51,14 @@ impl RingHistory {
     /// Checks that a ring description equals earlier ones with the same epoch (the ring's version).
     pub fn described(&self, who: &str, app: &str, description: &Value) {
         let epoch = epoch_of(description);
-        let told = (computed_from(description), who.to_owned());
+        let reported = (computed_from(description), who.to_owned());
         let mut seen = self.lock();
         seen.answers += 1;
-        let first = seen.rings.entry((app.to_owned(), epoch)).or_insert_with(|| told.clone());
+        let first = seen.rings.entry((app.to_owned(), epoch)).or_insert_with(|| reported.clone());
         assert_eq!(
-            first.0, told.0,
+            first.0, reported.0,
             "two assignments in epoch {epoch} of ring {app}: the left by {}, the right by {}",
-            first.1, told.1
+            first.1, reported.1
         );
     }
 
@@ -71,20 +71,20 @@ impl RingHistory {
         let mut seen = self.lock();
         seen.answers += 1;
         for (key, result) in keys.iter().zip(results) {
-            let told = (result["owners"].clone(), who.to_owned());
-            let place = (app.to_owned(), epoch, key.clone());
-            let first = seen.owners.entry(place).or_insert_with(|| told.clone());
+            let reported = (result["owners"].clone(), who.to_owned());
+            let entry_key = (app.to_owned(), epoch, key.clone());
+            let first = seen.owners.entry(entry_key).or_insert_with(|| reported.clone());
             assert_eq!(
-                first.0, told.0,
+                first.0, reported.0,
                 "two owners of key {key} in epoch {epoch} of ring {app}: the left by {}, the right by {}",
-                first.1, told.1
+                first.1, reported.1
             );
         }
     }
 
     /// Checks that the ring descriptions from a watch equal earlier ones with the same epoch (the
     /// ring's version). Also checks that each epoch equals the revision of its event.
-    pub fn told(&self, run: &EventRun) {
+    pub fn record_run(&self, run: &EventRun) {
         for (revision, events) in &run.revisions {
             for event in events.iter().filter(|event| event["event"] == "put") {
                 let app = event["app"].as_str().expect("an app");

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// Interval between two probes.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum interval between two probes. A long wait probes less often, to put less load on the
 /// nodes.
-const LOOK_EVERY_MAX: Duration = Duration::from_millis(100);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Probes until `probe` returns `Ok`, and returns its value; panics with the last `Err` after
 /// `limit`.
@@ -26,7 +26,7 @@ pub async fn until<T, E: Display>(
             Err(why) if begun.elapsed() >= limit => {
                 panic!("timed out after {limit:?} waiting until {what}: {why}")
             }
-            Err(_) => sleep((begun.elapsed() / 5).clamp(LOOK_EVERY, LOOK_EVERY_MAX)).await,
+            Err(_) => sleep((begun.elapsed() / 5).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await,
         }
     }
 }
@@ -45,6 +45,6 @@ pub async fn holds_throughout<E: Display>(
         if begun.elapsed() >= span {
             return;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,10 +1,10 @@
 //! Watches over plain HTTP.
 //!
 //! [`Stream`] reads the lines of one watch. [`Listener`] checks that they are in order and complete
-//! (invariant S10 in ARCHITECTURE.md). [`Chronicle`] checks that all listeners, lists and writers
+//! (invariant S10 in ARCHITECTURE.md). [`WatchHistory`] checks that all listeners, lists and writers
 //! of a test saw the same history.
 
-mod chronicle;
+mod history;
 mod listener;
 
 use std::io::BufRead;
@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::client::{CallError, NodeClient, Problem};
 
-pub use chronicle::{Checked, Chronicle, Write};
+pub use history::{Checked, WatchHistory, Write};
 pub use listener::{EventRun, Interest, Listener, Snapshot};
 
 /// Time limit for a node to begin a stream.
@@ -57,7 +57,7 @@ pub struct Event {
 }
 
 impl Event {
-    pub fn word(&self, name: &str) -> &str {
+    pub fn str_field(&self, name: &str) -> &str {
         self.object[name].as_str().unwrap_or_default()
     }
 }
@@ -224,8 +224,8 @@ impl Stream {
         let object: Value = serde_json::from_str(&data).expect("it was parsed");
         assert_eq!(name.as_deref(), object["event"].as_str(), "the event's name: {data}");
         assert_eq!(id, self.resume_from(&line), "S10: the id of {data}");
-        let begins_anew = matches!(line, Line::InitialStateBegin(_) | Line::Compacted { .. });
-        assert_eq!(reset, begins_anew, "S10: an initial state has to reset the id: {data}");
+        let starts_over = matches!(line, Line::InitialStateBegin(_) | Line::Compacted { .. });
+        assert_eq!(reset, starts_over, "S10: an initial state has to reset the id: {data}");
         Ok(line)
     }
 
@@ -248,15 +248,15 @@ impl Stream {
 
     /// Reads up to the next delimiter `end`. Consumes the delimiter and returns the text before it.
     async fn until(&mut self, end: &[u8]) -> Result<String, End> {
-        let mut looked_at = 0;
+        let mut scanned = 0;
         loop {
-            let found = position(&self.buffer[looked_at..], end);
+            let found = position(&self.buffer[scanned..], end);
             if let Some(at) = found {
-                let text = self.buffer[..looked_at + at].to_vec();
-                self.buffer.drain(..looked_at + at + end.len());
+                let text = self.buffer[..scanned + at].to_vec();
+                self.buffer.drain(..scanned + at + end.len());
                 return Ok(String::from_utf8(text).expect("text"));
             }
-            looked_at = (self.buffer.len() + 1).saturating_sub(end.len());
+            scanned = (self.buffer.len() + 1).saturating_sub(end.len());
             let more = self.source.read().await?;
             self.buffer.extend_from_slice(&more);
         }

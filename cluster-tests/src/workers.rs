@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use crate::exclusive_work::now_us;
-use crate::ledger::{Entry, ProcessLog};
+use crate::work_log::{Entry, ProcessLog};
 
 /// TTL of a worker's registration and session.
 pub const TTL: Duration = Duration::from_secs(2);
@@ -40,12 +40,12 @@ pub struct Worker {
 }
 
 impl WorkerSettings {
-    /// Starts a worker. `life` is part of the names of its log files, and keeps apart the logs of
+    /// Starts a worker. `incarnation` is part of the names of its log files, and keeps apart the logs of
     /// processes with the same id.
-    pub fn start(&self, id: &str, zone: &str, life: usize) -> Worker {
-        let log = self.logs.join(format!("{id}-life-{life}.log"));
-        let output =
-            File::create(self.logs.join(format!("{id}-life-{life}.output"))).expect("a file");
+    pub fn start(&self, id: &str, zone: &str, incarnation: usize) -> Worker {
+        let log = self.logs.join(format!("{id}-life-{incarnation}.log"));
+        let output = File::create(self.logs.join(format!("{id}-life-{incarnation}.output")))
+            .expect("a file");
         let process = Command::new(&self.binary)
             .args([&self.nodes, &self.set, &self.app, id, zone])
             .args([&self.locks, &log])
@@ -92,10 +92,10 @@ impl Worker {
     pub fn freeze(&mut self) {
         self.signal(Signal::STOP);
         let pid = Pid::from_child(&self.process);
-        let stands = waitpid(Some(pid), WaitOptions::UNTRACED).expect("the state of a child");
+        let waited = waitpid(Some(pid), WaitOptions::UNTRACED).expect("the state of a child");
         assert!(
-            stands.is_some_and(|(_, status)| status.stopped()),
-            "{} ended: {stands:?}",
+            waited.is_some_and(|(_, status)| status.stopped()),
+            "{} ended: {waited:?}",
             self.id
         );
         self.frozen_us = Some(now_us());
@@ -123,7 +123,7 @@ impl Worker {
     }
 
     /// Returns the worker's log together with the times at which it was killed or frozen.
-    pub fn life(&self) -> ProcessLog {
+    pub fn process_log(&self) -> ProcessLog {
         let name = self.log.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
         ProcessLog {
             who: name.to_owned(),

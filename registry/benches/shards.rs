@@ -66,17 +66,17 @@ fn rebalance(table: &mut ShardTable) -> Vec<Changed> {
     table.finish(AT)
 }
 
-/// Measures `act` on a fresh clone of `table` each time. This matches a real node, which applies
-/// log entries to a clone while readers use the original. The result is dropped outside the
+/// Measures `operation` on a fresh clone of `table` each time. This matches a real node, which
+/// applies log entries to a clone while readers use the original. The result is dropped outside the
 /// measured time.
 fn on_copies<T>(
     bencher: Bencher<'_, '_>,
     table: &ShardTable,
-    act: impl Fn(&mut ShardTable) -> T + Sync,
+    operation: impl Fn(&mut ShardTable) -> T + Sync,
 ) {
     bencher.with_inputs(|| table.clone()).bench_local_values(|mut copy| {
-        let told = act(&mut copy);
-        (copy, told)
+        let output = operation(&mut copy);
+        (copy, output)
     });
 }
 

@@ -93,9 +93,9 @@ impl FromStr for Grant {
     type Err = InvalidGrant;
 
     fn from_str(text: &str) -> Result<Self, InvalidGrant> {
-        let (word, pattern) =
+        let (level_name, pattern) =
             text.split_once(' ').ok_or_else(|| InvalidGrant::NoPattern(text.into()))?;
-        let level = Level::ALL.into_iter().find(|level| level.as_str() == word);
+        let level = Level::ALL.into_iter().find(|level| level.as_str() == level_name);
         let level = level.ok_or_else(|| InvalidGrant::UnknownLevel(text.into()))?;
         let (name, is_prefix) = match pattern.strip_suffix('*') {
             Some(prefix) => (prefix, true),

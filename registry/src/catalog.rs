@@ -192,9 +192,9 @@ impl Catalog {
         // so that a response that is replayed for an idempotency key gets the current factor, not
         // that of the first request.
         outcome.scale_ttls(self.clock.ttl_scale);
-        self.settle_locks(at, &mut events);
-        self.settle_rings(at, &mut events);
-        self.settle_shard_sets(at, by_operator, &mut events);
+        self.grant_freed_locks(at, &mut events);
+        self.finish_ring_changes(at, &mut events);
+        self.finish_shard_set_changes(at, by_operator, &mut events);
         (outcome, events)
     }
 

@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Act {
+    enum Action {
         Insert(u16, u8),
         Change(u16, u8),
         /// Inserts many keys in ascending order, like new session ids.
@@ -516,53 +516,53 @@ mod tests {
         Hold,
     }
 
-    fn act() -> impl Strategy<Value = Act> {
+    fn action() -> impl Strategy<Value = Action> {
         prop_oneof![
-            4 => (0..2_000_u16, any::<u8>()).prop_map(|(key, value)| Act::Insert(key, value)),
-            2 => (0..2_000_u16, any::<u8>()).prop_map(|(key, value)| Act::Change(key, value)),
-            1 => (0..2_000_u16).prop_map(Act::Append),
-            3 => (0..2_000_u16).prop_map(Act::Remove),
-            1 => (0..2_000_u16).prop_map(Act::RemoveFrom),
-            1 => Just(Act::Hold),
+            4 => (0..2_000_u16, any::<u8>()).prop_map(|(key, value)| Action::Insert(key, value)),
+            2 => (0..2_000_u16, any::<u8>()).prop_map(|(key, value)| Action::Change(key, value)),
+            1 => (0..2_000_u16).prop_map(Action::Append),
+            3 => (0..2_000_u16).prop_map(Action::Remove),
+            1 => (0..2_000_u16).prop_map(Action::RemoveFrom),
+            1 => Just(Action::Hold),
         ]
     }
 
-    fn apply_act(act: &Act, map: &mut CompactMap<u16, u8>, model: &mut BTreeMap<u16, u8>) {
-        match *act {
-            Act::Insert(key, value) => {
+    fn apply_action(action: &Action, map: &mut CompactMap<u16, u8>, model: &mut BTreeMap<u16, u8>) {
+        match *action {
+            Action::Insert(key, value) => {
                 assert_eq!(map.insert(key, value), model.insert(key, value));
             }
-            Act::Change(key, value) => {
+            Action::Change(key, value) => {
                 let (known, modelled) = (map.get_mut(&key), model.get_mut(&key));
                 assert_eq!(known, modelled);
                 known.into_iter().chain(modelled).for_each(|known| *known = value);
             }
-            Act::Append(from) => {
+            Action::Append(from) => {
                 for key in from..from + 100 {
                     assert_eq!(map.insert(key, 0), model.insert(key, 0));
                 }
             }
-            Act::Remove(key) => assert_eq!(map.remove(&key), model.remove(&key)),
-            Act::RemoveFrom(from) => {
+            Action::Remove(key) => assert_eq!(map.remove(&key), model.remove(&key)),
+            Action::RemoveFrom(from) => {
                 for key in from..from + 70 {
                     assert_eq!(map.remove(&key), model.remove(&key));
                 }
             }
-            Act::Hold => {}
+            Action::Hold => {}
         }
     }
 
     proptest! {
         #[test]
         fn it_behaves_as_a_btree_map_and_clones_are_independent(
-            acts in proptest::collection::vec(act(), 1..120),
+            actions in proptest::collection::vec(action(), 1..120),
             asked in proptest::collection::vec(0..2_200_u16, 8),
         ) {
             let (mut map, mut model) = (CompactMap::default(), BTreeMap::new());
             let mut held = Vec::new();
-            for act in &acts {
-                apply_act(act, &mut map, &mut model);
-                if matches!(act, Act::Hold) {
+            for action in &actions {
+                apply_action(action, &mut map, &mut model);
+                if matches!(action, Action::Hold) {
                     held.push((map.clone(), model.clone()));
                 }
             }
@@ -616,15 +616,15 @@ mod tests {
         #[test]
         fn building_from_sorted_entries_equals_inserting_each(
             keys in proptest::collection::btree_set(0..2_200_u16, 0..1_500),
-            acts in proptest::collection::vec(act(), 0..40),
+            actions in proptest::collection::vec(action(), 0..40),
         ) {
             let mut model: BTreeMap<u16, u8> = keys.into_iter().map(|key| (key, key as u8)).collect();
             let mut map = CompactMap::from_sorted(model.clone().into_iter().collect());
             map.root.check(None, None, true);
             prop_assert_eq!(nodes_by_height(&map), nodes_needed(model.len()));
             prop_assert!(map.iter().eq(model.iter()));
-            for act in &acts {
-                apply_act(act, &mut map, &mut model);
+            for action in &actions {
+                apply_action(action, &mut map, &mut model);
             }
             map.root.check(None, None, true);
             prop_assert_eq!(map.len(), model.len());

@@ -480,12 +480,12 @@ impl Event {
         kinds
     }
 
-    /// Returns the messages that watchers get for the event, in order. `place` is the event's index
+    /// Returns the messages that watchers get for the event, in order. `index` is the event's index
     /// in [`Change::events`].
-    fn notifications(&self, place: usize) -> impl Iterator<Item = Notification<'_>> {
+    fn notifications(&self, index: usize) -> impl Iterator<Item = Notification<'_>> {
         let notification = |shard| Notification {
             event: self,
-            place: NotificationPosition { event: place, shard },
+            position: NotificationPosition { event: index, shard },
         };
         let own = self.is_visible().then(|| notification(false));
         own.into_iter().chain(self.puts_shard().then(|| notification(true)))
@@ -628,13 +628,13 @@ impl Change {
 
     /// All notifications to clients, in order.
     pub fn notifications(&self) -> impl Iterator<Item = Notification<'_>> {
-        self.events.iter().enumerate().flat_map(|(place, event)| event.notifications(place))
+        self.events.iter().enumerate().flat_map(|(index, event)| event.notifications(index))
     }
 
     /// The notification at this position, `None` if there is none.
-    pub fn notification_at(&self, place: NotificationPosition) -> Option<Notification<'_>> {
-        let event = self.events.get(place.event)?;
-        event.notifications(place.event).find(|notification| notification.place == place)
+    pub fn notification_at(&self, position: NotificationPosition) -> Option<Notification<'_>> {
+        let event = self.events.get(position.event)?;
+        event.notifications(position.event).find(|notification| notification.position == position)
     }
 
     /// The serialized form of a notification. `make` creates it and is only called the first time.
@@ -657,13 +657,13 @@ impl Change {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Notification<'a> {
     pub event: &'a Event,
-    pub place: NotificationPosition,
+    pub position: NotificationPosition,
 }
 
 impl Notification<'_> {
     /// The kind of thing that the notification is about.
     pub fn kind(&self) -> Kind {
-        if self.place.shard { Kind::Shard } else { self.event.kind() }
+        if self.position.shard { Kind::Shard } else { self.event.kind() }
     }
 }
 
@@ -698,8 +698,9 @@ impl SerializedEvents {
         make: impl FnOnce() -> Bytes,
     ) -> Bytes {
         let each = self.0.get_or_init(|| of.iter().map(|_| SerializedEvent::default()).collect());
-        let Some(serialized) = each.get(notification.place.event) else { return make() };
-        let serialized = if notification.place.shard { &serialized.shard } else { &serialized.own };
+        let Some(serialized) = each.get(notification.position.event) else { return make() };
+        let serialized =
+            if notification.position.shard { &serialized.shard } else { &serialized.own };
         serialized.get_or_init(make).clone()
     }
 }

@@ -194,12 +194,13 @@ impl LockQueue {
     pub(crate) fn verify(&self) -> Result<(), String> {
         let holders =
             self.lock_requests.values().filter(|lock_request| lock_request.fencing_token.is_some());
-        let places: Vec<_> = holders.map(|lock_request| lock_request.since).collect();
-        let known = (places.len(), places.last().copied());
+        let positions: Vec<_> = holders.map(|lock_request| lock_request.since).collect();
+        let known = (positions.len(), positions.last().copied());
         if known != (self.holding, self.last_holder) {
             return Err(format!("{known:?} hold, not {:?}", (self.holding, self.last_holder)));
         }
-        if self.lock_requests.iter().any(|(place, lock_request)| *place != lock_request.since) {
+        if self.lock_requests.iter().any(|(position, lock_request)| *position != lock_request.since)
+        {
             return Err("a request is at another one's position".into());
         }
         let first_waits = self.waiters().next();

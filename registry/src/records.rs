@@ -370,8 +370,8 @@ impl State {
 }
 
 impl From<OverrideState> for State {
-    fn from(word: OverrideState) -> Self {
-        match word {
+    fn from(state: OverrideState) -> Self {
+        match state {
             OverrideState::Draining => Self::Draining,
             OverrideState::Maintenance => Self::Maintenance,
         }

@@ -49,7 +49,7 @@ pub struct Ring {
     chain: Vec<u32>,
     /// The workers' handles (indexes into `table.workers`), sorted by worker id.
     by_id: Vec<Handle>,
-    holes: VacantSlots,
+    vacant_slots: VacantSlots,
     /// The wrapping sum of one hash per occupied slot; a part of [`Self::fingerprint`].
     held_fingerprint: u64,
 }
@@ -75,7 +75,7 @@ impl Ring {
             table: Table::new(seed.min(RING_SEED_MAX)),
             chain: Vec::new(),
             by_id: Vec::new(),
-            holes: VacantSlots::default(),
+            vacant_slots: VacantSlots::default(),
             held_fingerprint: 0,
         }
     }
@@ -145,7 +145,7 @@ impl Ring {
     /// returns whether anything changed. Moves many keys: 19 % of them if a tenth of the slots is
     /// vacant.
     pub fn compact(&mut self) -> bool {
-        if self.holes.is_empty() {
+        if self.vacant_slots.is_empty() {
             return false;
         }
         let held = self.held();
@@ -159,7 +159,7 @@ impl Ring {
             }
         }
         self.table.slots.shrink_to_fit();
-        self.holes = VacantSlots::default();
+        self.vacant_slots = VacantSlots::default();
         self.rebuild_chains();
         true
     }
@@ -203,12 +203,12 @@ impl Ring {
 
     /// The number of vacant slots.
     pub fn vacant(&self) -> usize {
-        self.holes.len()
+        self.vacant_slots.len()
     }
 
     /// The vacant slots with their last holders, the longest vacant first.
-    pub fn holes(&self) -> impl Iterator<Item = (u32, &InstanceId)> {
-        self.holes.iter()
+    pub fn vacant_slots(&self) -> impl Iterator<Item = (u32, &InstanceId)> {
+        self.vacant_slots.iter()
     }
 
     /// The worker that owns a key, `None` only if there are no workers.
@@ -247,7 +247,7 @@ impl Ring {
     pub fn fingerprint(&self) -> u64 {
         fingerprint::settings(self.seed(), self.replicas)
             .wrapping_add(self.held_fingerprint)
-            .wrapping_add(self.holes.fingerprint())
+            .wrapping_add(self.vacant_slots.fingerprint())
     }
 
     /// Computes the fingerprint from scratch, to verify the incrementally updated
@@ -256,11 +256,12 @@ impl Ring {
         let hash = |id: &InstanceId| self.table.hash(id.as_str().as_bytes());
         let held = (0..).zip(self.holders()).filter_map(|(slot, holder)| Some((slot, holder?)));
         let held = held.map(|(slot, holder)| fingerprint::held(slot, hash(holder)));
-        let before = std::iter::once(None).chain(self.holes().map(|(slot, _)| Some(slot)));
-        let holes = before
-            .zip(self.holes())
-            .map(|(before, (slot, holder))| fingerprint::hole(before, slot, hash(holder)));
-        held.chain(holes).fold(fingerprint::settings(self.seed(), self.replicas), u64::wrapping_add)
+        let before = std::iter::once(None).chain(self.vacant_slots().map(|(slot, _)| Some(slot)));
+        let vacant_slots = before
+            .zip(self.vacant_slots())
+            .map(|(before, (slot, holder))| fingerprint::vacant(before, slot, hash(holder)));
+        held.chain(vacant_slots)
+            .fold(fingerprint::settings(self.seed(), self.replicas), u64::wrapping_add)
     }
 
     /// An estimate of the memory used, without the texts of ids, which are shared with the
@@ -270,7 +271,7 @@ impl Ring {
             + self.table.memory_bytes()
             + self.chain.capacity() * size_of::<u32>()
             + self.by_id.capacity() * size_of::<Handle>()
-            + self.holes.memory_bytes()
+            + self.vacant_slots.memory_bytes()
     }
 
     /// The number of held slots, which is the total weight.
@@ -286,11 +287,12 @@ impl Ring {
     /// For each slot, the index of its holder among the ascending ids, or -1 if the slot is vacant.
     fn holder_indexes(&self) -> Vec<i64> {
         let mut holder_indexes = vec![-1; self.by_id.len()];
-        for (place, handle) in (0..).zip(&self.by_id) {
-            holder_indexes[*handle as usize] = place;
+        for (index, handle) in (0..).zip(&self.by_id) {
+            holder_indexes[*handle as usize] = index;
         }
-        let place = |holder: &Handle| holder_indexes.get(*holder as usize).copied().unwrap_or(-1);
-        self.table.slots.iter().map(place).collect()
+        let index_of_holder =
+            |holder: &Handle| holder_indexes.get(*holder as usize).copied().unwrap_or(-1);
+        self.table.slots.iter().map(index_of_holder).collect()
     }
 
     fn find_or_add(&mut self, id: &InstanceId) -> Handle {
@@ -309,11 +311,14 @@ impl Ring {
     /// returning worker gets its keys back. Otherwise takes the slot that has been vacant the
     /// longest, or appends a new one.
     fn free_slot_for(&mut self, id: &InstanceId) -> u32 {
-        self.holes.take_newest_of(id).or_else(|| self.holes.take_oldest()).unwrap_or_else(|| {
-            push(&mut self.table.slots, VACANT);
-            push(&mut self.chain, END);
-            self.table.slots.len() as u32 - 1
-        })
+        self.vacant_slots
+            .take_newest_of(id)
+            .or_else(|| self.vacant_slots.take_oldest())
+            .unwrap_or_else(|| {
+                push(&mut self.table.slots, VACANT);
+                push(&mut self.chain, END);
+                self.table.slots.len() as u32 - 1
+            })
     }
 
     fn hold(&mut self, slot: u32, handle: Handle) {
@@ -343,7 +348,7 @@ impl Ring {
         for slot in slots {
             self.hold(slot, handle);
         }
-        self.holes.push(&id, id_hash, vacated);
+        self.vacant_slots.push(&id, id_hash, vacated);
     }
 
     /// The slots that a worker holds, in any order.
@@ -364,8 +369,8 @@ impl Ring {
         let gone = self.by_id[at];
         let last = self.table.workers.len() as Handle - 1;
         if gone != last {
-            if let Ok(place) = self.index_of(&self.table.worker(last).id) {
-                self.by_id[place] = gone;
+            if let Ok(index) = self.index_of(&self.table.worker(last).id) {
+                self.by_id[index] = gone;
             }
             for slot in self.slots_of(last) {
                 self.table.slots[slot as usize] = gone;
@@ -398,6 +403,6 @@ impl PartialEq for Ring {
         (self.seed(), self.replicas, self.epoch) == (other.seed(), other.replicas, other.epoch)
             && self.workers().eq(other.workers())
             && self.holders().eq(other.holders())
-            && self.holes().eq(other.holes())
+            && self.vacant_slots().eq(other.vacant_slots())
     }
 }

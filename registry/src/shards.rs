@@ -24,7 +24,7 @@ use smol_str::SmolStr;
 
 use crate::names::{InstanceId, Revision, ShardId};
 use index::Index;
-use plan::{PlanKey, Replanned, Seat, replan};
+use plan::{Candidate, PlanKey, Replanned, replan};
 use ranking::{Ranking, hash};
 pub use simulate::{LoadChange, Move, Simulation};
 
@@ -197,8 +197,8 @@ impl ShardTable {
         }
         self.note(RebalanceReason::PlanInputChanged);
         self.cancel_handovers(id);
-        for place in self.index.held_by(id).cloned().collect::<Vec<_>>() {
-            if self.free(at, &place) == Freed::Unassigned {
+        for key in self.index.held_by(id).cloned().collect::<Vec<_>>() {
+            if self.free(at, &key) == Freed::Unassigned {
                 self.note(RebalanceReason::WorkerLost);
             }
         }
@@ -206,10 +206,10 @@ impl ShardTable {
 
     /// Adds a shard, or restores one that was deleted and is still held.
     pub fn add(&mut self, id: &ShardId) {
-        let place = self.place(id);
-        match self.shards.get(&place) {
-            None => self.put(place, Some(Shard::default())),
-            Some(shard) if shard.deleted => self.change(&place, |shard| shard.deleted = false),
+        let key = self.plan_key(id);
+        match self.shards.get(&key) {
+            None => self.put(key, Some(Shard::default())),
+            Some(shard) if shard.deleted => self.change(&key, |shard| shard.deleted = false),
             Some(_) => return,
         }
         self.note(RebalanceReason::PlanInputChanged);
@@ -217,12 +217,12 @@ impl ShardTable {
 
     /// Deletes a shard. While it is held, its record is kept and marked as deleted.
     pub fn delete(&mut self, id: &ShardId) {
-        let place = self.place(id);
-        match self.shards.get(&place) {
+        let key = self.plan_key(id);
+        match self.shards.get(&key) {
             None => return,
             Some(shard) if shard.deleted => return,
-            Some(shard) if shard.holder.is_none() => self.put(place, None),
-            Some(_) => self.change(&place, |shard| {
+            Some(shard) if shard.holder.is_none() => self.put(key, None),
+            Some(_) => self.change(&key, |shard| {
                 shard.deleted = true;
                 shard.next = None;
             }),
@@ -234,9 +234,9 @@ impl ShardTable {
     /// learn the new address. So this counts as a change of the shard's record, and raises
     /// [`Self::epoch`].
     pub fn readdress(&mut self, id: &ShardId) {
-        let place = self.place(id);
-        if let Some(shard) = self.shards.get(&place).filter(|shard| shard.holder.is_some()) {
-            self.journal.push((place, Some(shard.clone())));
+        let key = self.plan_key(id);
+        if let Some(shard) = self.shards.get(&key).filter(|shard| shard.holder.is_some()) {
+            self.journal.push((key, Some(shard.clone())));
         }
     }
 
@@ -250,13 +250,13 @@ impl ShardTable {
         shard: &ShardId,
         fencing_token: Revision,
     ) -> Result<(), Shard> {
-        let place = self.place(shard);
-        let Some(record) = self.shards.get(&place) else { return Err(Shard::default()) };
+        let key = self.plan_key(shard);
+        let Some(record) = self.shards.get(&key) else { return Err(Shard::default()) };
         let is_holder = |holder| worker.is_none_or(|worker| worker == holder);
         if record.fencing_token != fencing_token || !record.holder.as_ref().is_some_and(is_holder) {
             return Err(record.clone());
         }
-        if self.free(at, &place) == Freed::Unassigned {
+        if self.free(at, &key) == Freed::Unassigned {
             self.note(RebalanceReason::PlanInputChanged);
         }
         Ok(())
@@ -273,8 +273,8 @@ impl ShardTable {
             let workers: Vec<_> = self.workers.keys().cloned().collect();
             workers.iter().for_each(|worker| self.cancel_handovers(worker));
         } else {
-            for (place, target) in self.replanned().placed {
-                self.assign(at, &place, target);
+            for (key, target) in self.replanned().placed {
+                self.assign(at, &key, target);
             }
         }
         self.rebalance_due = None;
@@ -310,9 +310,9 @@ impl ShardTable {
         journal.dedup_by(|(later, _), (first, _)| later.id == first.id);
         journal
             .into_iter()
-            .map(|(place, before)| {
-                let now = self.shards.get(&place).cloned();
-                Changed { shard: place.id, before, now }
+            .map(|(key, before)| {
+                let now = self.shards.get(&key).cloned();
+                Changed { shard: key.id, before, now }
             })
             .filter(|changed| changed.before != changed.now)
             .collect()
@@ -322,13 +322,13 @@ impl ShardTable {
 
     /// Restores a record from a snapshot. Returns the previous one.
     pub fn insert_record(&mut self, id: ShardId, shard: Shard) -> Option<Shard> {
-        let place = self.place(&id);
-        let before = self.shards.remove(&place);
+        let key = self.plan_key(&id);
+        let before = self.shards.remove(&key);
         if let Some(before) = &before {
-            self.index.remove(&place, before);
+            self.index.remove(&key, before);
         }
-        self.index.insert(&place, &shard);
-        self.shards.insert(place, shard);
+        self.index.insert(&key, &shard);
+        self.shards.insert(key, shard);
         // Snapshots do not store whether a rebalance was due, so assume that one is.
         self.note(RebalanceReason::PlanInputChanged);
         before
@@ -357,13 +357,13 @@ impl ShardTable {
 
     /// The record of a shard, including a deleted one that is still held.
     pub fn shard(&self, id: &ShardId) -> Option<&Shard> {
-        self.shards.get(&self.place(id))
+        self.shards.get(&self.plan_key(id))
     }
 
     /// Returns all shard records, including deleted shards that are still held, sorted by the hash
     /// of the shard id.
     pub fn shards(&self) -> impl Iterator<Item = (&ShardId, &Shard)> {
-        self.shards.iter().map(|(place, shard)| (&place.id, shard))
+        self.shards.iter().map(|(key, shard)| (&key.id, shard))
     }
 
     /// The deleted shards that a worker still holds, sorted by id.
@@ -382,7 +382,7 @@ impl ShardTable {
 
     /// The shards that a worker holds, including those that it has to release, sorted by id.
     pub fn of_worker(&self, worker: &InstanceId) -> Vec<&ShardId> {
-        let mut held: Vec<_> = self.index.held_by(worker).map(|place| &place.id).collect();
+        let mut held: Vec<_> = self.index.held_by(worker).map(|key| &key.id).collect();
         held.sort_unstable();
         held
     }
@@ -458,9 +458,9 @@ impl ShardTable {
     /// Checks the consistency of the records, and of the data derived from them.
     pub fn verify(&self) -> Result<(), String> {
         let mut index = Index::default();
-        for (place, shard) in &self.shards {
-            index.insert(place, shard);
-            self.verify_record(place, shard).map_err(|why| format!("shard {}: {why}", place.id))?;
+        for (key, shard) in &self.shards {
+            index.insert(key, shard);
+            self.verify_record(key, shard).map_err(|why| format!("shard {}: {why}", key.id))?;
         }
         if index != self.index {
             return Err("the index of shards does not match the records".to_owned());
@@ -477,11 +477,11 @@ impl ShardTable {
         Ok(())
     }
 
-    fn verify_record(&self, place: &PlanKey, shard: &Shard) -> Result<(), &'static str> {
+    fn verify_record(&self, key: &PlanKey, shard: &Shard) -> Result<(), &'static str> {
         let known = |worker: &Option<InstanceId>| {
             worker.as_ref().is_none_or(|id| self.workers.contains_key(id))
         };
-        if *place != self.place(&place.id) {
+        if *key != self.plan_key(&key.id) {
             return Err("is stored under the wrong hash");
         }
         if !known(&shard.holder) || !known(&shard.next) {
@@ -498,7 +498,7 @@ impl ShardTable {
 
     // Private helper methods.
 
-    fn place(&self, id: &ShardId) -> PlanKey {
+    fn plan_key(&self, id: &ShardId) -> PlanKey {
         PlanKey::new(self.seed, id)
     }
 
@@ -513,18 +513,18 @@ impl ShardTable {
     /// Computes a balanced assignment without applying it, and returns the shards that get a new
     /// worker.
     fn replanned(&self) -> Replanned {
-        let seats: Vec<Seat<'_>> = self
+        let candidates: Vec<Candidate<'_>> = self
             .available_workers()
             .map(|(id, worker)| {
-                let mut seat = Seat::new(self.seed, id, worker.weight, &worker.zone);
+                let mut candidate = Candidate::new(self.seed, id, worker.weight, &worker.zone);
                 if let Some(worker_shards) = self.index.worker_shards(id) {
-                    (seat.firm, seat.soft) =
-                        (worker_shards.firm.clone(), worker_shards.incoming.clone());
+                    (candidate.retained, candidate.incoming) =
+                        (worker_shards.retained.clone(), worker_shards.incoming.clone());
                 }
-                seat
+                candidate
             })
             .collect();
-        replan(&seats, self.unplaced(), self.copies)
+        replan(&candidates, self.unplaced(), self.copies)
     }
 
     /// Returns the shards that need a new worker: unassigned ones, and those that would otherwise
@@ -534,18 +534,16 @@ impl ShardTable {
         self.index
             .unassigned
             .iter()
-            .chain(
-                unavailable.filter_map(|(id, _)| self.index.worker_shards(id)).flat_map(
-                    |worker_shards| worker_shards.firm.iter().chain(&worker_shards.incoming),
-                ),
-            )
+            .chain(unavailable.filter_map(|(id, _)| self.index.worker_shards(id)).flat_map(
+                |worker_shards| worker_shards.retained.iter().chain(&worker_shards.incoming),
+            ))
             .cloned()
             .collect()
     }
 
     /// Assigns a shard to the planned worker, or starts its handover to it.
-    fn assign(&mut self, at: Revision, place: &PlanKey, target: InstanceId) {
-        self.change(place, |shard| {
+    fn assign(&mut self, at: Revision, key: &PlanKey, target: InstanceId) {
+        self.change(key, |shard| {
             if shard.holder.is_none() {
                 (shard.holder, shard.fencing_token) = (Some(target), at);
                 shard.next = None;
@@ -560,53 +558,53 @@ impl ShardTable {
     /// Cancels the handovers to a worker.
     fn cancel_handovers(&mut self, worker: &InstanceId) {
         let incoming = self.index.worker_shards(worker).map(|shards| shards.incoming.clone());
-        for place in incoming.into_iter().flatten() {
-            self.change(&place, |shard| shard.next = None);
+        for key in incoming.into_iter().flatten() {
+            self.change(&key, |shard| shard.next = None);
         }
     }
 
-    fn free(&mut self, at: Revision, place: &PlanKey) -> Freed {
-        let Some(shard) = self.shards.get(place) else { return Freed::Removed };
+    fn free(&mut self, at: Revision, key: &PlanKey) -> Freed {
+        let Some(shard) = self.shards.get(key) else { return Freed::Removed };
         if shard.deleted {
-            self.put(place.clone(), None);
+            self.put(key.clone(), None);
             return Freed::Removed;
         }
         let Some(next) = shard.next.clone() else {
-            self.change(place, |shard| shard.holder = None);
+            self.change(key, |shard| shard.holder = None);
             return Freed::Unassigned;
         };
-        self.change(place, |shard| {
+        self.change(key, |shard| {
             *shard = Shard { holder: Some(next), fencing_token: at, next: None, deleted: false };
         });
         Freed::HandedOver
     }
 
     /// Changes a shard's record in place.
-    fn change(&mut self, place: &PlanKey, change: impl FnOnce(&mut Shard)) {
-        let Some(shard) = self.shards.get_mut(place) else { return };
+    fn change(&mut self, key: &PlanKey, change: impl FnOnce(&mut Shard)) {
+        let Some(shard) = self.shards.get_mut(key) else { return };
         let before = shard.clone();
         change(shard);
         if *shard == before {
             return;
         }
-        self.index.remove(place, &before);
-        self.index.insert(place, shard);
-        self.journal.push((place.clone(), Some(before)));
+        self.index.remove(key, &before);
+        self.index.insert(key, shard);
+        self.journal.push((key.clone(), Some(before)));
     }
 
     /// Inserts or replaces a shard's record, or removes it if `now` is `None`.
-    fn put(&mut self, place: PlanKey, now: Option<Shard>) {
+    fn put(&mut self, key: PlanKey, now: Option<Shard>) {
         if let Some(now) = &now {
-            self.index.insert(&place, now);
+            self.index.insert(&key, now);
         }
         let before = match now {
-            Some(now) => self.shards.insert(place.clone(), now),
-            None => self.shards.remove(&place),
+            Some(now) => self.shards.insert(key.clone(), now),
+            None => self.shards.remove(&key),
         };
         if let Some(before) = &before {
-            self.index.remove(&place, before);
+            self.index.remove(&key, before);
         }
-        self.journal.push((place, before));
+        self.journal.push((key, before));
     }
 }
 

@@ -1,8 +1,9 @@
 //! Properties of the replicated state (`Catalog`) after any sequence of commands. The commands use
-//! only a few names, sessions and keys, so that they affect each other; see `properties/acts.rs`.
+//! only a few names, sessions and keys, so that they affect each other; see
+//! `properties/actions.rs`.
 
-#[path = "properties/acts.rs"]
-mod acts;
+#[path = "properties/actions.rs"]
+mod actions;
 #[path = "properties/at_the_limit.rs"]
 mod at_the_limit;
 #[path = "properties/event_models.rs"]
@@ -21,8 +22,8 @@ use roster_registry::events::Event;
 use roster_registry::names::{InstanceKey, Revision};
 use serde_json::Value;
 
-use acts::{Act, Step, World, acts, garbage, may_release};
-use event_models::{Documents, Lives, Locks, Rings, Work, documents_of, follow_documents};
+use actions::{Action, Step, World, actions, garbage, may_release};
+use event_models::{Documents, Instances, Locks, Rings, Work, documents_of, follow_documents};
 use locks::Model;
 
 /// The results of one log entry.
@@ -35,10 +36,10 @@ fn apply(catalog: &mut Catalog, step: &Step) -> Effect {
 }
 
 /// Applies all commands, and calls `check` with each entry, its events and the state after it.
-fn follow_events(acts: &[Act], mut check: impl FnMut(At, &[Event], &Catalog)) {
+fn follow_events(actions: &[Action], mut check: impl FnMut(At, &[Event], &Catalog)) {
     let mut world = World::default();
-    for act in acts {
-        let step = world.step(act);
+    for action in actions {
+        let step = world.step(action);
         let (_, events) = apply(&mut world.catalog, &step);
         check(step.at, &events, &world.catalog);
     }
@@ -59,8 +60,8 @@ fn reopened(catalog: &Catalog) -> Catalog {
 /// Returns the state hash without the two parts that even a rejected command changes: the clock,
 /// and the responses stored for idempotency keys.
 fn hash_without_clock(catalog: &Catalog) -> u64 {
-    let aside = |record: &Record| matches!(record, Record::Clock(_) | Record::Kept { .. });
-    recomputed_hash(catalog.records().filter(|record| !aside(record)))
+    let is_excluded = |record: &Record| matches!(record, Record::Clock(_) | Record::Kept { .. });
+    recomputed_hash(catalog.records().filter(|record| !is_excluded(record)))
 }
 
 /// Checks that every revision and session id in a record belongs to the restored cluster, that is,
@@ -124,13 +125,13 @@ proptest! {
     /// Invariant S9: the same entries give the same state. Also checks that the incremental hash,
     /// the counts and the indexes match the records.
     #[test]
-    fn the_same_commands_give_the_same_state_on_every_node(acts in acts(80)) {
+    fn the_same_commands_give_the_same_state_on_every_node(actions in actions(80)) {
         let (mut world, mut follower) = (World::default(), Catalog::default());
         // The follower's state is cloned after every entry, as it is for readers; the state in
         // `world` is never cloned. That must make no difference.
         let mut published = Vec::new();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let effect = apply(&mut world.catalog, &step);
             let encoded = EncodedCommand::new(&step.command).expect("small");
             let read = Step { command: encoded.decode().expect("just encoded"), ..step };
@@ -144,14 +145,14 @@ proptest! {
 
     /// Invariant S8: loading a snapshot at any point makes no difference later.
     #[test]
-    fn a_snapshot_at_any_point_makes_no_difference(acts in acts(80), split in 0..80_usize) {
+    fn a_snapshot_at_any_point_makes_no_difference(actions in actions(80), split in 0..80_usize) {
         let (mut world, mut other) = (World::default(), Catalog::default());
-        for (n, act) in acts.iter().enumerate() {
+        for (n, action) in actions.iter().enumerate() {
             if n == split {
                 other = reopened(&other);
                 prop_assert_eq!(other.verify(), Ok(()));
             }
-            let step = world.step(act);
+            let step = world.step(action);
             let effect = apply(&mut world.catalog, &step);
             prop_assert_eq!(&effect, &apply(&mut other, &step));
             prop_assert_eq!(world.catalog.state_hash(), other.state_hash());
@@ -165,12 +166,12 @@ proptest! {
     /// session id or fencing token of the original cluster.
     #[test]
     fn a_cluster_that_begins_with_a_backup_has_numbers_of_its_own(
-        acts in acts(120),
+        actions in actions(120),
         split in 0..120_usize,
     ) {
         let began_after = Revision(1_000_000);
         let mut world = World::default();
-        for (n, act) in acts.iter().enumerate() {
+        for (n, action) in actions.iter().enumerate() {
             if n == split {
                 let before = world;
                 let backup = before.catalog.for_backup();
@@ -184,7 +185,7 @@ proptest! {
                     check_numbers(&serde_json::to_value(&record).expect("plain data"), began_after);
                 }
             }
-            let step = world.step(act);
+            let step = world.step(action);
             apply(&mut world.catalog, &step);
             prop_assert_eq!(world.catalog.verify(), Ok(()), "after {:?}", step.command);
         }
@@ -192,14 +193,14 @@ proptest! {
 
     /// Later changes do not affect a version that a reader holds.
     #[test]
-    fn a_version_does_not_change_while_a_reader_holds_it(acts in acts(60), split in 0..60_usize) {
+    fn a_version_does_not_change_while_a_reader_holds_it(actions in actions(60), split in 0..60_usize) {
         let mut world = World::default();
         let mut held = None;
-        for (n, act) in acts.iter().enumerate() {
+        for (n, action) in actions.iter().enumerate() {
             if n == split {
                 held = Some((world.catalog.clone(), world.catalog.records().collect::<Vec<_>>()));
             }
-            let step = world.step(act);
+            let step = world.step(action);
             apply(&mut world.catalog, &step);
         }
         if let Some((version, records)) = held {
@@ -210,19 +211,19 @@ proptest! {
 
     /// Invariant S6: each incarnation begins and ends once, together with its shard.
     #[test]
-    fn each_incarnation_begins_once_and_ends_once_with_its_shard(acts in acts(120)) {
-        let mut lives = Lives::default();
-        follow_events(&acts, |_, events, catalog| {
-            lives.follow(events);
-            lives.hold_against(catalog);
+    fn each_incarnation_begins_once_and_ends_once_with_its_shard(actions in actions(120)) {
+        let mut model = Instances::default();
+        follow_events(&actions, |_, events, catalog| {
+            model.follow(events);
+            model.assert_matches(catalog);
         });
     }
 
     /// The state of documents follows from the events alone.
     #[test]
-    fn the_documents_follow_from_the_events(acts in acts(120)) {
+    fn the_documents_follow_from_the_events(actions in actions(120)) {
         let mut documents = Documents::new();
-        follow_events(&acts, |_, events, catalog| {
+        follow_events(&actions, |_, events, catalog| {
             follow_documents(&mut documents, events);
             assert_eq!(&documents_of(catalog), &documents);
         });
@@ -232,10 +233,10 @@ proptest! {
     /// advance when the documents change or the app is created. Once the app has had a document, it
     /// must not advance for any other reason.
     #[test]
-    fn a_list_of_documents_changes_with_its_documents(acts in acts(120)) {
+    fn a_list_of_documents_changes_with_its_documents(actions in actions(120)) {
         let mut world = World::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let before = world.catalog.clone();
             apply(&mut world.catalog, &step);
             for (name, app) in world.catalog.apps_after(None) {
@@ -255,11 +256,11 @@ proptest! {
     /// The state of rings can be rebuilt from the events alone. A ring changes at most once per log
     /// entry, and its epoch (the revision of its last change) rises each time (invariant S11).
     #[test]
-    fn the_rings_follow_from_the_events(acts in acts(120)) {
+    fn the_rings_follow_from_the_events(actions in actions(120)) {
         let mut rings = Rings::default();
-        follow_events(&acts, |at, events, catalog| {
+        follow_events(&actions, |at, events, catalog| {
             rings.follow(at, events);
-            rings.hold_against(catalog);
+            rings.assert_matches(catalog);
         });
     }
 
@@ -267,11 +268,11 @@ proptest! {
     /// time, and its fencing tokens rise. A set's epoch (the revision of its last change) never
     /// goes back, and the assignments never change without it (invariant S11).
     #[test]
-    fn the_shard_assignments_follow_from_the_events(acts in acts(120)) {
+    fn the_shard_assignments_follow_from_the_events(actions in actions(120)) {
         let mut work = Work::default();
-        follow_events(&acts, |at, events, catalog| {
+        follow_events(&actions, |at, events, catalog| {
             work.follow(at, events);
-            work.hold_against(at, catalog);
+            work.assert_matches(at, catalog);
         });
     }
 
@@ -279,21 +280,21 @@ proptest! {
     /// the order of requests. Fencing tokens rise, so a system that remembers the largest one can
     /// refuse all former holders.
     #[test]
-    fn the_holders_and_waiters_follow_from_the_events(acts in acts(120)) {
+    fn the_holders_and_waiters_follow_from_the_events(actions in actions(120)) {
         let mut locks = Locks::default();
-        follow_events(&acts, |at, events, catalog| {
+        follow_events(&actions, |at, events, catalog| {
             locks.follow(at, events);
-            locks.hold_against(catalog);
+            locks.assert_matches(catalog);
         });
     }
 
     /// Every answer about locks, and every queue, matches the model.
     #[test]
-    fn locks_match_the_model(acts in acts(120)) {
+    fn locks_match_the_model(actions in actions(120)) {
         let mut world = World::default();
         let mut model = Model::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let before = world.catalog.clone();
             let (outcome, _) = apply(&mut world.catalog, &step);
             model.follow(step.at, &step.command, &outcome, (&before, &world.catalog));
@@ -303,10 +304,10 @@ proptest! {
     /// The event that deletes an instance's shard lists every shard set that contained the shard,
     /// with the shard's holder in that set.
     #[test]
-    fn a_deleted_shard_names_its_sets_and_its_holders(acts in acts(120)) {
+    fn a_deleted_shard_names_its_sets_and_its_holders(actions in actions(120)) {
         let mut world = World::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let before = world.catalog.clone();
             let (_, events) = apply(&mut world.catalog, &step);
             // If a command deletes several instances, one of them may be the holder of another's
@@ -332,11 +333,11 @@ proptest! {
                     })
                     .collect();
                 if alone {
-                    let told: Vec<_> = held.iter().map(|h| (&h.set, h.holder.clone())).collect();
-                    prop_assert_eq!(told, had, "{} by {:?}", key, step.command);
+                    let reported: Vec<_> = held.iter().map(|h| (&h.set, h.holder.clone())).collect();
+                    prop_assert_eq!(reported, had, "{} by {:?}", key, step.command);
                 } else {
-                    let told = held.iter().map(|h| &h.set);
-                    prop_assert!(told.eq(had.iter().map(|(name, _)| *name)), "{}", key);
+                    let reported = held.iter().map(|h| &h.set);
+                    prop_assert!(reported.eq(had.iter().map(|(name, _)| *name)), "{}", key);
                 }
             }
         }
@@ -345,10 +346,10 @@ proptest! {
     /// A `Release` command frees exactly the listed shards whose fencing token is current. If a
     /// worker sent the command rather than an operator, the worker must also hold the shard.
     #[test]
-    fn a_release_frees_only_shards_with_a_current_token(acts in acts(120)) {
+    fn a_release_frees_only_shards_with_a_current_token(actions in actions(120)) {
         let mut world = World::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let mut before = world.catalog.clone();
             before.apply(step.at, Command::Tick);
             let (outcome, _) = apply(&mut world.catalog, &step);
@@ -385,10 +386,10 @@ proptest! {
     /// The desired number of workers rises immediately with the number of shards, stays within the
     /// policy's limits, and falls only after a cool-down or when the policy changes.
     #[test]
-    fn the_desired_workers_rise_at_once_and_fall_after_the_cool_down(acts in acts(120)) {
+    fn the_desired_workers_rise_at_once_and_fall_after_the_cool_down(actions in actions(120)) {
         let mut world = World::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let before = world.catalog.clone();
             apply(&mut world.catalog, &step);
             let now = world.catalog.clock().cluster_ms;
@@ -416,10 +417,10 @@ proptest! {
     /// An app is deleted automatically as soon as its policy says, but only if it has no instances,
     /// documents or ring, and if no shard set takes its workers from it.
     #[test]
-    fn an_app_expires_only_when_it_is_empty(acts in acts(120)) {
+    fn an_app_expires_only_when_it_is_empty(actions in actions(120)) {
         let mut world = World::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let mut ticked = world.catalog.clone();
             ticked.apply(step.at, Command::Tick);
             let now = step.at.stamp.cluster_ms;
@@ -440,10 +441,10 @@ proptest! {
 
     /// A rejected command only advances the clock, and removes what expires by then.
     #[test]
-    fn a_refused_command_changes_nothing(acts in acts(80)) {
+    fn a_refused_command_changes_nothing(actions in actions(80)) {
         let mut world = World::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let mut ticked = world.catalog.clone();
             let (_, due) = ticked.apply(step.at, Command::Tick);
             let (outcome, events) = apply(&mut world.catalog, &step);
@@ -461,10 +462,10 @@ proptest! {
     /// A batch has the same effect as its items one after the other, except for its single
     /// revision. Rejected items change nothing.
     #[test]
-    fn refused_items_of_a_batch_change_nothing(acts in acts(80)) {
+    fn refused_items_of_a_batch_change_nothing(actions in actions(80)) {
         let mut world = World::default();
-        for act in acts {
-            let step = world.step(&act);
+        for action in actions {
+            let step = world.step(&action);
             let mut without = world.catalog.clone();
             let (outcome, _) = apply(&mut world.catalog, &step);
             let (Command::Batch(batch), Ok(Reply::Batch(replies))) = (&step.command, &outcome.result)
@@ -486,13 +487,13 @@ proptest! {
     /// Invariant S2: the state's two clocks (`cluster_ms` and `wall_ms`) and its session ids never
     /// go back, even if the timestamps of the log entries do.
     #[test]
-    fn clocks_never_go_back(acts in acts(60)) {
+    fn clocks_never_go_back(actions in actions(60)) {
         let mut world = World::default();
         let mut before = world.catalog.clock();
-        for act in acts {
-            let mut step = world.step(&act);
-            step.at.stamp.cluster_ms = step.at.stamp.cluster_ms.saturating_sub(act.back_ms);
-            step.at.stamp.wall_ms = step.at.stamp.wall_ms.saturating_sub(act.back_ms);
+        for action in actions {
+            let mut step = world.step(&action);
+            step.at.stamp.cluster_ms = step.at.stamp.cluster_ms.saturating_sub(action.back_ms);
+            step.at.stamp.wall_ms = step.at.stamp.wall_ms.saturating_sub(action.back_ms);
             apply(&mut world.catalog, &step);
             let now = world.catalog.clock();
             prop_assert!(now.cluster_ms >= before.cluster_ms && now.wall_ms >= before.wall_ms);

@@ -82,8 +82,8 @@ fn the_bytes_of_a_registration() {
 fn a_command_with_an_unknown_format_is_refused_with_an_explanation() {
     for format in [0, 3, 255] {
         let error = encoded(vec![format, 0xc0]).decode().expect_err("nobody knows it").to_string();
-        let told = format!("it has format {format}; this binary reads 1");
-        assert!(error.contains(&told), "{error}");
+        let expected = format!("it has format {format}; this binary reads 1");
+        assert!(error.contains(&expected), "{error}");
     }
 }
 
@@ -128,9 +128,9 @@ fn estimates_of_item_sizes_are_close_and_never_too_low() {
         };
         for item in [BatchItem::Register(long), BatchItem::Deregister(leaves)] {
             let bytes = rmp_serde::to_vec_named(&item).expect("encodes").len();
-            let reckoned = item.encoded_bytes_max();
-            assert!(reckoned >= bytes, "{reckoned} of {bytes}, texts of {length}");
-            assert!(reckoned <= bytes + 256, "{reckoned} of {bytes}, texts of {length}");
+            let estimate = item.encoded_bytes_max();
+            assert!(estimate >= bytes, "{estimate} of {bytes}, texts of {length}");
+            assert!(estimate <= bytes + 256, "{estimate} of {bytes}, texts of {length}");
         }
     }
 }

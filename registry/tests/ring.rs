@@ -1,8 +1,8 @@
 //! Tests of rings: the test vectors for all implementations, properties for any sequence of
 //! operations, limits and validation.
 
-#[path = "ring/acts.rs"]
-mod acts;
+#[path = "ring/actions.rs"]
+mod actions;
 #[path = "ring/balance.rs"]
 mod balance;
 #[path = "ring/formats.rs"]

@@ -2,15 +2,15 @@
 //! what it shows. Its blocks contain commands, `---`, and their effects.
 //!
 //! Each command is applied as the next log entry; revisions begin at 1. Only `tick` advances the
-//! time. The commands are described in `scripts/acts.rs`, the effects in `scripts/effects.rs`.
+//! time. The commands are described in `scripts/actions.rs`, the effects in `scripts/effects.rs`.
 //! After every entry the catalogue must pass its own `verify`, as it is and as a node loads it from
 //! a snapshot.
 //!
 //! `UPDATE_SCRIPTS=1 cargo test -p roster-registry --test scripts` writes the actual effects to the
 //! files.
 
-#[path = "scripts/acts.rs"]
-mod acts;
+#[path = "scripts/actions.rs"]
+mod actions;
 #[path = "scripts/effects.rs"]
 mod effects;
 
@@ -25,7 +25,7 @@ use roster_registry::catalog::{
 use roster_registry::command::{Command, Stamp};
 use roster_registry::names::Revision;
 
-use acts::{Act, parse};
+use actions::{Action, parse};
 
 #[test]
 fn every_script_shows_the_actual_effects() {
@@ -69,16 +69,16 @@ fn run(script: &str) -> Result<String, String> {
     let mut world = World { term: 1, ..World::default() };
     let mut blocks = Vec::new();
     for block in script.split("\n\n").map(str::trim).filter(|block| !block.is_empty()) {
-        let acts = block.split("\n---").next().unwrap_or_default();
-        if acts.lines().all(|line| line.starts_with('#')) {
-            blocks.push(acts.to_string());
+        let actions = block.split("\n---").next().unwrap_or_default();
+        if actions.lines().all(|line| line.starts_with('#')) {
+            blocks.push(actions.to_string());
             continue;
         }
         let mut effects = String::new();
-        for act in parse(acts)? {
-            world.play(act, &mut effects)?;
+        for action in parse(actions)? {
+            world.play(action, &mut effects)?;
         }
-        blocks.push(format!("{acts}\n---\n{}", effects.trim_end()));
+        blocks.push(format!("{actions}\n---\n{}", effects.trim_end()));
     }
     Ok(blocks.join("\n\n") + "\n")
 }
@@ -91,10 +91,10 @@ struct World {
 }
 
 impl World {
-    fn play(&mut self, act: Act, effects: &mut String) -> Result<(), String> {
-        match act {
-            Act::Term(term) => self.term = term,
-            Act::Restore(began_after) => {
+    fn play(&mut self, action: Action, effects: &mut String) -> Result<(), String> {
+        match action {
+            Action::Term(term) => self.term = term,
+            Action::Restore(began_after) => {
                 let backup = HashedRecords::new(self.catalog.for_backup().records().collect());
                 let session_key = SessionKey::new([0; 16]);
                 let mut restorer =
@@ -104,11 +104,11 @@ impl World {
                 self.at.revision = began_after;
                 let _ = writeln!(effects, "restored state_hash={:016x}", self.catalog.state_hash());
             }
-            Act::Show => effects.push_str(&effects::shown(&self.catalog)),
-            Act::ShowShardSets => effects.push_str(&effects::shown_sets(&self.catalog)),
-            Act::ShowLocks => effects.push_str(&effects::shown_locks(&self.catalog)),
-            Act::Command(command) => return self.apply(&command, self.at.stamp, effects),
-            Act::Tick(by) => {
+            Action::Show => effects.push_str(&effects::format_catalog(&self.catalog)),
+            Action::ShowShardSets => effects.push_str(&effects::format_shard_sets(&self.catalog)),
+            Action::ShowLocks => effects.push_str(&effects::format_locks(&self.catalog)),
+            Action::Command(command) => return self.apply(&command, self.at.stamp, effects),
+            Action::Tick(by) => {
                 let cluster_ms = self.at.stamp.cluster_ms.saturating_add_signed(by);
                 let stamp = Stamp { cluster_ms, wall_ms: cluster_ms };
                 return self.apply(&Command::Tick, stamp, effects);

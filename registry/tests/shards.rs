@@ -1,8 +1,8 @@
 //! Tests of shard assignment: test vectors shared with other implementations, property tests of
 //! rebalancing plans and of random sequences of operations, and hand-written scenarios.
 
-#[path = "shards/acts.rs"]
-mod acts;
+#[path = "shards/actions.rs"]
+mod actions;
 #[path = "shards/input.rs"]
 mod input;
 #[path = "shards/plans.rs"]

@@ -56,8 +56,8 @@ struct Create {
     /// Backups to keep in the folder, including the new one; older ones are deleted [default: all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Data folder of a stopped node to back up instead of a running cluster; run as root or as the
-    /// node's user
+    /// Make the backup from this data folder of a stopped node, not from a running cluster. Run the
+    /// command as root or as the node's user
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]

@@ -42,14 +42,14 @@ struct Show {
     #[arg(long)]
     effective: bool,
     /// Output format
-    #[arg(short, long, value_enum, default_value_t = Form::Toml, value_name = "FORMAT")]
-    output: Form,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Toml, value_name = "FORMAT")]
+    output: OutputFormat,
     #[command(flatten)]
     serve: Serve,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Form {
+enum OutputFormat {
     /// Settings file for `roster serve --config`, with comments
     Toml,
     /// JSON for programs
@@ -107,19 +107,19 @@ impl Show {
             },
         };
         let keys = Settings::keys().into_iter();
-        let shown = keys.filter_map(|key| {
+        let entries = keys.filter_map(|key| {
             let value = values.remove(&key).or(self.effective.then_some(Value::Null))?;
-            Some(Shown { origin: origin(&key), key, value })
+            Some(SettingEntry { origin: origin(&key), key, value })
         });
         match self.output {
-            Form::Toml => print(&lines(&shown.collect::<Vec<_>>())),
-            Form::Json => print(&object(shown).to_string()),
+            OutputFormat::Toml => print(&lines(&entries.collect::<Vec<_>>())),
+            OutputFormat::Json => print(&object(entries).to_string()),
         }
     }
 }
 
 /// One setting with its value, `null` if it is off, and where the value comes from.
-struct Shown {
+struct SettingEntry {
     key: String,
     value: Value,
     origin: String,
@@ -130,22 +130,23 @@ fn usage(error: ConfigError) -> CommandError {
 }
 
 /// Formats settings as lines of a settings file.
-fn lines(settings: &[Shown]) -> String {
-    let line = |Shown { key, value, .. }: &Shown| match value {
+fn lines(settings: &[SettingEntry]) -> String {
+    let line = |SettingEntry { key, value, .. }: &SettingEntry| match value {
         Value::Null => format!("# {key} is not set"),
         // TOML's basic strings, numbers and booleans are written like those of JSON.
         _ => format!("{key} = {value}"),
     };
-    let width = settings.iter().map(|shown| line(shown).chars().count()).max().unwrap_or(0);
-    let commented = settings.iter().map(|shown| match shown.value {
-        Value::Null => line(shown),
-        _ => format!("{:<width$}  # {}", line(shown), escaped(&shown.origin)),
+    let width = settings.iter().map(|setting| line(setting).chars().count()).max().unwrap_or(0);
+    let commented = settings.iter().map(|setting| match setting.value {
+        Value::Null => line(setting),
+        _ => format!("{:<width$}  # {}", line(setting), escaped(&setting.origin)),
     });
     commented.collect::<Vec<_>>().join("\n")
 }
 
-fn object(settings: impl Iterator<Item = Shown>) -> Value {
-    let entry = |Shown { key, value, origin }| (key, json!({ "value": value, "origin": origin }));
+fn object(settings: impl Iterator<Item = SettingEntry>) -> Value {
+    let entry =
+        |SettingEntry { key, value, origin }| (key, json!({ "value": value, "origin": origin }));
     Value::Object(settings.map(entry).collect())
 }
 

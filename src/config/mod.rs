@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use self::settings::wrong;
-pub use self::settings::{ConfigError, LogFormat, Settings, flag, variable};
+pub use self::settings::{ConfigError, Settings, flag, variable};
 use crate::leases::eviction_policy::SelfPreservationSettings;
 use crate::logging;
 use crate::node::runtimes::ThreadCounts;
@@ -172,7 +172,7 @@ fn host_and_port(text: &str) -> Result<String, String> {
 impl Settings {
     /// Starts logging with the configured filter and format.
     pub fn start_logging(&mut self) -> Result<(), ConfigError> {
-        logging::start(&self.log()?, self.log_format()?)
+        logging::start(&self.log()?, self.log_format()?).map_err(|e| wrong("--log", e))
     }
 
     /// Fills in every default and checks all settings.
@@ -183,7 +183,7 @@ impl Settings {
 
     /// Fills in every default, checks all settings and returns them in the form that nodes use.
     pub fn resolve(&mut self) -> Result<Config, ConfigError> {
-        logging::filter(&self.log()?)?;
+        logging::filter(&self.log()?).map_err(|e| wrong("--log", e))?;
         self.log_format()?;
         let node_id = self.node_id.ok_or_else(|| {
             wrong("--node-id", "is missing; set it to this node's number on the --cluster list")

@@ -11,6 +11,7 @@ use roster_registry::names::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::logging::LogFormat;
 use crate::node::process::file_limit;
 
 /// Prefix of all environment variables of Roster.
@@ -55,7 +56,7 @@ pub fn variable(key: &str) -> String {
 ///
 /// ```text
 /// /// Time after which a request is answered 503 or 504
-/// request_timeout: Span as "DURATION" = "5s", lasts("100ms", None);
+/// request_timeout: Span as "DURATION" = "5s", duration_in("100ms", None);
 /// ```
 ///
 /// gives the key in a TOML file, the flag `--request-timeout <DURATION>` with its help, and the
@@ -125,7 +126,7 @@ settings! {
     /// Address on which this node serves the other nodes of the cluster
     peer_listen: SocketAddr as "ADDR" = "127.0.0.1:7500";
     /// Address at which clients reach this node [default: the address of --listen; if that is
-    /// 0.0.0.0, its port on the host of --advertise-peer]
+    /// 0.0.0.0, the host of --advertise-peer with the port of --listen]
     advertise_api: String as "HOST:PORT";
     /// Address at which the other nodes reach this one, HOST:PORT [default: its entry on the
     /// --cluster list]
@@ -140,7 +141,7 @@ settings! {
     /// every node. A node uses it to find the others while its data folder is empty
     cluster: String as "LIST";
     /// Add this node to a running cluster, whose nodes have these peer addresses (HOST:PORT,…). The
-    /// node becomes a standby (non-voting member). Give --advertise-peer instead of --cluster
+    /// node becomes a standby (non-voting member). Omit --cluster then, and set --advertise-peer
     join: String as "ADDRESSES";
     /// Rejoin the cluster under the same id, after a lost disk or at a new address. The data folder
     /// must be empty; the node gets the data from the others. The cluster refuses the node's old
@@ -158,10 +159,10 @@ settings! {
     /// stops answering (machine down, network failure, overload), it takes four times as long.
     /// Writes wait meanwhile. Use the same value on every node, no less than three network round
     /// trips
-    election_timeout: Span as "DURATION" = "250ms", lasts("50ms", Some("1m"));
+    election_timeout: Span as "DURATION" = "250ms", duration_in("50ms", Some("1m"));
     /// Time after which an unreachable voting node is replaced by a standby (non-voting member), if
     /// there is one
-    replace_voter_after: Span as "DURATION" = "10m", lasts("1s", None);
+    replace_voter_after: Span as "DURATION" = "10m", duration_in("1s", None);
     /// With true, the leader relies on its Raft leader lease to answer clients' heartbeats. With
     /// false, a majority first confirms that it still leads, which is slower but correct even if
     /// clocks run at different speeds. Other requests are not affected
@@ -190,7 +191,7 @@ settings! {
     /// 8 times and asks clients for fewer heartbeats. Dead instances are then detected later
     max_heartbeats_per_second: u64 as "CALLS" = 100_000, at_least(1);
     /// Time for which the heartbeat rate must stay low before lengthened TTLs are shortened again
-    ttl_scale_down_delay: Span as "DURATION" = "1m", lasts("1s", Some("1h"));
+    ttl_scale_down_delay: Span as "DURATION" = "1m", duration_in("1s", Some("1h"));
     /// Percentage of all instances that may expire (miss their heartbeats) in a short time. Beyond
     /// it, the cluster assumes a network failure and removes them slowly, which is called
     /// self-preservation
@@ -199,13 +200,14 @@ settings! {
     /// begins for that app
     self_preservation_app_threshold: u64 as "PERCENT" = 50, between(1, 100);
     /// Period over which expired instances are counted for the self-preservation thresholds
-    self_preservation_window: Span as "DURATION" = "1m", lasts("1s", Some("24h"));
+    self_preservation_window: Span as "DURATION" = "1m", duration_in("1s", Some("24h"));
     /// Number of an app's instances that may always expire without starting self-preservation. For
     /// the whole cluster, the number is three times this
     self_preservation_min_instances: u64 as "INSTANCES" = 10, at_least(0);
     /// Period over which self-preservation spreads the removal of expired instances
-    self_preservation_evict_within: Span as "DURATION" = "15m", lasts("1s", Some("24h"));
-    /// Maximum number of expired instances removed per second while self-preservation is off
+    self_preservation_evict_within: Span as "DURATION" = "15m", duration_in("1s", Some("24h"));
+    /// Maximum number of expired instances removed per second in normal operation, outside of
+    /// self-preservation
     eviction_rate: u64 as "INSTANCES" = 10_000, at_least(1);
 
     ["Shard sets"]
@@ -235,7 +237,7 @@ settings! {
 
     ["Limits"]
     /// Time after which a request is answered 503 or 504
-    request_timeout: Span as "DURATION" = "5s", lasts("100ms", None);
+    request_timeout: Span as "DURATION" = "5s", duration_in("100ms", None);
     /// Maximum size of a request body, KiB
     body_limit_kib: u64 as "KIB" = 4096, between(0, BODY_LIMIT_KIB_MAX);
     /// Maximum open client connections on this node
@@ -263,7 +265,7 @@ settings! {
     ["Alibaba Sentinel"]
     /// Time without a heartbeat after which a machine (an instance that Sentinel's agent
     /// registered) is removed
-    sentinel_ttl: Span as "DURATION" = "1m", lasts("1s", Some("24h"));
+    sentinel_ttl: Span as "DURATION" = "1m", duration_in("1s", Some("24h"));
     /// Time without a heartbeat after which Sentinel's dashboard shows a machine as unhealthy, if
     /// --sentinel-ttl has not removed it before [default: 1m; minimum: 30s]
     sentinel_unhealthy: Span as "DURATION";
@@ -308,13 +310,6 @@ fn parse_bool(text: &str) -> Result<bool, String> {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LogFormat {
-    Text,
-    Json,
-}
-
 fn at_least(least: u64) -> impl Fn(u64) -> Result<u64, String> {
     move |value| match value < least {
         true => Err(format!("{value} is too low; the minimum is {least}")),
@@ -330,7 +325,7 @@ fn between(least: u64, most: u64) -> impl Fn(u64) -> Result<u64, String> {
 }
 
 /// Checks that a duration is within limits, which are written as in a settings file.
-fn lasts(least: &str, most: Option<&str>) -> impl Fn(Span) -> Result<Span, String> {
+fn duration_in(least: &str, most: Option<&str>) -> impl Fn(Span) -> Result<Span, String> {
     move |span| {
         let is_too_long = match most {
             Some(most) => span.0 > most.parse::<Span>()?.0,

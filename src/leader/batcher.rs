@@ -134,9 +134,9 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let bytes = bytes + REQUEST_BYTES;
         let weight = u32::try_from(bytes).map_err(|_| BatchError::Full)?;
         let full = |_| BatchError::Full;
-        let place = self.slots.clone().try_acquire_owned().map_err(full)?;
+        let slot = self.slots.clone().try_acquire_owned().map_err(full)?;
         let room = self.room.clone().try_acquire_many_owned(weight).map_err(full)?;
-        let room = (place, room);
+        let room = (slot, room);
         let (caller, answer) = oneshot::channel();
         self.queue
             .send(QueuedRequest { request, bytes, deadline, caller, room })

@@ -26,7 +26,7 @@ use roster_storage::version::Version;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::Instant;
 
-use super::expired::{ExpiryIntake, LEASES_PER_BATCH, describe_expired, describe_suspect};
+use super::expired::{ExpiryCollector, LEASES_PER_BATCH, describe_expired, describe_suspect};
 use super::{Leader, Submitted};
 use crate::leases::clock::Ticks;
 use crate::leases::eviction_policy::{EvictionPolicy, Loss, SelfPreservationSettings, Transition};
@@ -59,7 +59,7 @@ pub struct Evictor {
     leader: Arc<Leader>,
     table: Arc<LeaseTable>,
     self_preservation: EvictionPolicy,
-    intake: ExpiryIntake,
+    collector: ExpiryCollector,
     rng: Rng,
     answers: JoinSet<ProposalOutcome>,
     /// Numbers of sessions that missed a heartbeat, by the node that received their last one. The
@@ -128,7 +128,7 @@ impl Evictor {
             leader: leader.clone(),
             table: table.clone(),
             self_preservation,
-            intake: ExpiryIntake::default(),
+            collector: ExpiryCollector::default(),
             rng: Rng::with_seed(seed),
             answers: JoinSet::new(),
             late: LateCount::default(),
@@ -229,9 +229,9 @@ impl Evictor {
         silent
     }
 
-    /// Continues counting sessions that missed a heartbeat, or starts again if `anew`.
-    fn count_late(&mut self, anew: bool, now: u64) {
-        if anew {
+    /// Continues counting sessions that missed a heartbeat, or starts again if `restart`.
+    fn count_late(&mut self, restart: bool, now: u64) {
+        if restart {
             self.counting = LateCount::default();
             self.late = LateCount::default();
         } else if self.counted_at.elapsed() < COUNT_EVERY {
@@ -248,9 +248,9 @@ impl Evictor {
     // Methods for expired sessions.
 
     fn take_overdue(&mut self, version: &Version, clock: &mut Ticks<'_>) {
-        let Self { table, self_preservation, intake, .. } = self;
+        let Self { table, self_preservation, collector, .. } = self;
         let describe = |overdue| describe_expired(table, &version.catalog, overdue);
-        intake.take_expired(table, self_preservation, || clock.tick(), describe);
+        collector.take_expired(table, self_preservation, || clock.tick(), describe);
     }
 
     /// Checks whether expired sessions were renewed. Each call checks up to
@@ -389,7 +389,7 @@ impl Evictor {
         // Choose no sessions while expired ones are still being collected, since a mass loss could
         // look too small to trigger self-preservation. Choose none while full disks block writes
         // either, since each choice would have to be undone.
-        if !self.intake.is_complete(now) || !self.leader.may_propose() {
+        if !self.collector.is_complete(now) || !self.leader.may_propose() {
             self.self_preservation.skip_refill(now);
             return;
         }

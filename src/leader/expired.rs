@@ -5,9 +5,7 @@
 use roster_registry::catalog::Catalog;
 use roster_registry::names::{AppName, SessionId};
 
-use crate::leases::eviction_policy::{
-    EvictionPolicy, ExpiredSession, InstanceCounts, LastSignOfLife,
-};
+use crate::leases::eviction_policy::{EvictionPolicy, ExpiredSession, InstanceCounts, LastContact};
 use crate::leases::{ExpiredLease, LeaseTable};
 
 /// Number of leases that are processed with one reading of the clock. The limit keeps that reading
@@ -27,13 +25,13 @@ const BEHIND_MS_MAX: u64 = 2_000;
 /// Passes expired sessions from the lease table to the eviction policy, a limited number per turn
 /// of the leader's expiry loop.
 #[derive(Debug, Default)]
-pub struct ExpiryIntake {
+pub struct ExpiryCollector {
     /// Time since which there has been a backlog of expired sessions; `None` if the last turn
     /// passed on all of them.
     behind_since: Option<u64>,
 }
 
-impl ExpiryIntake {
+impl ExpiryCollector {
     /// Passes up to [`BATCHES_PER_TURN`] batches of expired sessions to the eviction policy. `tick`
     /// returns the current time, and is called before each batch. `describe` collects the details
     /// of a session. It returns `None` if the session has already ended in the replicated state,
@@ -80,13 +78,13 @@ pub fn describe_expired(
 ) -> Option<ExpiredSession> {
     let session = catalog.session(overdue.session)?;
     let by = match overdue.via {
-        Some(node) => LastSignOfLife::Node(node),
+        Some(node) => LastContact::Node(node),
         None if table.is_initial_time(overdue.heard)
             || table.was_only_observed(overdue.session, overdue.heard) =>
         {
-            LastSignOfLife::NoneYet
+            LastContact::NoneYet
         }
-        None => LastSignOfLife::Registration,
+        None => LastContact::Registration,
     };
     Some(ExpiredSession {
         session: overdue.session,
@@ -109,7 +107,7 @@ pub fn describe_suspect(
     let touched = catalog.session(session)?.touched;
     let expired =
         describe_expired(table, catalog, ExpiredLease { session, touched, heard: now, via: None });
-    expired.map(|expired| ExpiredSession { by: LastSignOfLife::NoneYet, ..expired })
+    expired.map(|expired| ExpiredSession { by: LastContact::NoneYet, ..expired })
 }
 
 /// Returns the number of instances on a session by app, in the order of the apps.
@@ -171,7 +169,7 @@ mod tests {
     struct World {
         table: LeaseTable,
         self_preservation: EvictionPolicy,
-        intake: ExpiryIntake,
+        collector: ExpiryCollector,
         rng: Rng,
         now: u64,
         revision: u64,
@@ -195,7 +193,7 @@ mod tests {
                     },
                     0,
                 ),
-                intake: ExpiryIntake::default(),
+                collector: ExpiryCollector::default(),
                 rng: Rng::with_seed(7),
                 now: 0,
                 revision: 0,
@@ -222,7 +220,7 @@ mod tests {
             self.now += SLOT_MS;
             let (now, live) = (self.now, &self.live);
             let app = AppName::new("pay").expect("a name");
-            self.intake.take_expired(
+            self.collector.take_expired(
                 &self.table,
                 &mut self.self_preservation,
                 || now,
@@ -232,7 +230,7 @@ mod tests {
                         touched: overdue.touched,
                         ttl_ms: TTL,
                         heard: overdue.heard,
-                        by: LastSignOfLife::Registration,
+                        by: LastContact::Registration,
                         instances_by_app: vec![(app.clone(), 1)],
                     })
                 },
@@ -246,7 +244,7 @@ mod tests {
                 }
             }
             self.self_preservation.update_scopes(&Size(self.live.len() as u64), now);
-            if self.intake.is_complete(now) {
+            if self.collector.is_complete(now) {
                 self.evict();
             }
         }
@@ -311,15 +309,15 @@ mod tests {
         let table = LeaseTable::start_filling(2, 500, Revision(1));
         assert!(table.fill(S, TTL, Revision(1)));
         table.finish_filling();
-        let last_sign = |heard| {
+        let last_contact = |heard| {
             let overdue = ExpiredLease { session: S, touched: Revision(1), heard, via: None };
             describe_expired(&table, &catalog, overdue).expect("it is there").by
         };
-        assert_eq!(last_sign(500), LastSignOfLife::NoneYet);
+        assert_eq!(last_contact(500), LastContact::NoneYet);
         assert_eq!(table.renew_observed(S, 1_000), Ok(TTL));
-        assert_eq!(last_sign(1_000), LastSignOfLife::NoneYet);
+        assert_eq!(last_contact(1_000), LastContact::NoneYet);
         table.touch(S, TTL, Revision(2), 2_000);
-        assert_eq!(last_sign(2_000), LastSignOfLife::Registration);
+        assert_eq!(last_contact(2_000), LastContact::Registration);
     }
 
     #[test]
@@ -348,23 +346,23 @@ mod tests {
     fn evictions_do_not_wait_forever_while_sessions_keep_expiring() {
         let table = LeaseTable::new(1);
         let mut self_preservation = EvictionPolicy::new(SelfPreservationSettings::default(), 0);
-        let mut intake = ExpiryIntake::default();
+        let mut collector = ExpiryCollector::default();
         let in_one_turn = (LEASES_PER_BATCH * BATCHES_PER_TURN) as u64;
         (0..2 * in_one_turn).for_each(|s| table.touch(SessionId(s), TTL, Revision(1), 0));
         let begin = 2 * TTL;
-        intake.take_expired(&table, &mut self_preservation, || begin, |_| None);
-        assert!(!intake.is_complete(begin));
-        assert!(!intake.is_complete(begin + BEHIND_MS_MAX - 1));
-        assert!(intake.is_complete(begin + BEHIND_MS_MAX));
+        collector.take_expired(&table, &mut self_preservation, || begin, |_| None);
+        assert!(!collector.is_complete(begin));
+        assert!(!collector.is_complete(begin + BEHIND_MS_MAX - 1));
+        assert!(collector.is_complete(begin + BEHIND_MS_MAX));
         for turn in 1..=2 {
-            intake.take_expired(
+            collector.take_expired(
                 &table,
                 &mut self_preservation,
                 || begin + turn * SLOT_MS,
                 |_| None,
             );
         }
-        assert!(intake.is_complete(begin + 2 * SLOT_MS));
+        assert!(collector.is_complete(begin + 2 * SLOT_MS));
     }
 
     /// Returns a lease table and a state with 20 sessions whose TTL is scaled to `percent`, as the
@@ -398,13 +396,13 @@ mod tests {
     fn sessions_of_a_node_that_is_back_get_their_whole_advertised_ttl() {
         const NODE: NodeId = 2;
         for is_inherited in [false, true] {
-            let (table, catalog, told_ttl) = paced(800);
+            let (table, catalog, advertised_ttl) = paced(800);
             let mut self_preservation = EvictionPolicy::new(SelfPreservationSettings::default(), 0);
             let down = [(NODE, 100)].into();
             for (session, _) in catalog.sessions() {
                 table.renew(session, None, NODE, 0).expect("it lives");
             }
-            let mut now = 2 * told_ttl;
+            let mut now = 2 * advertised_ttl;
             self_preservation.set_unreachable(&down, now);
             if is_inherited {
                 for (session, _) in catalog.sessions() {
@@ -416,7 +414,7 @@ mod tests {
             } else {
                 let tick = now;
                 let describe = |overdue| describe_expired(&table, &catalog, overdue);
-                ExpiryIntake::default().take_expired(
+                ExpiryCollector::default().take_expired(
                     &table,
                     &mut self_preservation,
                     || tick,
@@ -425,7 +423,7 @@ mod tests {
             }
             self_preservation.update_scopes(&catalog, now);
             let back = now + 1;
-            while now < back + told_ttl - SLOT_MS {
+            while now < back + advertised_ttl - SLOT_MS {
                 now += SLOT_MS;
                 self_preservation.set_unreachable(&BTreeMap::new(), now);
                 self_preservation.update_scopes(&catalog, now);
@@ -433,8 +431,8 @@ mod tests {
                     self_preservation.scopes().any(|scope| scope.node() == Some(NODE));
                 assert!(is_its_fault, "no longer blamed {} ms after its return", now - back);
             }
-            self_preservation.set_unreachable(&BTreeMap::new(), back + told_ttl + SLOT_MS);
-            self_preservation.update_scopes(&catalog, back + told_ttl + 1_000);
+            self_preservation.set_unreachable(&BTreeMap::new(), back + advertised_ttl + SLOT_MS);
+            self_preservation.update_scopes(&catalog, back + advertised_ttl + 1_000);
             assert!(
                 self_preservation.scopes().all(|scope| scope.node().is_none()),
                 "the node stays blamed"
@@ -463,19 +461,19 @@ mod tests {
     }
 
     #[derive(Clone, Copy, Debug)]
-    enum Act {
+    enum Action {
         Touch(u64),
         Heartbeat(u64),
         Answer(bool),
         Pass(u64),
     }
 
-    fn act() -> impl Strategy<Value = Act> {
+    fn action() -> impl Strategy<Value = Action> {
         prop_oneof![
-            2 => (0..4_u64).prop_map(Act::Touch),
-            1 => (0..4_u64).prop_map(Act::Heartbeat),
-            1 => prop::bool::weighted(0.8).prop_map(Act::Answer),
-            2 => (1..3 * TTL).prop_map(Act::Pass),
+            2 => (0..4_u64).prop_map(Action::Touch),
+            1 => (0..4_u64).prop_map(Action::Heartbeat),
+            1 => prop::bool::weighted(0.8).prop_map(Action::Answer),
+            2 => (1..3 * TTL).prop_map(Action::Pass),
         ]
     }
 
@@ -484,15 +482,15 @@ mod tests {
 
         #[test]
         fn silent_sessions_are_always_evicted(
-            acts in prop::collection::vec(act(), 1..60),
+            actions in prop::collection::vec(action(), 1..60),
         ) {
             let mut world = World::new();
-            for act in acts {
-                match act {
-                    Act::Touch(session) => world.touch(SessionId(session)),
-                    Act::Heartbeat(session) => world.heartbeat(SessionId(session)),
-                    Act::Answer(appended) => world.answer(appended),
-                    Act::Pass(ms) => world.pass(ms),
+            for action in actions {
+                match action {
+                    Action::Touch(session) => world.touch(SessionId(session)),
+                    Action::Heartbeat(session) => world.heartbeat(SessionId(session)),
+                    Action::Answer(appended) => world.answer(appended),
+                    Action::Pass(ms) => world.pass(ms),
                 }
             }
             for _ in 0..3 {

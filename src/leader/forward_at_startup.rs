@@ -146,7 +146,7 @@ impl LeaderFinder {
                 let leader = answer.leader.filter(|leader| *leader != self.question.node)?;
                 Some((leader == answer.node, leader, answer.members.get(&leader)?.clone()))
             })
-            .max_by_key(|(says_so_itself, ..)| *says_so_itself)
+            .max_by_key(|(names_itself, ..)| *names_itself)
             .map(|(_, leader, member)| (leader, member))
     }
 }

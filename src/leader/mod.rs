@@ -283,7 +283,7 @@ impl Leader {
             .inspect_err(|e| {
                 tracing::error!(
                     error = %e,
-                    "a command of the leader itself is too large; please report this bug"
+                    "an internal Raft proposal is too large and was dropped; please report this bug"
                 );
             })
             .ok()?;
@@ -778,8 +778,8 @@ mod tests {
     async fn single_node(held: &BlockingObserver, folder: &Path) -> Leader {
         let disk = Disk::open(folder, LogOptions::default(), Arc::new(held.clone()), None);
         let disk = disk.expect("an empty folder");
-        let (published, told) = (disk.state_machine.published(), ReportedCommit::default());
-        let network = Network::new(Peers::of_new_disk(), told.clone());
+        let (published, commit) = (disk.state_machine.published(), ReportedCommit::default());
+        let network = Network::new(Peers::of_new_disk(), commit.clone());
         // A single node gets only one acknowledgement, from its own election. That confirms the
         // leadership for half a leader lease, so the lease must be much longer than the test.
         let (lease, heartbeat_interval) = (Duration::from_secs(3_600), 50);
@@ -790,7 +790,7 @@ mod tests {
         leader_becomes(&raft, |leader| leader == Some(1)).await.expect("it runs");
         let guard = Arc::new(DiskGuard::new(1, folder.to_owned(), 0));
         let leases = held.leases.clone();
-        let leader = Leader::new(raft, published.clone(), leases, guard, told, lease, true);
+        let leader = Leader::new(raft, published.clone(), leases, guard, commit, lease, true);
         drop(leader.first_read_index().await.expect("it leads"));
         let term = leader.term().expect("it leads");
         held.leases.begin_table(term, &published, 0).0.finish_filling();
@@ -830,9 +830,9 @@ mod tests {
         let (by_raft, _) = asked.expect("it leads");
         assert_eq!(by_raft, committed);
         leader.transfers_ended.fetch_add(1, Ordering::AcqRel);
-        let (at_once, told) =
+        let (at_once, results) =
             leader.try_heartbeat_now(&heartbeat, 1).expect("the leadership is confirmed");
-        assert!(matches!(told, ForwardedResults::One(Ok(_))), "{told:?}");
+        assert!(matches!(results, ForwardedResults::One(Ok(_))), "{results:?}");
         assert_eq!(at_once, committed);
         assert!(leader.published.load().revision() < at_once, "it was applied");
         drop(holding);

@@ -22,7 +22,7 @@ use crate::config::RebalanceDelays;
 
 /// Delay between a change of the state and the next check for shard sets that need a rebalance.
 /// While a set waits for its rebalance, this is also the interval between checks.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Proposes rebalances of shard sets whenever this node leads, until the node stops.
 pub async fn run(leader: Arc<Leader>, delays: RebalanceDelays) {
@@ -39,7 +39,7 @@ async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
         if waiting.0.is_empty() {
             changes.next().await;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(CHECK_EVERY).await;
         let version = leader.published.load();
         let rebalance_due = version
             .catalog
@@ -105,7 +105,7 @@ mod tests {
         after_gain: Duration::from_secs(1),
     };
 
-    fn looks(at_ms: &[(u64, Option<RebalanceReason>)]) -> Vec<u64> {
+    fn plan_times(at_ms: &[(u64, Option<RebalanceReason>)]) -> Vec<u64> {
         let set: ShardSetName = "poll".parse().expect("a name");
         let (begin, mut waiting) = (Instant::now(), Waiting::default());
         let mut planned = Vec::new();
@@ -125,10 +125,10 @@ mod tests {
             .step_by(20)
             .map(|ms| (ms, Some(RebalanceReason::PlanInputChanged)))
             .collect();
-        assert_eq!(looks(&gains), [1_000]);
+        assert_eq!(plan_times(&gains), [1_000]);
         let losses: Vec<_> =
             (0..250).step_by(20).map(|ms| (ms, Some(RebalanceReason::WorkerLost))).collect();
-        assert_eq!(looks(&losses), [200]);
+        assert_eq!(plan_times(&losses), [200]);
     }
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
         use RebalanceReason::{PlanInputChanged, WorkerLost};
         let mixed =
             [(0, PlanInputChanged), (300, WorkerLost), (480, WorkerLost), (500, WorkerLost)];
-        assert_eq!(looks(&mixed.map(|(ms, what)| (ms, Some(what)))), [500]);
+        assert_eq!(plan_times(&mixed.map(|(ms, what)| (ms, Some(what)))), [500]);
     }
 
     #[test]
@@ -148,6 +148,6 @@ mod tests {
             (1_000, Some(PlanInputChanged)),
             (1_900, Some(PlanInputChanged)),
         ];
-        assert_eq!(looks(&some), [0; 0]);
+        assert_eq!(plan_times(&some), [0; 0]);
     }
 }

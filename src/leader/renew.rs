@@ -100,7 +100,7 @@ impl Renewer<'_> {
         }
         let session = self.session_of(app, id, incarnation)?;
         let ttl_ms = self.renew_session(session, heartbeat_version)?;
-        incarnation.inspect(|life| table.record_incarnation((app, id), session, *life));
+        incarnation.inspect(|sent| table.record_incarnation((app, id), session, *sent));
         Ok(RenewedByName { session, ttl_ms, position: None })
     }
 
@@ -407,11 +407,11 @@ mod tests {
 
         fn apply(&mut self, command: &Command) {
             let change = self.publish(command).expect("not refused");
-            self.tell(change);
+            self.notify_leases(change);
         }
 
         /// Runs the first step of apply, which changes the catalogue. The second step,
-        /// [`Self::tell`], reports the change to the leases.
+        /// [`Self::notify_leases`], reports the change to the leases.
         fn publish(&mut self, command: &Command) -> Result<Change, Refusal> {
             self.revision += 1;
             let stamp = Stamp { cluster_ms: 0, wall_ms: 0 };
@@ -420,7 +420,7 @@ mod tests {
             outcome.result.map(|_| Change::new(at, events))
         }
 
-        fn tell(&self, change: Change) {
+        fn notify_leases(&self, change: Change) {
             Observer::applied(&self.leases, &self.version(), &[Arc::new(change)]);
         }
 
@@ -581,7 +581,7 @@ mod tests {
         let gone = leader.publish(&deregister("i3")).expect("it lives");
         let (answer, _) = leader.heartbeat(&body, 300);
         assert_eq!(answer["failed"][0]["id"], "i3", "{answer}");
-        leader.tell(gone);
+        leader.notify_leases(gone);
 
         leader.apply(&open_named());
         let session = SessionId(HEARTBEATS as u64 + 1);
@@ -590,7 +590,7 @@ mod tests {
         let gone = leader.publish(&Command::CloseSession(CloseSession { session }));
         let renewed = leader.renewer(500).renew(&heartbeat);
         assert_eq!(renewed, Err(HeartbeatError::UnknownSession(session)));
-        leader.tell(gone.expect("it is there"));
+        leader.notify_leases(gone.expect("it is there"));
         assert_eq!(leader.renewer(600).renew(&heartbeat), renewed);
     }
 
@@ -603,8 +603,8 @@ mod tests {
         leader.apply(&open_named());
         leader.register("b", Some(SessionId(2)));
         let live = leader.catalog.instance(&key("a")).expect("it lives").clone();
-        let found = |leader: &Leader, id, life| {
-            let found = leader.table.renew_named(("pay", id), life, None, 1, 0);
+        let found = |leader: &Leader, id, sent| {
+            let found = leader.table.renew_named(("pay", id), sent, None, 1, 0);
             found.map(|found| found.session)
         };
         assert_eq!(found(&leader, "a", None), Some(live.session));
@@ -636,7 +636,7 @@ mod tests {
     /// The value that a heartbeat sends as its incarnation, the number that identifies one
     /// registration of an instance.
     #[derive(Clone, Copy, Debug)]
-    enum Life {
+    enum SentIncarnation {
         Any,
         Live,
         /// The revision of the instance's last update, which clients may mistake for the
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Act {
+    enum Action {
         /// Registers an instance on a session of its own or, with `on_named`, on the shared session
         /// that `OpenNamed` opened last.
         Register {
@@ -659,7 +659,7 @@ mod tests {
         CloseNamed,
         Heartbeat {
             name: usize,
-            life: Life,
+            sent: SentIncarnation,
         },
         /// Starts the next leadership, whose table has no sessions yet.
         Lead,
@@ -668,23 +668,23 @@ mod tests {
         Fill(usize),
     }
 
-    fn act() -> impl Strategy<Value = Act> {
+    fn action() -> impl Strategy<Value = Action> {
         let name = || 0..NAMES.len();
         let write = (name(), any::<bool>(), any::<bool>());
-        let life = prop_oneof![
-            Just(Life::Any),
-            Just(Life::Live),
-            Just(Life::LastUpdate),
-            (0..40_u64).prop_map(Life::At),
+        let sent = prop_oneof![
+            Just(SentIncarnation::Any),
+            Just(SentIncarnation::Live),
+            Just(SentIncarnation::LastUpdate),
+            (0..40_u64).prop_map(SentIncarnation::At),
         ];
         prop_oneof![
-            4 => write.prop_map(|(name, on_named, takeover)| Act::Register { name, on_named, takeover }),
-            2 => name().prop_map(Act::Deregister),
-            1 => Just(Act::OpenNamed),
-            1 => Just(Act::CloseNamed),
-            8 => (name(), life).prop_map(|(name, life)| Act::Heartbeat { name, life }),
-            1 => Just(Act::Lead),
-            1 => (1..4_usize).prop_map(Act::Fill),
+            4 => write.prop_map(|(name, on_named, takeover)| Action::Register { name, on_named, takeover }),
+            2 => name().prop_map(Action::Deregister),
+            1 => Just(Action::OpenNamed),
+            1 => Just(Action::CloseNamed),
+            8 => (name(), sent).prop_map(|(name, sent)| Action::Heartbeat { name, sent }),
+            1 => Just(Action::Lead),
+            1 => (1..4_usize).prop_map(Action::Fill),
         ]
     }
 
@@ -694,13 +694,13 @@ mod tests {
         fn expected(
             &self,
             name: usize,
-            life: Option<Incarnation>,
+            sent: Option<Incarnation>,
         ) -> Result<SessionId, HeartbeatError> {
             let known = self.catalog.app_named("pay");
             let known = known.ok_or_else(|| HeartbeatError::UnknownApp("pay".into()))?;
             let live = known.instances.get(NAMES[name]).ok_or(HeartbeatError::UnknownInstance)?;
-            match life {
-                Some(life) if life != live.incarnation => {
+            match sent {
+                Some(sent) if sent != live.incarnation => {
                     Err(HeartbeatError::StaleIncarnation { current: live.incarnation })
                 }
                 Some(_) | None => Ok(live.session),
@@ -719,20 +719,20 @@ mod tests {
         fn heartbeats_as_expected(
             &self,
             name: usize,
-            life: Life,
+            sent: SentIncarnation,
             table_is_current: bool,
             now: u64,
         ) -> Result<(), TestCaseError> {
             let live = self.catalog.instance(&key(NAMES[name]));
-            let life = match life {
-                Life::Any => None,
-                Life::Live => live.map(|live| live.incarnation),
-                Life::LastUpdate => live.map(|live| Incarnation::from(live.revision)),
-                Life::At(revision) => Some(Incarnation(revision)),
+            let sent = match sent {
+                SentIncarnation::Any => None,
+                SentIncarnation::Live => live.map(|live| live.incarnation),
+                SentIncarnation::LastUpdate => live.map(|live| Incarnation::from(live.revision)),
+                SentIncarnation::At(revision) => Some(Incarnation(revision)),
             };
-            let mut expected = self.expected(name, life);
+            let mut expected = self.expected(name, sent);
             let mut heard = self.heard_all(now);
-            let target = HeartbeatTarget::Instance { key: key(NAMES[name]), incarnation: life };
+            let target = HeartbeatTarget::Instance { key: key(NAMES[name]), incarnation: sent };
             let renewer = self.renewer(now);
             let renewed = renewer.renew(&Heartbeat::of(target)).map(|renewed| renewed.session);
             if !table_is_current && expected.is_ok() && renewed == Err(HeartbeatError::Ending) {
@@ -740,7 +740,7 @@ mod tests {
             }
             prop_assert_eq!(&renewed, &expected);
             let named =
-                json!({"app": "pay", "id": NAMES[name], "incarnation": life.map(|life| life.0)});
+                json!({"app": "pay", "id": NAMES[name], "incarnation": sent.map(|sent| sent.0)});
             let bytes = json!({ "instances": [named] }).to_string().into();
             let body = renewer.renew_body(&HeartbeatBatchBody {
                 encoding: Encoding::Json,
@@ -763,28 +763,28 @@ mod tests {
         /// leadership is being filled.
         #[test]
         fn a_heartbeat_renews_only_the_session_of_the_live_instance(
-            acts in prop::collection::vec(act(), 1..60),
+            actions in prop::collection::vec(action(), 1..60),
         ) {
             let mut leader = Leader::new();
             let (mut named, mut to_fill) = (None, Vec::new());
             // Heartbeats must be later than registrations, which get their times from the clock of
             // the leases. That clock stays far below these times during the test.
-            for (now, act) in (1..).map(|turn| turn * 1_000_000).zip(acts) {
-                let command = match act {
-                    Act::Register { name, on_named, takeover } => {
+            for (now, action) in (1..).map(|turn| turn * 1_000_000).zip(actions) {
+                let command = match action {
+                    Action::Register { name, on_named, takeover } => {
                         register(NAMES[name], named.filter(|_| on_named), takeover)
                     }
-                    Act::Deregister(name) => deregister(NAMES[name]),
-                    Act::OpenNamed => open_named(),
-                    Act::CloseNamed => match named.take() {
+                    Action::Deregister(name) => deregister(NAMES[name]),
+                    Action::OpenNamed => open_named(),
+                    Action::CloseNamed => match named.take() {
                         Some(session) => Command::CloseSession(CloseSession { session }),
                         None => continue,
                     },
-                    Act::Heartbeat { name, life } => {
-                        leader.heartbeats_as_expected(name, life, true, now)?;
+                    Action::Heartbeat { name, sent } => {
+                        leader.heartbeats_as_expected(name, sent, true, now)?;
                         continue;
                     }
-                    Act::Lead => {
+                    Action::Lead => {
                         leader.leases = Leases::new();
                         leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
                         leader.table.set_revision(leader.version().revision());
@@ -792,7 +792,7 @@ mod tests {
                         to_fill = sessions.map(|(id, known)| (id, known.clone())).collect();
                         continue;
                     }
-                    Act::Fill(count) => {
+                    Action::Fill(count) => {
                         let some = to_fill.drain(..count.min(to_fill.len()));
                         let some: Vec<_> = some.collect();
                         fill(&leader.table, some.iter().map(|(id, known)| (*id, known)));
@@ -807,9 +807,9 @@ mod tests {
                     named = leader.catalog.sessions().map(|(id, _)| id).last();
                 }
                 for name in 0..NAMES.len() {
-                    leader.heartbeats_as_expected(name, Life::Any, false, now + name as u64)?;
+                    leader.heartbeats_as_expected(name, SentIncarnation::Any, false, now + name as u64)?;
                 }
-                leader.tell(change);
+                leader.notify_leases(change);
                 if to_fill.is_empty() {
                     let own = leader.catalog.sessions().filter(|(_, known)| known.is_private());
                     prop_assert_eq!(leader.table.named_len(), own.count());

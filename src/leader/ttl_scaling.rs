@@ -99,7 +99,7 @@ pub struct TtlScalingLimits {
     /// Heartbeat calls per second that the cluster should serve, all nodes together.
     pub calls_per_second: u64,
     /// Number of seconds of low load after which the TTL scale falls to the next smaller value.
-    pub calm_seconds: u64,
+    pub scale_down_seconds: u64,
     /// Maximum number of seconds until every client has learned of a new TTL scale from the answer
     /// to a heartbeat.
     pub propagation_seconds: usize,
@@ -109,7 +109,7 @@ impl TtlScalingLimits {
     pub fn new(config: &Config) -> Self {
         Self {
             calls_per_second: config.max_heartbeats_per_second,
-            calm_seconds: config.ttl_scale_down_delay.as_secs().max(1),
+            scale_down_seconds: config.ttl_scale_down_delay.as_secs().max(1),
             propagation_seconds: PROPAGATION_SECONDS as usize,
         }
     }
@@ -158,13 +158,13 @@ async fn lead<C: Future<Output = CallsByNode>>(
         let current_percent = advertised();
         let percent = scaling.second(load, current_percent);
         if percent != current_percent {
+            let load_is = if percent > current_percent { "is high" } else { "has fallen" };
             tracing::info!(
                 term,
-                current_percent,
-                new_percent = percent,
-                calls_per_second = load.calls,
-                late_per_second = load.late,
-                "changing all TTLs and heartbeat intervals because of the heartbeat load"
+                requests_per_second = load.calls,
+                slow_requests_per_second = load.late,
+                "the heartbeat load {load_is}: changing all TTLs and heartbeat intervals from \
+                 {current_percent} % to {percent} % of their registered values"
             );
             let command = Command::SetTtlScale(SetTtlScale { term, percent });
             leader.submit_and_wait(term, &command).await;
@@ -197,12 +197,12 @@ struct TtlScaling {
     late_for: u32,
     /// Number of consecutive seconds in which the heartbeat load was low enough for a smaller TTL
     /// scale.
-    calm_for: u64,
+    low_load_for: u64,
     /// Seconds since the TTL scale last changed.
     unchanged_for: u64,
     /// Number of times in a row that lowering the scale made heartbeats late again. Each time
     /// doubles the delay before the scale is lowered again.
-    relapses: u32,
+    failed_decreases: u32,
     /// True if the last change of the TTL scale was a decrease.
     fell: bool,
     /// Recent increases of the TTL scale whose effect on the rate of heartbeat calls has yet to be
@@ -257,9 +257,9 @@ impl TtlScaling {
             calls: VecDeque::new(),
             advertised: VecDeque::from([advertised]),
             late_for: 0,
-            calm_for: 0,
+            low_load_for: 0,
             unchanged_for: REACTION_SECONDS.max(limits.propagation_seconds as u64),
-            relapses: 0,
+            failed_decreases: 0,
             fell: false,
             trial: None,
             fixed_calls: 0,
@@ -277,7 +277,7 @@ impl TtlScaling {
             if self.fell {
                 self.trial = None;
             }
-            self.calm_for = 0;
+            self.low_load_for = 0;
             self.late_for = 0;
         }
         wanted
@@ -291,9 +291,12 @@ impl TtlScaling {
         let is_busy = load.calls > self.limits.calls_per_second / IDLE_PARTS;
         let is_late = is_busy && load.late > load.calls / LATE_PARTS;
         self.late_for = if is_late { self.late_for + 1 } else { 0 };
-        let is_calm = !is_late && self.needed_to_fall() < advertised;
-        self.calm_for =
-            if is_calm || advertised == UNSCALED && !is_late { self.calm_for + 1 } else { 0 };
+        let is_low_load = !is_late && self.needed_to_fall() < advertised;
+        self.low_load_for = if is_low_load || advertised == UNSCALED && !is_late {
+            self.low_load_for + 1
+        } else {
+            0
+        };
     }
 
     /// Checks whether the last increases of the TTL scale reduced the rate of heartbeat calls. The
@@ -330,8 +333,8 @@ impl TtlScaling {
     /// no higher than it was before them.
     fn awaits_trial(&self) -> bool {
         let all_heard = self.unchanged_for + 1 >= self.limits.propagation_seconds as u64;
-        let no_more_came = |trial: &Trial| self.mean_calls(RISING_SECONDS) <= trial.calls;
-        all_heard && self.trial.as_ref().is_some_and(no_more_came)
+        let calls_did_not_rise = |trial: &Trial| self.mean_calls(RISING_SECONDS) <= trial.calls;
+        all_heard && self.trial.as_ref().is_some_and(calls_did_not_rise)
     }
 
     fn wanted(&mut self, advertised: u32) -> u32 {
@@ -341,11 +344,12 @@ impl TtlScaling {
             return needed;
         }
         if self.late_for >= LATE_SECONDS && self.unchanged_for >= REACTION_SECONDS {
-            self.relapses = (self.relapses + u32::from(self.fell)).min(DOUBLINGS_MAX);
+            self.failed_decreases =
+                (self.failed_decreases + u32::from(self.fell)).min(DOUBLINGS_MAX);
             return above(advertised);
         }
-        if self.calm_for >= self.limits.calm_seconds << self.relapses {
-            self.relapses = if advertised == UNSCALED { 0 } else { self.relapses };
+        if self.low_load_for >= self.limits.scale_down_seconds << self.failed_decreases {
+            self.failed_decreases = if advertised == UNSCALED { 0 } else { self.failed_decreases };
             return below(advertised);
         }
         advertised
@@ -425,8 +429,11 @@ mod tests {
     use super::*;
 
     const RATE: u64 = 1_000;
-    const LIMITS: TtlScalingLimits =
-        TtlScalingLimits { calls_per_second: RATE, calm_seconds: 60, propagation_seconds: 45 };
+    const LIMITS: TtlScalingLimits = TtlScalingLimits {
+        calls_per_second: RATE,
+        scale_down_seconds: 60,
+        propagation_seconds: 45,
+    };
 
     /// Time steps per second in the model.
     const PARTS: u64 = 10;
@@ -595,10 +602,10 @@ mod tests {
     #[test]
     fn without_load_the_scale_falls_one_step_after_each_delay() {
         let mut scaling = TtlScaling::new(LIMITS, 800);
-        let advertised = run(&mut scaling, 0..LIMITS.calm_seconds - 1, |_, _| calls(0));
+        let advertised = run(&mut scaling, 0..LIMITS.scale_down_seconds - 1, |_, _| calls(0));
         assert!(advertised.iter().all(|advertised| *advertised == 800), "{advertised:?}");
         let steps = SCALES.len() as u64 - 1;
-        let advertised = run(&mut scaling, 59..LIMITS.calm_seconds * steps, |_, _| calls(0));
+        let advertised = run(&mut scaling, 59..LIMITS.scale_down_seconds * steps, |_, _| calls(0));
         assert_eq!(advertised.last(), Some(&UNSCALED), "{advertised:?}");
         let mut seen = advertised;
         seen.dedup();
@@ -630,7 +637,7 @@ mod tests {
             begin in 0..SCALES.len(),
         ) {
             let mut fleet = Fleet::new(RATE * percent_of_rate / 100, every);
-            let limits = TtlScalingLimits { propagation_seconds: 400, calm_seconds: 450, ..LIMITS };
+            let limits = TtlScalingLimits { propagation_seconds: 400, scale_down_seconds: 450, ..LIMITS };
             let mut scaling = TtlScaling::new(limits, SCALES[begin]);
             let advertised = run(&mut scaling, 0..12_000, |_, advertised| calls(fleet.heartbeat(advertised)));
             let (_, rest) = advertised.split_at(9_000);
@@ -668,17 +675,17 @@ mod tests {
         ) {
             let mut fleet = Fleet::new(RATE * percent_that_listen / 100, every);
             let others = RATE * percent_that_do_not / 100;
-            let limits = TtlScalingLimits { propagation_seconds: 400, calm_seconds: 450, ..LIMITS };
+            let limits = TtlScalingLimits { propagation_seconds: 400, scale_down_seconds: 450, ..LIMITS };
             let mut scaling = TtlScaling::new(limits, UNSCALED);
-            let mut came = 0;
+            let mut received = 0;
             let advertised = run(&mut scaling, 0..24_000, |_, advertised| {
-                came = fleet.heartbeat(advertised) + others;
-                calls(came)
+                received = fleet.heartbeat(advertised) + others;
+                calls(received)
             });
             let (_, rest) = advertised.split_at(20_000);
             prop_assert!(rest.iter().all(|advertised| *advertised == rest[0]), "it swings: {:?}", rest);
             let most = RATE.max(others + RATE / ROOM_PARTS) + others / (NO_EFFECT_PARTS - 1);
-            prop_assert!(came <= most * 11 / 10, "{} calls at {}", came, rest[0]);
+            prop_assert!(received <= most * 11 / 10, "{} calls at {}", received, rest[0]);
         }
 
         /// The TTL scale never rises while heartbeat calls stay within the configured rate and are
@@ -688,8 +695,8 @@ mod tests {
             seconds in proptest::collection::vec((0..=RATE, 0..=RATE / 100), 1..300),
         ) {
             let mut scaling = TtlScaling::new(LIMITS, UNSCALED);
-            for (came, late) in seconds {
-                let load = Load { calls: came, late: late.min(came / LATE_PARTS) };
+            for (received, late) in seconds {
+                let load = Load { calls: received, late: late.min(received / LATE_PARTS) };
                 prop_assert_eq!(scaling.second(load, UNSCALED), UNSCALED);
             }
         }

@@ -17,7 +17,7 @@ use roster_api::heartbeat_batch::HeartbeatBatchBody;
 use roster_registry::names::Revision;
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use super::table::LeasePosition;
+use super::position::LeasePosition;
 
 /// Capacity of each of the cache's two [`Generations`]: the total number of leases that its batches
 /// may refer to. Each reference is a [`LeasePosition`] of 4 bytes.

@@ -94,7 +94,7 @@ pub trait InstanceCounts {
 
 /// Source of the last sign of life of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LastSignOfLife {
+pub enum LastContact {
     /// A heartbeat that the client sent to the node with this id.
     Node(NodeId),
     /// A registration under this leader, without a heartbeat since.
@@ -115,7 +115,7 @@ pub struct ExpiredSession {
     /// TTLs because there are too many heartbeats.
     pub ttl_ms: u64,
     pub heard: u64,
-    pub by: LastSignOfLife,
+    pub by: LastContact,
     /// Number of the session's instances by app.
     pub instances_by_app: Vec<(AppName, u64)>,
 }

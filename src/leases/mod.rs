@@ -18,6 +18,7 @@ pub mod clock;
 pub mod eviction_policy;
 mod lease;
 mod name_index;
+mod position;
 pub mod ring_epochs;
 mod shared_ids;
 mod stable_vec;
@@ -41,13 +42,14 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 
 use clock::LeaseClock;
+pub use position::LeasePosition;
+#[cfg(test)]
+pub(crate) use position::PARTS;
 use ring_epochs::RingEpochs;
 use shared_ids::SharedIds;
-#[cfg(test)]
-pub(crate) use table::PARTS;
 pub use table::{
-    ExpiredLease, LateCount, LeasePosition, LeaseState, LeaseTable, MarkOutcome, MarkedSession,
-    NotRenewed, RenewedByName, SLOT_MS,
+    ExpiredLease, LateCount, LeaseState, LeaseTable, MarkOutcome, MarkedSession, NotRenewed,
+    RenewedByName, SLOT_MS,
 };
 
 /// Number of sessions that are added to a new lease table before other tasks may run. Adding them

@@ -17,8 +17,8 @@ use roster_registry::names::SessionId;
 use siphasher::sip128::{Hasher128, SipHasher13};
 
 use super::batch_cache::random_key;
+use super::position::LeasePosition;
 use super::stable_vec::StableVec;
-use super::table::LeasePosition;
 
 /// Number of parts that the index is sharded into. Each has its own lock and grows separately, so
 /// growing never blocks lookups for long.
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[derive(Clone, Copy, Debug)]
-    enum Act {
+    enum Action {
         Insert,
         Remove,
     }
@@ -284,9 +284,9 @@ mod tests {
         /// that map to the same slot.
         #[test]
         fn a_part_behaves_like_a_map(
-            acts in prop::collection::vec(
+            actions in prop::collection::vec(
                 (
-                    prop_oneof![Just(Act::Insert), Just(Act::Remove)],
+                    prop_oneof![Just(Action::Insert), Just(Action::Remove)],
                     prop_oneof![1..24_u64, u64::MAX - 24..u64::MAX, any::<u64>().prop_map(|tag| tag | 1)],
                 ),
                 0..300,
@@ -294,14 +294,14 @@ mod tests {
         ) {
             let mut part = Part::default();
             let mut model = HashMap::new();
-            for (session, (act, tag)) in (1..).zip(acts) {
+            for (session, (action, tag)) in (1..).zip(actions) {
                 let tag = NonZeroU64::new(tag).expect("it is above 0");
-                match act {
-                    Act::Insert => {
+                match action {
+                    Action::Insert => {
                         part.insert(Slot { tag, known: known(session) });
                         model.insert(tag, known(session));
                     }
-                    Act::Remove => {
+                    Action::Remove => {
                         if model.remove(&tag).is_some() {
                             part.remove(tag);
                         }

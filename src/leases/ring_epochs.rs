@@ -80,7 +80,7 @@ impl RingEpochs {
                     let known = self
                         .rings
                         .entry(app.clone())
-                        .or_insert_with(|| EpochAcks::of_lives(app, catalog));
+                        .or_insert_with(|| EpochAcks::of_live_instances(app, catalog));
                     known.turn(ring, fresh);
                 }
                 Event::RingDeleted { app, .. } => {
@@ -117,7 +117,7 @@ impl EpochAcks {
 
     /// Creates the state of a new ring. All live instances of the app count as members, since any
     /// of them may still work on keys of an earlier ring that was deleted.
-    fn of_lives(app: &AppName, catalog: &Catalog) -> Self {
+    fn of_live_instances(app: &AppName, catalog: &Catalog) -> Self {
         let mut epoch_ack = Self::new(Revision(0));
         let ids = catalog.app(app).into_iter().flat_map(|app| app.instances.keys());
         for id in ids {
@@ -152,22 +152,22 @@ impl EpochAcks {
         if !member.on_ring {
             self.members.remove(id);
         }
-        self.settle();
+        self.advance_stable_epoch();
     }
 
     fn remove(&mut self, id: &InstanceId) {
         if let Some(member) = self.members.remove(id) {
             self.missing -= usize::from(!member.acked);
-            self.settle();
+            self.advance_stable_epoch();
         }
     }
 
     fn count(&mut self) {
         self.missing = self.members.values().filter(|member| !member.acked).count();
-        self.settle();
+        self.advance_stable_epoch();
     }
 
-    fn settle(&mut self) {
+    fn advance_stable_epoch(&mut self) {
         if self.missing == 0 {
             self.stable_epoch = self.epoch;
         }
@@ -247,8 +247,8 @@ mod tests {
 
         fn drains(&mut self, id: &str) {
             let (state, reason) = (OverrideState::Draining, "".into());
-            let word = PutOverride { key: key(id), state, reason, expires_in_ms: None };
-            self.apply(&Command::PutOverride(word));
+            let command = PutOverride { key: key(id), state, reason, expires_in_ms: None };
+            self.apply(&Command::PutOverride(command));
         }
 
         fn epoch(&self) -> Revision {

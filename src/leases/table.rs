@@ -31,15 +31,11 @@ use super::batch_cache::BatchCache;
 pub use super::lease::MarkedSession;
 use super::lease::{DeadlineCheck, Lease, LeaseMarkOutcome, ScalePercent, UNSCHEDULED, Via};
 use super::name_index::NameIndex;
+use super::position::{LeasePosition, PARTS};
 use super::stable_vec::StableVec;
 
 /// Width of a timer wheel slot in milliseconds. A deadline is noticed at most this much late.
 pub const SLOT_MS: u64 = 20;
-
-/// Number of partitions of the lease table. Each has its own lock, so that registrations and
-/// heartbeats of different sessions do not wait for each other, and a growing partition blocks only
-/// its own sessions.
-pub const PARTS: u64 = 256;
 
 /// Maximum number of milliseconds that a lease is scheduled ahead in the timer wheel. A lease with
 /// a later deadline is examined after this time and scheduled again. The limit ensures that the
@@ -207,25 +203,6 @@ pub struct LeaseTable {
     /// Index that finds the lease of an instance by its app and id. Covers only instances with a
     /// private session, which is a session of their own.
     name_index: NameIndex,
-}
-
-/// Position of a lease in the table: the number of its partition in the low bits, and its index in
-/// that partition in the high bits. Once a session has ended, another one may get its position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeasePosition(u32);
-
-impl LeasePosition {
-    pub(super) fn new(part: u64, number: u32) -> Self {
-        Self((number * PARTS as u32) | part as u32)
-    }
-
-    fn part(self) -> usize {
-        (self.0 % PARTS as u32) as usize
-    }
-
-    fn number(self) -> u32 {
-        self.0 / PARTS as u32
-    }
 }
 
 /// One partition of the lease table.
@@ -495,7 +472,7 @@ impl LeaseTable {
         let number = {
             let part = self.part(id).read();
             let Some((number, lease)) = part.find(id) else { return };
-            began.inspect(|life| lease.began(Revision(life.0)));
+            began.inspect(|incarnation| lease.began(Revision(incarnation.0)));
             number
         };
         let name = self.name_index.name(app.as_str(), instance.as_str());
@@ -509,14 +486,14 @@ impl LeaseTable {
         &self,
         (app, id): (&str, &str),
         session: SessionId,
-        life: Incarnation,
+        incarnation: Incarnation,
     ) {
         let Some(known) = self.name_index.find(self.name_index.name(app, id)) else { return };
         let part = self.parts[known.position.part()].read();
         if let Some(lease) = part.leases.get(known.position.number() as usize)
             && lease.session == session
         {
-            lease.began(Revision(life.0));
+            lease.began(Revision(incarnation.0));
         }
     }
 
@@ -593,7 +570,8 @@ impl LeaseTable {
         let part = self.parts[known.position.part()].read();
         let lease = part.leases.get(known.position.number() as usize)?;
         let is_its = known.is_of(lease.session)
-            && incarnation.is_none_or(|life| lease.is_known_to_have_begun(Revision(life.0)));
+            && incarnation
+                .is_none_or(|incarnation| lease.is_known_to_have_begun(Revision(incarnation.0)));
         let ttl_ms = is_its.then(|| lease.renew(heartbeat_version, via, now)).flatten()?;
         let position = part.ended.is_none().then_some(known.position);
         Some(RenewedByName { session: lease.session, ttl_ms, position })
@@ -1311,34 +1289,34 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Act {
+    enum Action {
         Touch(u64, u64),
         Renew(u64),
         Forget(u64),
         End(u64),
-        Keep(u64),
-        Look(u64),
-        Spare(u64),
+        PutBack(u64),
+        Recheck(u64),
+        Unmark(u64),
         ScalePercent(u32),
         Pass(u64),
     }
 
-    fn act() -> impl Strategy<Value = Act> {
+    fn action() -> impl Strategy<Value = Action> {
         // Several sessions per table partition, so that one takes the position of another that
         // ended.
         let session = || (0..3u64, 0..2u64).prop_map(|(part, round)| part + round * PARTS);
         // Some TTLs exceed `SCHEDULED_AHEAD_MS`, so their leases are scheduled more than once.
         let ttl = || prop_oneof![9 => 20..400u64, 1 => SCHEDULED_AHEAD_MS..SCHEDULED_AHEAD_MS * 3];
         prop_oneof![
-            2 => (session(), ttl()).prop_map(|(s, ttl)| Act::Touch(s, ttl)),
-            3 => session().prop_map(Act::Renew),
-            1 => session().prop_map(Act::Forget),
-            2 => session().prop_map(Act::End),
-            1 => session().prop_map(Act::Keep),
-            1 => session().prop_map(Act::Look),
-            1 => session().prop_map(Act::Spare),
-            1 => prop_oneof![Just(100), 100..400u32].prop_map(Act::ScalePercent),
-            4 => prop_oneof![9 => 1..200u64, 1 => 1..SCHEDULED_AHEAD_MS * 2].prop_map(Act::Pass),
+            2 => (session(), ttl()).prop_map(|(s, ttl)| Action::Touch(s, ttl)),
+            3 => session().prop_map(Action::Renew),
+            1 => session().prop_map(Action::Forget),
+            2 => session().prop_map(Action::End),
+            1 => session().prop_map(Action::PutBack),
+            1 => session().prop_map(Action::Recheck),
+            1 => session().prop_map(Action::Unmark),
+            1 => prop_oneof![Just(100), 100..400u32].prop_map(Action::ScalePercent),
+            4 => prop_oneof![9 => 1..200u64, 1 => 1..SCHEDULED_AHEAD_MS * 2].prop_map(Action::Pass),
         ]
     }
 
@@ -1348,14 +1326,14 @@ mod tests {
         heard: u64,
         ttl: u64,
         touched: Revision,
-        stands: Stands,
+        state: ModelState,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq)]
-    enum Stands {
+    enum ModelState {
         /// The session is in the timer wheel. The table returns it once its deadline passed, but
         /// not before the time `from`.
-        Filed {
+        Scheduled {
             from: u64,
         },
         /// The table has returned the session as expired, and it was not put back.
@@ -1376,7 +1354,7 @@ mod tests {
         }
 
         fn schedule(&mut self, s: u64, from: u64) {
-            let schedule = |known: &mut Modelled| known.stands = Stands::Filed { from };
+            let schedule = |known: &mut Modelled| known.state = ModelState::Scheduled { from };
             self.sessions.entry(s).and_modify(schedule);
         }
 
@@ -1384,18 +1362,19 @@ mod tests {
         /// being evicted.
         fn is_late(&self, s: u64) -> Option<bool> {
             let known = self.sessions.get(&s)?;
-            (!matches!(known.stands, Stands::Ending(_))).then(|| self.deadline(known) <= self.now)
+            (!matches!(known.state, ModelState::Ending(_)))
+                .then(|| self.deadline(known) <= self.now)
         }
 
-        fn act(&mut self, table: &LeaseTable, act: &Act, touched: Revision) {
+        fn apply(&mut self, table: &LeaseTable, action: &Action, touched: Revision) {
             let now = self.now;
-            match *act {
-                Act::Touch(s, ttl) => {
+            match *action {
+                Action::Touch(s, ttl) => {
                     table.touch(SessionId(s), ttl, touched, now);
-                    let stands = Stands::Filed { from: 0 };
-                    self.sessions.insert(s, Modelled { heard: now, ttl, touched, stands });
+                    let state = ModelState::Scheduled { from: 0 };
+                    self.sessions.insert(s, Modelled { heard: now, ttl, touched, state });
                 }
-                Act::Renew(s) => {
+                Action::Renew(s) => {
                     let late = self.is_late(s);
                     let expected = match self.sessions.get_mut(&s) {
                         None => Err(NotRenewed::Unknown),
@@ -1407,11 +1386,11 @@ mod tests {
                     };
                     assert_eq!(table.renew(SessionId(s), None, VIA, now), expected);
                 }
-                Act::Forget(s) => {
+                Action::Forget(s) => {
                     table.forget(SessionId(s));
                     self.sessions.remove(&s);
                 }
-                Act::End(s) => {
+                Action::End(s) => {
                     match (table.mark_for_eviction(SessionId(s), now), self.is_late(s)) {
                         (MarkOutcome::Marked(marked), Some(true)) => {
                             let known = self.sessions.get_mut(&s).expect("it is late");
@@ -1419,60 +1398,62 @@ mod tests {
                                 (marked.touched, marked.heard()),
                                 (known.touched, known.heard)
                             );
-                            known.stands = Stands::Ending(marked);
+                            known.state = ModelState::Ending(marked);
                         }
                         (MarkOutcome::Alive, Some(false)) => self.schedule(s, 0),
                         (MarkOutcome::Gone, None) => {}
                         other => panic!("{other:?}"),
                     }
                 }
-                Act::Keep(s) => {
+                Action::PutBack(s) => {
                     table.put_back(SessionId(s), now);
                     if self.is_late(s).is_some() {
                         self.schedule(s, now);
                     }
                 }
-                Act::Look(s) => match (table.recheck(SessionId(s), now), self.is_late(s)) {
+                Action::Recheck(s) => match (table.recheck(SessionId(s), now), self.is_late(s)) {
                     (LeaseState::Alive, Some(false)) => self.schedule(s, 0),
                     (LeaseState::Expired(_), Some(true)) | (LeaseState::Gone, None) => {}
                     other => panic!("{other:?}"),
                 },
-                Act::Spare(s) => {
-                    if let Some(Modelled { stands: Stands::Ending(marked), .. }) =
+                Action::Unmark(s) => {
+                    if let Some(Modelled { state: ModelState::Ending(marked), .. }) =
                         self.sessions.get(&s)
                     {
                         table.unmark([*marked], now);
                         self.schedule(s, now);
                     }
                 }
-                Act::ScalePercent(percent) => {
+                Action::ScalePercent(percent) => {
                     table.set_scale(percent);
                     if percent < self.percent {
                         self.sessions.values_mut().for_each(|known| {
-                            if let Stands::Filed { from } = &mut known.stands {
+                            if let ModelState::Scheduled { from } = &mut known.state {
                                 *from = now;
                             }
                         });
                     }
                     self.percent = percent;
                 }
-                Act::Pass(ms) => self.now += ms,
+                Action::Pass(ms) => self.now += ms,
             }
         }
 
         fn notice(&mut self, overdue: &ExpiredLease) {
             let known = self.sessions[&overdue.session.0];
             assert!(self.deadline(&known) <= self.now, "returned before its deadline");
-            assert!(matches!(known.stands, Stands::Filed { .. }), "returned twice");
+            assert!(matches!(known.state, ModelState::Scheduled { .. }), "returned twice");
             assert_eq!((overdue.touched, overdue.heard), (known.touched, known.heard));
-            let held = Modelled { stands: Stands::Held, ..known };
+            let held = Modelled { state: ModelState::Held, ..known };
             self.sessions.insert(overdue.session.0, held);
         }
 
         fn overlooked(&self) -> Option<u64> {
-            let overlooked = |known: &Modelled| match known.stands {
-                Stands::Filed { from } => self.deadline(known).max(from) + 2 * SLOT_MS <= self.now,
-                Stands::Held | Stands::Ending(_) => false,
+            let overlooked = |known: &Modelled| match known.state {
+                ModelState::Scheduled { from } => {
+                    self.deadline(known).max(from) + 2 * SLOT_MS <= self.now
+                }
+                ModelState::Held | ModelState::Ending(_) => false,
             };
             self.sessions.iter().find(|(_, known)| overlooked(known)).map(|(s, _)| *s)
         }
@@ -1483,12 +1464,12 @@ mod tests {
         /// step.
         #[test]
         fn the_wheel_finds_the_same_expired_sessions_as_a_full_search(
-            acts in proptest::collection::vec(act(), 1..120),
+            actions in proptest::collection::vec(action(), 1..120),
         ) {
             let table = LeaseTable::new(1);
             let mut model = Model { percent: 100, ..Model::default() };
-            for (act, revision) in acts.iter().zip(1..) {
-                model.act(&table, act, Revision(revision));
+            for (action, revision) in actions.iter().zip(1..) {
+                model.apply(&table, action, Revision(revision));
                 for overdue in taken(&table, model.now) {
                     model.notice(&overdue);
                 }
@@ -1508,20 +1489,20 @@ mod tests {
     fn a_million_sessions_are_filled_in_and_renewed() {
         const SESSIONS: u64 = 1_000_000;
         let mut last = cpu();
-        let mut tell = |what: &str| {
+        let mut report = |what: &str| {
             let spent = cpu() - std::mem::replace(&mut last, cpu());
             println!("{what}: {} ns of CPU each", spent.as_nanos() / u128::from(SESSIONS));
         };
         let table = LeaseTable::start_filling(1, 500, Revision(0));
         (0..SESSIONS).for_each(|s| assert!(table.fill(SessionId(s), 15_000, Revision(s))));
         table.finish_filling();
-        tell("filled in");
+        report("filled in");
         (0..SESSIONS).for_each(|s| assert!(table.renew(SessionId(s), None, VIA, s / 100).is_ok()));
-        tell("renewed in order");
+        report("renewed in order");
         for s in (0..SESSIONS).map(|n| SessionId(n * 611_953 % SESSIONS)) {
             assert!(table.renew(s, None, VIA, 10_000).is_ok());
         }
-        tell("renewed in any order");
+        report("renewed in any order");
         println!("memory: {} bytes each", table.bytes() as u64 / SESSIONS);
         let mut longest = Duration::ZERO;
         for now in (0..20_000).step_by(20) {
@@ -1531,7 +1512,7 @@ mod tests {
                 begun = cpu();
             }
         }
-        tell("judged");
+        report("judged");
         println!("longest piece of judging: {longest:?} of CPU");
     }
 

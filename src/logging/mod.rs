@@ -7,6 +7,7 @@ pub mod repeated_problem;
 
 use std::io::IsTerminal;
 
+use serde::{Deserialize, Serialize};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::JsonFields;
@@ -14,31 +15,33 @@ use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::config::{ConfigError, LogFormat};
-
 /// Filters for noisy dependencies. openraft logs every vote and timeout, so only its errors are
 /// kept. Two of its modules are off entirely, because they log errors whenever a node stops:
 /// `heartbeat`, and `raft_inner`, whose errors Roster also gets as return values. chunked_wal would
 /// warn at each start about a file that Roster keeps in the log folder.
 const QUIET: &str = "openraft=error,openraft::core::heartbeat=off,openraft::raft::raft_inner=off,raft_log=warn,chunked_wal=error,h2=warn,hyper=warn";
 
-fn wrong(problem: String) -> ConfigError {
-    ConfigError { setting: "--log".into(), problem }
+/// The values of `--log-format`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    Text,
+    Json,
 }
 
 /// Builds the log filter from a setting.
 ///
 /// # Errors
 /// Fails if the text is not a valid filter.
-pub fn filter(filter: &str) -> Result<Targets, ConfigError> {
+pub fn filter(filter: &str) -> Result<Targets, String> {
     format!("{QUIET},{filter}").parse().map_err(|e| {
         let example = "write a level such as info, or roster=debug";
-        wrong(format!("{filter:?} is not a log filter: {e}; {example}"))
+        format!("{filter:?} is not a log filter: {e}; {example}")
     })
 }
 
 /// Starts logging. Call it once per process.
-pub fn start(given: &str, format: LogFormat) -> Result<(), ConfigError> {
+pub fn start(given: &str, format: LogFormat) -> Result<(), String> {
     let filter = filter(given)?;
     let lines = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
@@ -55,5 +58,5 @@ pub fn start(given: &str, format: LogFormat) -> Result<(), ConfigError> {
             lines.finish().with(filter).try_init()
         }
     };
-    started.map_err(|e| wrong(e.to_string()))
+    started.map_err(|e| e.to_string())
 }

@@ -389,13 +389,13 @@ fn forwarded(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
         ("heartbeats", Purpose::Heartbeats),
     ];
     let counts =
-        running.map(|r| purposes.map(|(word, of)| (word, r.forward.forwarded(of).counts())));
+        running.map(|r| purposes.map(|(label, of)| (label, r.forward.forwarded(of).counts())));
     to.counters(
         family(
             "forwarded_requests",
             "Requests from this node to the leader; each carries a batch of clients' requests.",
         ),
-        counts.iter().flatten().map(|(word, (made, _))| (vec![("purpose", *word)], *made as f64)),
+        counts.iter().flatten().map(|(label, (made, _))| (vec![("purpose", *label)], *made as f64)),
     )?;
     to.counters(
         family(
@@ -405,7 +405,7 @@ fn forwarded(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
         counts
             .iter()
             .flatten()
-            .map(|(word, (_, failed))| (vec![("purpose", *word)], *failed as f64)),
+            .map(|(label, (_, failed))| (vec![("purpose", *label)], *failed as f64)),
     )
 }
 

@@ -87,8 +87,8 @@ mod tests {
             (Err(Unavailable::Unknown(String::new())), "unknown"),
             (Err(Unavailable::Timeout(Duration::ZERO)), "timeout"),
         ];
-        for (result, word) in answer {
-            assert_eq!(PROPOSAL_RESULTS[result_index(&result)], word);
+        for (result, label) in answer {
+            assert_eq!(PROPOSAL_RESULTS[result_index(&result)], label);
         }
     }
 }

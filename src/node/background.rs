@@ -109,7 +109,7 @@ impl BackgroundPool {
                 "{why}; ask for fewer items, try another node, or try again later"
             ))
         };
-        let _place = self.waiting.try_acquire().map_err(|_| {
+        let _permit = self.waiting.try_acquire().map_err(|_| {
             overloaded(format!(
                 "{WAITING_MAX} searches and long lists are already waiting on this node"
             ))

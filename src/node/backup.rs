@@ -14,7 +14,8 @@ use roster_storage::version::Version;
 
 use crate::config::{Config, ConfigError};
 use crate::node::identity::{DataDir, Identity};
-use crate::node::start::{StartError, make_files_private};
+use crate::node::process::make_files_private;
+use crate::node::start_error::StartError;
 
 /// Opens and verifies the backup from which this node will create a cluster. Returns `None` if this
 /// node will not create a cluster from a backup. Writes nothing.

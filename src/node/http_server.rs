@@ -243,7 +243,11 @@ pub async fn serve(
     drop(listener);
     connections.close();
     if timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
-        tracing::warn!(open = connections.len(), "closing connections with unfinished requests");
+        tracing::warn!(
+            connections = connections.len(),
+            "stopping: some requests did not finish within {DRAIN_TIMEOUT:?}; closing their \
+             connections"
+        );
     }
 }
 

@@ -183,7 +183,13 @@ impl RaftNode {
                 ));
             }
             let (term, applied) = (self.term(), self.applied());
-            tracing::warn!(node = id, %old, %new, term, applied, "replacing a member's disk");
+            tracing::warn!(
+                old_disk_id = %old,
+                new_disk_id = %new,
+                term,
+                applied,
+                "node {id} rejoins with an empty data folder; its old one is refused from now on"
+            );
             let seen = self.see_members(Duration::MAX);
             if seen.members.all.get(&id).is_some_and(|member| member.votes) {
                 let removal = ChangeMembers::RemoveVoters([id].into());

@@ -18,6 +18,7 @@ pub mod runtimes;
 mod samples;
 mod slow_disk;
 pub mod start;
+pub mod start_error;
 pub(crate) mod startup_progress;
 mod stored_access;
 

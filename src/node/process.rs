@@ -1,6 +1,14 @@
-//! Resource usage of this process, as reported by the kernel.
+//! This process in the kernel: its resource usage, its limit of open files and its umask.
 
 use std::fs;
+
+use rustix::fs::Mode;
+
+/// Sets the umask so that only this user can read new files. The node's state contains token
+/// digests and the secret key for session ids.
+pub(super) fn make_files_private() {
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+}
 
 /// CPU time and memory of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

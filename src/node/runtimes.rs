@@ -116,12 +116,12 @@ mod tests {
         let one_each = ThreadCounts { core: 1, clients: 1, background: 1 };
         let threads = Threads::start(one_each).expect("they start");
         let (answer, name_server) = mpsc::channel::<()>();
-        let (tell, ended) = mpsc::channel();
+        let (sender, ended) = mpsc::channel();
         std::thread::spawn(move || {
             threads.run(async {
                 tokio::task::spawn_blocking(move || name_server.recv());
             });
-            tell.send(())
+            sender.send(())
         });
         ended.recv_timeout(Duration::from_secs(60)).expect("it ends");
         drop(answer);

@@ -14,9 +14,8 @@ use roster_registry::access::SessionKey;
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
-use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
+use roster_storage::disk::{Backup, Disk, FirstState, LOG_DIR, LogOptions};
 use roster_storage::version::{LoadProgress, Observer, Version};
-use rustix::fs::Mode;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -33,13 +32,15 @@ use crate::logging::eviction_log::EvictionLog;
 use crate::node::admin_socket::AdminSocket;
 use crate::node::disk_space::DiskGuard;
 use crate::node::http_server::{Callers, ConnectionLimit, bind, serve};
-use crate::node::identity::{DataDir, IdentityError, random_bytes};
+use crate::node::identity::{DataDir, random_bytes};
 use crate::node::maintenance::{check_leader, run_maintenance};
 use crate::node::members::adjust_voters;
+use crate::node::process::make_files_private;
 use crate::node::raft_node::RaftNode;
 use crate::node::round_trips::RoundTrips;
 use crate::node::runtimes::RuntimeHandles;
 use crate::node::samples::Samples;
+use crate::node::start_error::StartError;
 use crate::node::startup_progress::StartupProgress;
 use crate::node::stored_access;
 use crate::node::{Node, backup, slow_disk};
@@ -68,39 +69,6 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which a stopping leader polls another node to see if it knows the new leader yet.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Reason why a node did not start or stopped by itself. The exit code is never 0.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// A listen address is not available. Unlike a `Config` error, this may be temporary, so a
-    /// restart can help: the process that holds the address may exit, or the network interface may
-    /// come up later.
-    #[error(transparent)]
-    Listen(ConfigError),
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    #[error(transparent)]
-    Bootstrap(#[from] BootstrapError),
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-    #[error(
-        "{0}: the Raft log of this node is missing. Restore it, or move the data folder away and \
-         start with an empty one and --replace-disk: the other nodes have the data"
-    )]
-    LogGone(String),
-    /// The node was removed from the cluster, and can return only as a new node.
-    #[error(
-        "{0}. To add this node again, move its data folder away and start it with an empty one and \
-         --replace-disk"
-    )]
-    Removed(String),
-    #[error("cannot write to the data folder: {0}")]
-    Io(#[from] std::io::Error),
-    #[error("Raft stopped this node: {0}")]
-    Raft(String),
-}
 
 /// Runs a node until `stop` is cancelled or an error ends it. Call it on the `core` tokio runtime,
 /// the one that runs Raft.
@@ -208,12 +176,6 @@ pub async fn run(
     let applied = running.map(|running| running.applied());
     tracing::info!(applied, "stopped");
     ended
-}
-
-/// Sets the umask so that only this user can read new files. The node's state contains token
-/// digests and the secret key for session ids.
-pub(super) fn make_files_private() {
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
 /// Loads the certificates if there are any.
@@ -466,8 +428,8 @@ async fn open_disk(
         let folder = node.data.path().join(HISTORY_DIR);
         if begins_at > state.catalog.clock().began_after && !folder.exists() {
             tracing::warn!(
-                "there is no history in {}: it begins after revision {begins_at}, and this node has \
-                 no earlier changes",
+                "no event history found in {}; starting a new one after revision {begins_at}. \
+                 `roster events` on this node shows no earlier changes; the state is not affected",
                 folder.display()
             );
         }

@@ -309,12 +309,14 @@ impl Link {
 /// Returns whether the peer said that it did not process the call: it refused the call's HTTP/2
 /// stream, or sent a GOAWAY that names an earlier stream as the last one it processed.
 fn was_not_processed(e: &hyper::Error) -> bool {
-    let said = e.source().and_then(|source| source.downcast_ref::<h2::Error>());
-    said.filter(|said| said.is_remote()).is_some_and(|said| match said.reason() {
-        // A GOAWAY names the last stream that the peer processed. Only calls on later streams fail
-        // with this error.
-        Some(h2::Reason::NO_ERROR) => said.is_go_away(),
-        reason => said.is_reset() && reason == Some(h2::Reason::REFUSED_STREAM),
+    let h2_error = e.source().and_then(|source| source.downcast_ref::<h2::Error>());
+    h2_error.filter(|h2_error| h2_error.is_remote()).is_some_and(|h2_error| {
+        match h2_error.reason() {
+            // A GOAWAY names the last stream that the peer processed. Only calls on later streams fail
+            // with this error.
+            Some(h2::Reason::NO_ERROR) => h2_error.is_go_away(),
+            reason => h2_error.is_reset() && reason == Some(h2::Reason::REFUSED_STREAM),
+        }
     })
 }
 

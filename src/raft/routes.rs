@@ -126,8 +126,8 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
             Refused(StatusCode::FORBIDDEN, why)
         })?;
         match checked {
-            Standing::Member => Ok(()),
-            Standing::Removed => {
+            CallerStatus::Member => Ok(()),
+            CallerStatus::Removed => {
                 let why = format!("node {} was removed from the cluster", caller.from);
                 Err(Refused(StatusCode::GONE, why))
             }
@@ -156,7 +156,7 @@ fn not_the_api(node: &Node) -> Refused {
 }
 
 /// A caller's relation to this node's cluster.
-enum Standing {
+enum CallerStatus {
     Member,
     Removed,
 }
@@ -184,12 +184,12 @@ impl<'a> Caller<'a> {
 
     /// Returns whether all identity headers are missing. Every node sends some.
     fn is_anonymous(&self) -> bool {
-        [self.cluster, self.from, self.from_disk, self.to_disk].iter().all(|said| said.is_empty())
+        [self.cluster, self.from, self.from_disk, self.to_disk].iter().all(|value| value.is_empty())
     }
 
     /// Refuses a caller that belongs to another cluster, that expects another disk on this node, or
     /// whose own disk id differs from the one in the membership.
-    fn check(&self, running: &RaftNode) -> Result<Standing, String> {
+    fn check(&self, running: &RaftNode) -> Result<CallerStatus, String> {
         let own = running.identity.cluster_id();
         if self.cluster != own {
             return Err(format!(
@@ -214,10 +214,10 @@ impl<'a> Caller<'a> {
                  --replace-disk",
                 member.disk_id, self.from_disk
             )),
-            None if self.was_removed(running, from) => Ok(Standing::Removed),
+            None if self.was_removed(running, from) => Ok(CallerStatus::Removed),
             // An unknown caller with the right cluster id is accepted: it may be a new member that
             // this node has not heard of yet.
-            Some(_) | None => Ok(Standing::Member),
+            Some(_) | None => Ok(CallerStatus::Member),
         }
     }
 

@@ -4,6 +4,7 @@
 //! certificates against the name [`NODE_NAME`], which the CA must issue to nodes only.
 
 mod folder;
+mod reload;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,14 +18,12 @@ use rustls::pki_types::ServerName;
 use rustls::{CertificateError, Error, PeerIncompatible};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::task::{spawn_blocking, yield_now};
-use tokio::time::sleep;
+use tokio::task::yield_now;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use webpki::EndEntityCert;
 
 use self::folder::{CertificateSet, Files};
 use crate::config::ConfigError;
-use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
 
 /// DNS name that marks a certificate as a node's. No other certificate of the same CA may have it.
@@ -37,9 +36,6 @@ pub const HTTP2: &[u8] = b"h2";
 /// First byte of a TLS connection. No HTTP request begins with it, so it tells TLS from plain HTTP
 /// on the same port.
 pub const FIRST_BYTE: u8 = 0x16;
-
-/// Interval at which the certificate files are read again, to find new ones.
-const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// Maximum number of TLS key exchanges that run at the same time on one port. Each occupies a
 /// thread for about 0.3 ms. With this limit, other tasks wait for only a few key exchanges, even if
@@ -99,57 +95,9 @@ impl Certificates {
         })
     }
 
-    /// Uses new certificate files as soon as they are valid. Open connections are not closed.
-    pub async fn reload_on_change(self: Arc<Self>) {
-        let mut problem = RepeatedProblem::default();
-        let mut last_read = Ok(self.current.load().files.clone());
-        loop {
-            sleep(READ_EVERY).await;
-            let this = self.clone();
-            let Ok(read) = spawn_blocking(move || Files::read(&this.folder)).await else {
-                continue;
-            };
-            // The files may be replaced one after another. They are used only if two consecutive
-            // reads find the same content.
-            let is_stable = read == last_read;
-            last_read = read.clone();
-            if !is_stable {
-                continue;
-            }
-            if read.as_ref().is_ok_and(|files| *files == self.current.load().files) {
-                *self.unused.lock() = None;
-                continue;
-            }
-            match read.and_then(CertificateSet::new) {
-                Ok(set) => {
-                    let expires = folder::date(set.expires_at);
-                    tracing::info!(folder = %self.folder.display(), expires, "using new certificates");
-                    self.current.store(Arc::new(set));
-                    *self.unused.lock() = None;
-                }
-                Err(why) => {
-                    let folder = self.folder.display();
-                    let message = format!("--certs {folder}: the new files are not used: {why}");
-                    self.unused.lock().get_or_insert_with(|| (wall_ms(), String::new())).1 = why;
-                    problem.report(message);
-                }
-            }
-        }
-    }
-
     /// Returns the alarms about the certificates of this node.
     pub fn alarms(&self, node: NodeId) -> impl Iterator<Item = Alarm> {
         [self.expiry_alarm(node), self.unused_alarm(node)].into_iter().flatten()
-    }
-
-    fn unused_alarm(&self, node: NodeId) -> Option<Alarm> {
-        let (since_ms, why) = self.unused.lock().clone()?;
-        let folder = self.folder.display();
-        let detail = format!(
-            "node {node} does not use the new certificates in {folder}: {why}. It keeps the earlier ones \
-             until it stops, and would not start again"
-        );
-        Some(Alarm::new("certificate-unused", since_ms, detail))
     }
 
     /// Returns the earliest expiry time of the certificates in use, in seconds since 1970.

@@ -227,13 +227,13 @@ mod tests {
     #[tokio::test]
     async fn later_changes_are_found_although_their_leaders_clock_is_behind() {
         const MINUTES: [u64; 7] = [10, 11, 12, 8, 9, 14, 15];
-        let home = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a folder");
         let cache = WatchCacheLimits { changes_max: 4, bytes_max: u64::MAX };
         let limits =
             WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
         let watches = Watches::new(limits, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
-        watches.keep_history(home.path().join("history"), unlimited);
+        watches.keep_history(temp_dir.path().join("history"), unlimited);
         for (revision, minute) in (1..).zip(MINUTES) {
             watches.cache().lock().push(change(revision, minute));
             // Makes sure that the first changes are in the history before the cache drops them. The

@@ -155,7 +155,8 @@ impl HistoryHandle {
         while !state.is_off() {
             if self.shared.changed.wait_until(&mut state, deadline).timed_out() {
                 return tracing::warn!(
-                    "the history writer did not stop in time; the next start checks its files"
+                    "stopping without having written all of the event history; the next start checks \
+                     its files, and the state is not affected"
                 );
             }
         }
@@ -473,8 +474,8 @@ mod tests {
 
     #[test]
     fn changes_before_a_snapshot_survive_a_restart() {
-        let home = tempfile::tempdir().expect("a folder");
-        let folder = home.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let folder = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
         let handle = start(folder.clone(), shared.clone(), LIMITS);
         push(&shared, 11..=30);
@@ -496,8 +497,8 @@ mod tests {
 
     #[test]
     fn a_gap_at_the_end_is_reported_to_readers_at_once() {
-        let home = tempfile::tempdir().expect("a folder");
-        let folder = home.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let folder = temp_dir.path().join("history");
         let shared = new_cache(10, 100);
         let handle = start(folder.clone(), shared.clone(), LIMITS);
         push(&shared, 11..=30);
@@ -518,9 +519,9 @@ mod tests {
 
     #[test]
     fn a_snapshot_waits_for_changes_that_are_not_yet_in_the_watch_cache() {
-        let home = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle = start(home.path().join("history"), shared.clone(), LIMITS);
+        let handle = start(temp_dir.path().join("history"), shared.clone(), LIMITS);
         let history = reader(&handle);
         let waiting = {
             let handle = handle.clone();
@@ -539,8 +540,8 @@ mod tests {
 
     #[test]
     fn a_stop_writes_the_remaining_changes() {
-        let home = tempfile::tempdir().expect("a folder");
-        let folder = home.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let folder = temp_dir.path().join("history");
         let shared = new_cache(0, 100);
         let handle = start(folder.clone(), shared.clone(), LIMITS);
         // Nothing can be written until the history is open.
@@ -553,9 +554,9 @@ mod tests {
 
     #[test]
     fn a_change_is_written_soon_without_a_request() {
-        let home = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle = start(home.path().join("history"), shared.clone(), LIMITS);
+        let handle = start(temp_dir.path().join("history"), shared.clone(), LIMITS);
         let history = reader(&handle);
         for revision in 1..=3 {
             push(&shared, revision..=revision);
@@ -569,9 +570,9 @@ mod tests {
 
     #[test]
     fn changes_dropped_from_the_watch_cache_become_a_gap_with_a_reason() {
-        let home = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a folder");
         let shared = new_cache(0, 100);
-        let handle = start(home.path().join("history"), shared.clone(), LIMITS);
+        let handle = start(temp_dir.path().join("history"), shared.clone(), LIMITS);
         push(&shared, 1..=10);
         handle.before_snapshot(Revision(10));
         {
@@ -600,8 +601,8 @@ mod tests {
 
     #[test]
     fn a_history_that_cannot_be_opened_blocks_nobody() {
-        let home = tempfile::tempdir().expect("a folder");
-        let folder = home.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let folder = temp_dir.path().join("history");
         std::fs::write(&folder, "not a folder").expect("it is written");
         let handle = start(folder, new_cache(0, 100), LIMITS);
         handle.before_snapshot(Revision(5));

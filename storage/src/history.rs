@@ -496,12 +496,12 @@ impl History {
         let stays = coming_from.or(coverage.rows().next_back().map(|row| row.from));
         let mut bytes = coverage.bytes() + coming.iter().map(|block| block.row.bytes).sum::<u64>();
         let oldest = coverage.rows().take_while(|row| Some(row.from) != stays);
-        let goes = oldest.take_while(|row| {
-            let goes = bytes > self.limits.bytes_max || row.newest_ms < cutoff_ms;
-            bytes -= if goes { row.bytes } else { 0 };
-            goes
+        let removable = oldest.take_while(|row| {
+            let is_removable = bytes > self.limits.bytes_max || row.newest_ms < cutoff_ms;
+            bytes -= if is_removable { row.bytes } else { 0 };
+            is_removable
         });
-        goes.take(TRIM_BLOCKS_MAX).cloned().collect()
+        removable.take(TRIM_BLOCKS_MAX).cloned().collect()
     }
 
     /// Writes large blocks to files, then writes the small blocks, the index rows and all deletions
@@ -1034,11 +1034,11 @@ mod tests {
     /// a power failure would lose.
     #[test]
     fn a_sync_leaves_no_file_unsynced() {
-        let home = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a folder");
         let limits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
         let sizes = Sizes { growing_bytes: 1, ..Sizes::default() };
         let history =
-            History::open_with(&home.path().join("history"), limits, sizes).expect("it opens");
+            History::open_with(&temp_dir.path().join("history"), limits, sizes).expect("it opens");
         for revision in 1..4 {
             let at = At { revision: Revision(revision), term: 1, stamp: Stamp::default() };
             let app = AppName::new("pay").expect("a name");

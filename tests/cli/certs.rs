@@ -34,12 +34,12 @@ async fn each_node_gets_a_directory_that_its_certs_setting_can_name() {
     let mode = fs::metadata(certs.join("ca.key")).expect("a key").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
-    let shown = out(&["cert", "show", certs.to_str().expect("text")], "").await;
-    let first = shown.lines().find(|line| line.contains("1/tls.crt")).expect("node 1");
+    let output = out(&["cert", "show", certs.to_str().expect("text")], "").await;
+    let first = output.lines().find(|line| line.contains("1/tls.crt")).expect("node 1");
     for part in ["node.roster,localhost,127.0.0.1,::1,a.example,10.0.0.1", "CN=Roster CA"] {
-        assert!(first.contains(part), "{part} in {shown}");
+        assert!(first.contains(part), "{part} in {output}");
     }
-    assert!(!first.contains("b.example") && shown.contains("2/tls.crt"), "{shown}");
+    assert!(!first.contains("b.example") && output.contains("2/tls.crt"), "{output}");
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::scripted::{Act, HungServer, Scripted, Then, endpoints, problem, stream, within};
+use crate::scripted::{Action, HungServer, Scripted, Then, endpoints, problem, stream, within};
 
 const BEGIN: &str = r#"{"event":"initial-state-begin","revision":4}"#;
 const LISTED: &str = r#"{"event":"put","kind":"instance","revision":3,"time":"2026-11-21T20:36:17.350Z","app":"pay","id":"a","incarnation":3,"value":{"ip":"10.0.0.1","port":8719,"state":"up","zone":"z\u001b[2J","weight":2}}"#;
@@ -165,7 +165,7 @@ async fn a_watch_ends_quietly_when_its_output_is_closed() {
 #[tokio::test]
 async fn an_idle_watch_notices_at_a_bookmark_that_its_output_is_closed() {
     let gate = std::sync::Arc::new(tokio::sync::Notify::new());
-    let bookmark = Act::After(gate.clone(), Box::new(stream(&[BOOKMARK], Then::Stay)));
+    let bookmark = Action::After(gate.clone(), Box::new(stream(&[BOOKMARK], Then::Stay)));
     let node = Scripted::start([stream(&[BEGIN, END], Then::Close), bookmark]).await;
     let mut watch = Running::start(&["watch"], &[&node]);
     for _ in 0..3 {
@@ -181,7 +181,7 @@ async fn an_idle_watch_notices_at_a_bookmark_that_its_output_is_closed() {
 #[tokio::test]
 async fn a_watch_from_a_compacted_revision_fails_and_names_the_revision_to_restart_from() {
     let deleted =
-        Act::Answer(410, json!({"code": "compacted", "detail": "old", "restart_from": 90}));
+        Action::Answer(410, json!({"code": "compacted", "detail": "old", "restart_from": 90}));
     let node = Scripted::start([deleted]).await;
     let (code, _, error) = output(&["watch", "--from", "7"], &[&node]).await;
     assert_eq!(code, Some(1));
@@ -192,9 +192,9 @@ async fn a_watch_from_a_compacted_revision_fails_and_names_the_revision_to_resta
 }
 
 /// Builds a page of the history with one event.
-fn page(event: &str, next: Option<&str>, covered: &serde_json::Value) -> Act {
+fn page(event: &str, next: Option<&str>, covered: &serde_json::Value) -> Action {
     let event: serde_json::Value = serde_json::from_str(event).expect("JSON");
-    Act::Answer(200, json!({"events": [event], "next_cursor": next, "covered": covered}))
+    Action::Answer(200, json!({"events": [event], "next_cursor": next, "covered": covered}))
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::run::{Cluster, Running, within};
-use crate::scripted::{Act, Scripted, endpoints};
+use crate::scripted::{Action, Scripted, endpoints};
 
 /// Generous limit: the demo takes up to 30 s on an idle machine.
 const LIMIT: Duration = Duration::from_secs(90);
@@ -85,7 +85,7 @@ async fn a_demo_whose_output_is_closed_ends_quietly_and_cleans_up() {
 #[tokio::test]
 async fn the_demo_calls_nodes_in_containers_at_their_published_ports() {
     let cluster = json!({"nodes": [{"api": "roster-1:7400", "role": "leader"}]});
-    let node = Scripted::on([("/v1/cluster", vec![Act::Answer(200, cluster)])]).await;
+    let node = Scripted::on([("/v1/cluster", vec![Action::Answer(200, cluster)])]).await;
     let published = endpoints(&[&node]);
     let mut demo = Running::start(&["demo"], &published);
     let found = demo.line_with("was found").await;

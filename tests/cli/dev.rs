@@ -114,7 +114,7 @@ async fn clusters_on_free_ports_run_side_by_side_and_delete_what_a_killed_one_le
     .await;
     let running = std::fs::read_dir(next.temporary.path()).expect("a folder").count();
     assert_eq!(running, 2, "the data of a running cluster stays, that of the killed one is gone");
-    asked_until_it_ends(&mut third).await;
+    signal_until_exit(&mut third).await;
     for dev in [next, beside] {
         dev.send(Signal::INT);
         assert_eq!(dev.end().await, (Some(0), 0));
@@ -154,9 +154,9 @@ async fn two_signals_at_once_count_as_one_and_nothing_is_left_behind() {
 }
 
 /// Sends signals repeatedly until the process ends, and returns its exit code.
-async fn asked_until_it_ends(process: &mut Child) -> Option<i32> {
+async fn signal_until_exit(process: &mut Child) -> Option<i32> {
     let pid = Pid::from_raw(process.id().expect("it runs") as i32).expect("a pid");
-    let asking = async {
+    let signalling = async {
         loop {
             kill_process(pid, Signal::INT).expect("it runs");
             tokio::select! {
@@ -165,7 +165,7 @@ async fn asked_until_it_ends(process: &mut Child) -> Option<i32> {
             }
         }
     };
-    within("its end", asking).await
+    within("its end", signalling).await
 }
 
 /// Freezes the only node and returns its process id.
@@ -181,7 +181,7 @@ async fn a_later_signal_kills_the_nodes_and_nothing_is_left_behind() {
     let mut dev = Dev::start(&["--nodes", "1", "--api-port", "0", "--peer-port", "0"]);
     // A frozen node cannot stop gracefully.
     frozen(&mut dev).await;
-    assert_eq!(asked_until_it_ends(&mut dev.process).await, Some(130));
+    assert_eq!(signal_until_exit(&mut dev.process).await, Some(130));
     assert_eq!(std::fs::read_dir(dev.temporary.path()).expect("a folder").count(), 0);
 }
 
@@ -202,7 +202,7 @@ async fn a_demo_stopped_by_a_second_signal_prints_the_commands_to_delete_the_res
     };
     within("the first step", registered).await;
     let node = frozen(&mut dev).await;
-    assert_eq!(asked_until_it_ends(&mut demo).await, Some(1));
+    assert_eq!(signal_until_exit(&mut demo).await, Some(1));
     let mut error = String::new();
     let mut errors = demo.stderr.take().expect("its errors");
     errors.read_to_string(&mut error).await.expect("text");

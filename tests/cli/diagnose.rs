@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::run::{Cluster, Ended, ended, out};
-use crate::scripted::{Act, Scripted, endpoints, unused_address};
+use crate::scripted::{Action, Scripted, endpoints, unused_address};
 
 /// Runs `roster diagnose`. Returns its exit code and output, and the content of the file it writes.
 async fn diagnosed(nodes: &str) -> (Ended, Value) {
@@ -75,8 +75,9 @@ async fn alarms_clocks_and_unstable_instances_are_causes() {
         let events = json!({"events": [event(9), event(7), event(5)], "next_cursor": null});
         let diagnostics = json!({"time": time, "settings": {}, "log": []});
         let status = json!({"id": id, "cluster_id": "01J", "leader": "1"});
-        let always =
-            |answer: Value| vec![Act::Always(Box::new(move || Act::Answer(200, answer.clone())))];
+        let always = |answer: Value| {
+            vec![Action::Always(Box::new(move || Action::Answer(200, answer.clone())))]
+        };
         Scripted::on([
             ("/v1/node/diagnostics", always(diagnostics)),
             ("/v1/node", always(status)),

@@ -5,7 +5,7 @@ use futures::future::join_all;
 use serde_json::json;
 
 use crate::run::{Cluster, ended};
-use crate::scripted::{Act, Scripted, endpoints, unused_address};
+use crate::scripted::{Action, Scripted, endpoints, unused_address};
 
 /// All client commands, with valid arguments.
 const COMMANDS: &[&str] = &[
@@ -101,9 +101,9 @@ async fn all_commands_have_the_same_exit_codes_for_refusals() {
             let document = json!({
                 "code": "said", "detail": detail, "outcome": "none", "retryable": false,
             });
-            Act::Answer(status, document)
+            Action::Answer(status, document)
         };
-        let node = Scripted::on([("/", vec![Act::Always(Box::new(refusal))])]).await;
+        let node = Scripted::on([("/", vec![Action::Always(Box::new(refusal))])]).await;
         all_end_with(code, &endpoints(&[&node]), &[]).await;
     }
 }
@@ -187,8 +187,8 @@ async fn a_cluster_without_a_majority_gives_5_and_a_conflict_4() {
                 format!("not reached: {}, {} (", cluster.nodes[0], cluster.nodes[1]),
                 "(connection refused or closed)".into(),
             ];
-            let is_told = expected.iter().all(|part| ended.error.contains(part));
-            assert!(is_told && ended.error.contains("no-leader"), "{command}: {ended:?}");
+            let is_reported = expected.iter().all(|part| ended.error.contains(part));
+            assert!(is_reported && ended.error.contains("no-leader"), "{command}: {ended:?}");
         }
     }
     let shown = ended(&["cluster", "show"], &cluster.nodes[2]).await;

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::Terminal;
 use crate::run::{Cluster, out, roster, within};
-use crate::scripted::{Act, Scripted, Then, endpoints, stream};
+use crate::scripted::{Action, Scripted, Then, endpoints, stream};
 
 /// Makes child processes react to SIGHUP even if the tests run under `nohup`. Children inherit an
 /// ignored signal, so this installs a handler, which `exec` resets to the default action.
@@ -34,7 +34,7 @@ async fn code(process: &mut Child) -> Option<i32> {
 /// commands keep an instance, a session or a lock alive.
 async fn node() -> Scripted {
     let always = |status: u16, body: serde_json::Value| {
-        vec![Act::Always(Box::new(move || Act::Answer(status, body.clone())))]
+        vec![Action::Always(Box::new(move || Action::Answer(status, body.clone())))]
     };
     let session = json!({"session": "4", "ttl": "15s", "heartbeat_interval": "5s", "revision": 4});
     let registered = json!({

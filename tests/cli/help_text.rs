@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::scripted::{Act, Scripted, endpoints, problem, unused_address, within};
+use crate::scripted::{Action, Scripted, endpoints, problem, unused_address, within};
 
 async fn roster(arguments: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));
@@ -14,7 +14,7 @@ async fn roster(arguments: &[&str]) -> (i32, String, String) {
 
 #[tokio::test]
 async fn health_checks_each_node_and_fails_if_one_is_not_ready() {
-    let ready = || Act::Answer(200, json!("ok"));
+    let ready = || Action::Answer(200, json!("ok"));
     let (first, second) = (Scripted::start([ready()]).await, Scripted::start([ready()]).await);
     let all = endpoints(&[&first, &second]);
     let (code, printed, _) = roster(&["health", "--endpoint", &all]).await;

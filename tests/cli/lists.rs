@@ -4,7 +4,7 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use crate::run::{Running, ended, out};
-use crate::scripted::{Act, Scripted, Then, endpoints, stream};
+use crate::scripted::{Action, Scripted, Then, endpoints, stream};
 
 fn instance(id: &str, state: &str) -> Value {
     json!({
@@ -15,12 +15,12 @@ fn instance(id: &str, state: &str) -> Value {
     })
 }
 
-fn page(ids: &[(&str, &str)], next: Option<&str>) -> Act {
+fn page(ids: &[(&str, &str)], next: Option<&str>) -> Action {
     let instances: Vec<Value> = ids.iter().map(|(id, state)| instance(id, state)).collect();
-    Act::Answer(200, json!({"instances": instances, "next_cursor": next, "revision": 9}))
+    Action::Answer(200, json!({"instances": instances, "next_cursor": next, "revision": 9}))
 }
 
-fn two_pages() -> [Act; 2] {
+fn two_pages() -> [Action; 2] {
     [page(&[("x", "up"), ("a-longer-id", "suspect")], Some("c1")), page(&[("z", "up")], None)]
 }
 
@@ -55,7 +55,7 @@ async fn an_ipv6_address_has_brackets_before_its_port() {
         (&["events"], "events", event),
     ] {
         let page = json!({list: [item], "next_cursor": null, "revision": 9, "covered": [[1, 9]]});
-        let node = Scripted::start([Act::Answer(200, page)]).await;
+        let node = Scripted::start([Action::Answer(200, page)]).await;
         let shown = out(command, &endpoints(&[&node])).await;
         assert!(shown.contains(" [fd00::1]:8719 "), "{command:?}: {shown}");
     }
@@ -67,7 +67,7 @@ async fn names_are_accepted_by_other_commands() {
     let names = out(&["instance", "list", "-o", "name"], &endpoints(&[&node])).await;
     assert_eq!(names, "a%2Fb/x\na%2Fb/a-longer-id\na%2Fb/z\n");
     let renewed = json!({"ttl": "30s", "heartbeat_interval": "10s", "revision": 9});
-    let node = Scripted::start([Act::Answer(200, renewed)]).await;
+    let node = Scripted::start([Action::Answer(200, renewed)]).await;
     out(&["instance", "heartbeat", "a%2Fb/x"], &endpoints(&[&node])).await;
     assert_eq!(node.lines(), ["PUT /v1/apps/a%2Fb/instances/x/heartbeat"]);
 }
@@ -75,9 +75,9 @@ async fn names_are_accepted_by_other_commands() {
 #[tokio::test]
 async fn json_output_has_the_pages_as_the_node_sent_them() {
     let node = Scripted::start(two_pages()).await;
-    let told = out(&["instance", "list", "-o", "json"], &endpoints(&[&node])).await;
+    let output = out(&["instance", "list", "-o", "json"], &endpoints(&[&node])).await;
     let pages: Vec<Value> =
-        told.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!(pages.len(), 2);
     assert_eq!(pages[0]["instances"][1]["id"], "a-longer-id");
     assert_eq!(pages[0]["next_cursor"], "c1");
@@ -126,7 +126,7 @@ async fn omitted_self_preservation_scopes_are_counted() {
                     "evictions_per_minute": 1.0, "revision": 7}],
         "more": 41, "overrides": [], "suspect": 9, "revision": 9,
     });
-    let node = Scripted::start([Act::Answer(200, status)]).await;
+    let node = Scripted::start([Action::Answer(200, status)]).await;
     let shown = out(&["cluster", "evictions", "show"], &endpoints(&[&node])).await;
     assert!(shown.contains("and 41 more with fewer expired instances"), "{shown}");
 }
@@ -134,7 +134,7 @@ async fn omitted_self_preservation_scopes_are_counted() {
 #[tokio::test]
 async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
     let app = json!({"app": "pay", "counts": {"up": 3, "draining": 2}, "revision": 5});
-    let node = Scripted::start([Act::Answer(200, app)]).await;
+    let node = Scripted::start([Action::Answer(200, app)]).await;
     let refused = ended(&["app", "delete", "pay", "--cascade"], &endpoints(&[&node])).await;
     assert_eq!(refused.code, Some(2), "{refused:?}");
     assert!(
@@ -143,7 +143,7 @@ async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
     );
     assert_eq!(node.lines(), ["GET /v1/apps/pay"], "nothing was deleted");
     let deleted = json!({"app": "pay", "instances": 5, "revision": 6});
-    let node = Scripted::start([Act::Answer(200, deleted)]).await;
+    let node = Scripted::start([Action::Answer(200, deleted)]).await;
     out(&["app", "delete", "pay", "--cascade", "--yes"], &endpoints(&[&node])).await;
     assert_eq!(node.lines(), ["DELETE /v1/apps/pay?cascade=true"]);
 }
@@ -151,9 +151,9 @@ async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
 /// Starts a scripted node that is ready and answers `/v1/cluster` and `/v1/node` with these bodies.
 async fn serving(cluster: Value, node: Value) -> Scripted {
     Scripted::on([
-        ("/v1/cluster", vec![Act::Answer(200, cluster)]),
-        ("/v1/node", vec![Act::Answer(200, node)]),
-        ("/readyz", vec![Act::Answer(200, json!("ok"))]),
+        ("/v1/cluster", vec![Action::Answer(200, cluster)]),
+        ("/v1/node", vec![Action::Answer(200, node)]),
+        ("/readyz", vec![Action::Answer(200, json!("ok"))]),
     ])
     .await
 }
@@ -214,9 +214,9 @@ async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
                              "alarms": [], "heartbeats_per_second": null});
         let refusal = json!({"code": "not-ready", "detail": failed, "outcome": "none"});
         let node = Scripted::on([
-            ("/v1/cluster", vec![Act::Answer(200, cluster)]),
-            ("/v1/node", vec![Act::Answer(200, json!({"id": "3", "cluster_id": "01J"}))]),
-            ("/readyz", vec![Act::Answer(503, refusal)]),
+            ("/v1/cluster", vec![Action::Answer(200, cluster)]),
+            ("/v1/node", vec![Action::Answer(200, json!({"id": "3", "cluster_id": "01J"}))]),
+            ("/readyz", vec![Action::Answer(503, refusal)]),
         ])
         .await;
         let shown = ended(&["cluster", "show"], &endpoints(&[&node])).await;
@@ -236,7 +236,7 @@ async fn a_watched_list_also_shows_changes_without_an_event() {
     let bookmark = r#"{"event":"bookmark","revision":9}"#;
     let node = Scripted::on([
         ("/v1/watch", vec![stream(&[bookmark], Then::Stay)]),
-        ("/v1/sessions", vec![Act::Raw(first), Act::Answer(200, page(&["old", "new"]))]),
+        ("/v1/sessions", vec![Action::Raw(first), Action::Answer(200, page(&["old", "new"]))]),
     ])
     .await;
     let mut sessions = Running::start(&["session", "list", "--watch"], &endpoints(&[&node]));

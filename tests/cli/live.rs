@@ -22,8 +22,8 @@ async fn watched_lists_show_new_changed_and_deleted_objects() {
 
     out(&["instance", "drain", "pay/a", "--reason", "new disk"], &endpoints).await;
     instances.line_with("draining").await;
-    let shown = out(&["instance", "show", "pay", "a"], &endpoints).await;
-    assert!(shown.contains("OVERRIDE") && shown.contains("new disk"), "{shown}");
+    let output = out(&["instance", "show", "pay", "a"], &endpoints).await;
+    assert!(output.contains("OVERRIDE") && output.contains("new disk"), "{output}");
     out(&["instance", "resume", "pay/a", "--reason", "it is in"], &endpoints).await;
     instances.line_with("up").await;
     let events = out(&["events", "--app", "pay", "--instance", "a"], &endpoints).await;
@@ -33,8 +33,8 @@ async fn watched_lists_show_new_changed_and_deleted_objects() {
     instances.line_with("deleted, deregistered").await;
     let gone = ended(&["instance", "show", "pay", "a"], &endpoints).await;
     assert_eq!(gone.code, Some(3), "{gone:?}");
-    let told = gone.error.starts_with("roster: instance pay/a left at 2");
-    assert!(told && gone.error.contains("deregistered"), "{gone:?}");
+    let is_reported = gone.error.starts_with("roster: instance pay/a left at 2");
+    assert!(is_reported && gone.error.contains("deregistered"), "{gone:?}");
     let create = ["session", "create", "--ttl", "10m", "--name", "host-1", "-o", "name"];
     let session = out(&create, &endpoints).await;
     out(&["lock", "acquire", "db", "--session", session.trim()], &endpoints).await;
@@ -68,11 +68,14 @@ async fn of_two_commands_that_keep_an_instance_the_older_one_ends() {
 
     let mut new = Running::start(&keep("2"), &endpoints);
     new.line_with("pay/a is registered").await;
-    let told = old.error_with("another process took over pay/a").await;
-    assert!(told.contains("10.0.0.1:2") && told.contains("do not register again"), "{told}");
+    let message = old.error_with("another process took over pay/a").await;
+    assert!(
+        message.contains("10.0.0.1:2") && message.contains("do not register again"),
+        "{message}"
+    );
     assert_eq!(old.code().await, Some(4));
-    let shown = out(&["instance", "show", "pay", "a"], &endpoints).await;
-    assert!(shown.contains("10.0.0.1:2"), "{shown}");
+    let output = out(&["instance", "show", "pay", "a"], &endpoints).await;
+    assert!(output.contains("10.0.0.1:2"), "{output}");
     assert_eq!(new.signal(Signal::INT).await, Some(0));
     assert_eq!(ended(&["instance", "show", "pay", "a"], &endpoints).await.code, Some(3));
     cluster.stop().await;
@@ -87,8 +90,8 @@ async fn closing_a_session_removes_its_instances_and_locks() {
     let id = keep.line_with("").await;
     out(&["instance", "register", "pay", "a", "--session", &id], &endpoints).await;
     out(&["lock", "acquire", "db", "--session", &id], &endpoints).await;
-    let shown = out(&["session", "show", &id], &endpoints).await;
-    assert!(shown.contains("instance  pay/a") && shown.contains("lock      db"), "{shown}");
+    let output = out(&["session", "show", &id], &endpoints).await;
+    assert!(output.contains("instance  pay/a") && output.contains("lock      db"), "{output}");
     assert_eq!(keep.signal(Signal::INT).await, Some(0));
     for deleted in
         [&["session", "show", &id][..], &["instance", "show", "pay", "a"], &["lock", "get", "db"]]

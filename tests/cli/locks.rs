@@ -11,32 +11,35 @@ use tokio::sync::Notify;
 
 use crate::commands::{Running, Terminal, output};
 use crate::scripted::{
-    Act, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream, within,
+    Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream, within,
 };
 
 const BROKEN: &str = r#"{"event":"delete","kind":"lock","lock":"lock","id":"db","revision":9,"value":{"session":"4","owner":"","mode":"exclusive","fencing_token":5},"reason":"operator","detail":"removed by an operator"}"#;
-const ANOTHERS: &str = r#"{"event":"delete","kind":"lock","lock":"lock","id":"db","revision":8,"value":{"session":"3","owner":"","mode":"shared","fencing_token":5},"reason":"released"}"#;
+const OTHER_HOLDER_EVENT: &str = r#"{"event":"delete","kind":"lock","lock":"lock","id":"db","revision":8,"value":{"session":"3","owner":"","mode":"shared","fencing_token":5},"reason":"released"}"#;
 
-fn opened(ttl_ms: u64) -> Act {
+fn opened(ttl_ms: u64) -> Action {
     let (ttl, every) = (format!("{ttl_ms}ms"), format!("{}ms", ttl_ms / 3));
-    Act::Answer(
+    Action::Answer(
         201,
         json!({"session": "4", "ttl": ttl, "heartbeat_interval": every, "revision": 4}),
     )
 }
 
-fn acquired() -> Act {
-    Act::Answer(200, json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5}))
+fn acquired() -> Action {
+    Action::Answer(
+        200,
+        json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5}),
+    )
 }
 
-fn heartbeats() -> Act {
+fn heartbeats() -> Action {
     let renewed =
-        || Act::Answer(200, json!({"ttl": "15s", "heartbeat_interval": "5s", "revision": 5}));
-    Act::Always(Box::new(renewed))
+        || Action::Answer(200, json!({"ttl": "15s", "heartbeat_interval": "5s", "revision": 5}));
+    Action::Always(Box::new(renewed))
 }
 
-fn closed() -> Act {
-    Act::Answer(200, json!({"session": "4", "instances": 0, "revision": 6}))
+fn closed() -> Action {
+    Action::Answer(200, json!({"session": "4", "instances": 0, "revision": 6}))
 }
 
 /// Starts a node with a free lock. Its watch sends these lines and then stays silent.
@@ -59,8 +62,8 @@ fn body(node: &Scripted, text: &str) -> Value {
 #[tokio::test]
 async fn a_command_runs_under_a_lock_and_its_exit_code_is_passed_on() {
     let node = free_lock(&[]).await;
-    let says = "echo $ROSTER_LOCK_NAME $ROSTER_FENCING_TOKEN; exit 7";
-    let run = ["lock", "run", "db", "--wait", "3s", "--shared", "--", "sh", "-c", says];
+    let script = "echo $ROSTER_LOCK_NAME $ROSTER_FENCING_TOKEN; exit 7";
+    let run = ["lock", "run", "db", "--wait", "3s", "--shared", "--", "sh", "-c", script];
     let (code, out, error) = output(&run, &[&node]).await;
     assert_eq!((code, out.as_str()), (Some(7), "db 5\n"), "{error}");
     assert_eq!(
@@ -72,10 +75,10 @@ async fn a_command_runs_under_a_lock_and_its_exit_code_is_passed_on() {
 
 #[tokio::test]
 async fn a_command_that_ignores_signals_is_killed_when_an_operator_breaks_its_lock() {
-    let node = free_lock(&[ANOTHERS, BROKEN]).await;
+    let node = free_lock(&[OTHER_HOLDER_EVENT, BROKEN]).await;
     // Both the shell and its child ignore SIGTERM.
-    let deaf = "trap '' TERM; echo begun; (trap '' TERM; sleep 600) & wait; sleep 600";
-    let run = ["lock", "run", "db", "--ttl", "1s", "--", "sh", "-c", deaf];
+    let ignores_term = "trap '' TERM; echo begun; (trap '' TERM; sleep 600) & wait; sleep 600";
+    let run = ["lock", "run", "db", "--ttl", "1s", "--", "sh", "-c", ignores_term];
     let (code, _, error) = output(&run, &[&node]).await;
     assert_eq!(code, Some(4), "{error}");
     assert!(error.contains("an operator released it"), "{error}");
@@ -86,7 +89,7 @@ async fn a_command_is_ended_when_heartbeats_are_not_acknowledged() {
     let node = Scripted::on([
         ("/acquire", vec![acquired()]),
         ("/v1/watch", vec![stream(&[], Then::Stay)]),
-        ("/heartbeat", vec![Act::Always(Box::new(|| Act::Silence))]),
+        ("/heartbeat", vec![Action::Always(Box::new(|| Action::Silence))]),
         ("DELETE /v1/sessions/4", vec![closed()]),
         ("POST /v1/sessions", vec![opened(1_000)]),
     ])
@@ -192,7 +195,7 @@ async fn at_a_terminal_the_command_ends_when_the_holder_is_killed() {
 #[tokio::test]
 async fn at_a_terminal_the_children_of_the_command_end_when_the_lock_is_lost() {
     let gate = Arc::new(Notify::new());
-    let broken = Act::After(gate.clone(), Box::new(stream(&[BROKEN], Then::Stay)));
+    let broken = Action::After(gate.clone(), Box::new(stream(&[BROKEN], Then::Stay)));
     let node = Scripted::on([
         ("/acquire", vec![acquired()]),
         ("/v1/watch", vec![broken]),
@@ -204,8 +207,8 @@ async fn at_a_terminal_the_children_of_the_command_end_when_the_lock_is_lost() {
     let terminal = Terminal::open();
     // The shell and its descendants ignore SIGTERM. The script prints the process ids of the shell
     // and of its grandchild `sleep`.
-    let deaf = "trap '' TERM; (sleep 600 & echo $$ $!; wait) & wait; sleep 600";
-    let run = ["lock", "run", "db", "--ttl", "1s", "--", "sh", "-c", deaf];
+    let ignores_term = "trap '' TERM; (sleep 600 & echo $$ $!; wait) & wait; sleep 600";
+    let run = ["lock", "run", "db", "--ttl", "1s", "--", "sh", "-c", ignores_term];
     let mut running = Running::start_at(terminal.user_side(), &run, &[&node]);
     let pids = pids(&mut running).await;
     gate.notify_one();
@@ -242,8 +245,8 @@ async fn a_signal_during_the_wait_leaves_no_session() {
     let lead = ["election", "campaign", "db", "--value", "a", "--", "true"];
     for run in [&lock[..], &acquire[..], &lead[..]] {
         let node = Scripted::on([
-            ("/acquire", vec![Act::Silence]),
-            ("/campaign", vec![Act::Silence]),
+            ("/acquire", vec![Action::Silence]),
+            ("/campaign", vec![Action::Silence]),
             ("/heartbeat", vec![heartbeats()]),
             ("DELETE /v1/sessions/4", vec![closed()]),
             ("POST /v1/sessions", vec![opened(15_000)]),
@@ -263,9 +266,9 @@ async fn a_signal_while_a_session_is_being_opened_leaves_no_session() {
     let node = Scripted::on([
         // The script allows for a lock request: the client may read the response that opens the
         // session, and ask for the lock, before it notices the signal.
-        ("/acquire", vec![Act::Silence]),
+        ("/acquire", vec![Action::Silence]),
         ("DELETE /v1/sessions/4", vec![closed()]),
-        ("POST /v1/sessions", vec![Act::After(gate.clone(), Box::new(opened(15_000)))]),
+        ("POST /v1/sessions", vec![Action::After(gate.clone(), Box::new(opened(15_000)))]),
     ])
     .await;
     let running = Running::start(&["lock", "run", "db", "--", "true"], &[&node]);
@@ -279,11 +282,11 @@ async fn a_signal_while_a_session_is_being_opened_leaves_no_session() {
 
 #[tokio::test]
 async fn a_cluster_lost_during_the_wait_is_a_temporary_failure() {
-    let silence = || Act::Always(Box::new(|| Act::Silence));
+    let silence = || Action::Always(Box::new(|| Action::Silence));
     let node = Scripted::on([
         ("/acquire", vec![silence()]),
         ("/heartbeat", vec![silence()]),
-        ("/livez", vec![Act::Always(Box::new(|| Act::Answer(200, json!({}))))]),
+        ("/livez", vec![Action::Always(Box::new(|| Action::Answer(200, json!({}))))]),
         ("DELETE /v1/sessions/4", vec![closed()]),
         ("POST /v1/sessions", vec![opened(1_000)]),
     ])
@@ -296,7 +299,7 @@ async fn a_cluster_lost_during_the_wait_is_a_temporary_failure() {
 #[tokio::test]
 async fn a_session_closed_during_the_wait_is_not_found() {
     let node = Scripted::on([
-        ("/acquire", vec![Act::Silence]),
+        ("/acquire", vec![Action::Silence]),
         ("/heartbeat", vec![problem(404, "unknown-session", "none")]),
         ("DELETE /v1/sessions/4", vec![problem(404, "unknown-session", "none")]),
         ("POST /v1/sessions", vec![opened(1_000)]),
@@ -324,10 +327,10 @@ async fn a_wait_above_the_limit_is_refused_and_not_shortened() {
 
 /// Builds a 503 response with a `Retry-After` of 30 s. The client does not wait that long to retry,
 /// so the heartbeat that gets this response fails.
-fn long_pause() -> Act {
+fn long_pause() -> Action {
     let refusal = Response::builder().status(503).header("retry-after", "30");
     let body = r#"{"code":"no-leader","detail":"","outcome":"none","retryable":true}"#;
-    Act::Raw(refusal.body(body.into()).expect("a response"))
+    Action::Raw(refusal.body(body.into()).expect("a response"))
 }
 
 #[tokio::test]
@@ -347,9 +350,10 @@ async fn a_session_survives_an_outage_shorter_than_its_lease() {
 
 #[tokio::test]
 async fn a_release_is_retried_and_a_stale_fencing_token_is_a_conflict() {
-    let released = Act::Answer(200, json!({"name": "db", "revision": 8}));
+    let released = Action::Answer(200, json!({"name": "db", "revision": 8}));
     let node =
-        Scripted::start([Act::Broken, released, problem(409, "stale-fencing-token", "none")]).await;
+        Scripted::start([Action::Broken, released, problem(409, "stale-fencing-token", "none")])
+            .await;
     let release = ["lock", "release", "db", "--fencing-token", "5"];
     let (code, out, error) = output(&release, &[&node]).await;
     assert_eq!((code, out.as_str()), (Some(0), "lock db was released at revision 8\n"), "{error}");
@@ -364,7 +368,7 @@ async fn a_release_is_retried_and_a_stale_fencing_token_is_a_conflict() {
 
 #[tokio::test]
 async fn breaking_a_lock_without_a_fencing_token_is_never_retried() {
-    let node = Scripted::start([Act::Broken]).await;
+    let node = Scripted::start([Action::Broken]).await;
     let (code, _, error) = output(&["lock", "break", "db"], &[&node]).await;
     assert_eq!(code, Some(5), "{error}");
     assert_eq!(node.lines(), ["DELETE /v1/locks/db"], "the next holder would lose it");
@@ -382,7 +386,7 @@ async fn locks_and_elections_are_shown_as_tables() {
         "candidates": [{"session": "7", "value": "10.0.0.2:2"}], "revision": 9,
     });
     let locks = json!({"locks": [lock], "next_cursor": null, "revision": 9});
-    let node = Scripted::start([Act::Answer(200, locks), Act::Answer(200, election)]).await;
+    let node = Scripted::start([Action::Answer(200, locks), Action::Answer(200, election)]).await;
     let (code, out, error) = output(&["lock", "list"], &[&node]).await;
     assert_eq!(code, Some(0), "{error}");
     let lines = [
@@ -414,7 +418,7 @@ async fn watched_locks_and_elections_follow_the_events_of_their_kind() {
     ] {
         let node = Scripted::on([
             ("/v1/watch", vec![stream(&[], Then::Stay)]),
-            ("/v1/", vec![Act::Answer(200, json!({"session": "4", "revision": 9}))]),
+            ("/v1/", vec![Action::Answer(200, json!({"session": "4", "revision": 9}))]),
         ])
         .await;
         let running = Running::start(command, &[&node]);
@@ -427,7 +431,7 @@ async fn watched_locks_and_elections_follow_the_events_of_their_kind() {
 async fn the_history_of_a_lock_has_a_row_per_request() {
     let event: Value = serde_json::from_str(BROKEN).expect("JSON");
     let page = json!({"events": [event], "next_cursor": null, "covered": [[1, 9]]});
-    let node = Scripted::start([Act::Answer(200, page)]).await;
+    let node = Scripted::start([Action::Answer(200, page)]).await;
     let (code, out, error) = output(&["events", "--lock", "db", "--limit", "1"], &[&node]).await;
     assert_eq!(code, Some(0), "{error}");
     let row = out.lines().nth(1).expect("a row");
@@ -441,7 +445,7 @@ async fn the_history_of_a_lock_has_a_row_per_request() {
 
 #[tokio::test]
 async fn an_acquisition_continues_at_the_next_node_with_the_remaining_wait() {
-    let first = Scripted::start([Act::Broken]).await;
+    let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([acquired()]).await;
     let wait = Duration::from_secs(60);
     let client = client(&[&first, &second]);
@@ -467,7 +471,7 @@ async fn an_acquisition_fails_over_from_a_node_that_hangs_during_the_wait() {
 
 #[tokio::test]
 async fn a_holder_is_notified_of_its_own_loss_only() {
-    let node = free_lock(&[ANOTHERS, BROKEN]).await;
+    let node = free_lock(&[OTHER_HOLDER_EVENT, BROKEN]).await;
     let session = SessionSettings { name: "me".into(), ttl: None };
     let settings = LockSettings { session, mode: LockMode::Exclusive, wait: Duration::ZERO };
     let client = roster_client::Client::new(&endpoints(&[&node])).expect("a client");
@@ -487,7 +491,7 @@ async fn services_are_listed_like_nova_manage_service_list() {
     };
     let instances = [instance("nova.compute", "h1"), instance("nova.scheduler", "h2")];
     let page = |instance: &Value, cursor: Value| {
-        Act::Answer(200, json!({"instances": [instance], "next_cursor": cursor, "revision": 9}))
+        Action::Answer(200, json!({"instances": [instance], "next_cursor": cursor, "revision": 9}))
     };
     let pages = [page(&instances[0], json!("c1")), page(&instances[1], Value::Null)];
     let node = Scripted::start(pages).await;

@@ -15,6 +15,7 @@ mod lists;
 mod live;
 mod locks;
 mod registering;
+mod rings_and_shards;
 mod run;
 #[allow(dead_code, reason = "tests of the client use the rest of it")]
 #[path = "../../clients/rust/tests/client/scripted.rs"]
@@ -23,4 +24,3 @@ mod secured;
 mod sessions;
 mod settings;
 mod top;
-mod who_does_what;

@@ -6,14 +6,14 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::run::{Running, ended, out};
-use crate::scripted::{Act, Scripted, endpoints};
+use crate::scripted::{Action, Scripted, endpoints};
 
-fn registered() -> Act {
+fn registered() -> Action {
     let answer = json!({
         "app": "pay", "id": "a", "incarnation": 2, "session": "1", "ttl": "60s",
         "heartbeat_interval": "20s", "revision": 2,
     });
-    Act::Answer(201, answer)
+    Action::Answer(201, answer)
 }
 
 #[tokio::test]
@@ -21,13 +21,13 @@ async fn a_kept_instance_is_deregistered_when_the_command_is_stopped() {
     let deleted = json!({"app": "pay", "id": "a", "incarnation": 2, "revision": 3});
     let node = Scripted::on([
         ("PUT /v1/apps/pay/instances/a", vec![registered()]),
-        ("DELETE", vec![Act::Answer(200, deleted)]),
+        ("DELETE", vec![Action::Answer(200, deleted)]),
     ]);
     let node = node.await;
     let arguments = ["instance", "register", "pay", "a", "--port", "80", "--keep-alive"];
     let mut keep = Running::start(&arguments, &endpoints(&[&node]));
-    let told = keep.line_with("is registered").await;
-    assert!(told.contains("pay/a") && told.contains("Ctrl-C deregisters it"), "{told}");
+    let output = keep.line_with("is registered").await;
+    assert!(output.contains("pay/a") && output.contains("Ctrl-C deregisters it"), "{output}");
     assert_eq!(keep.signal(Signal::INT).await, Some(0));
     let lines = node.lines();
     assert_eq!(
@@ -36,8 +36,8 @@ async fn a_kept_instance_is_deregistered_when_the_command_is_stopped() {
     );
 }
 
-fn results(items: &[Value]) -> Act {
-    Act::Answer(200, json!({"results": items, "revision": 9}))
+fn results(items: &[Value]) -> Action {
+    Action::Answer(200, json!({"results": items, "revision": 9}))
 }
 
 fn file(text: &str) -> tempfile::NamedTempFile {
@@ -57,8 +57,8 @@ async fn a_file_is_sent_in_batches_of_5000_lines() {
     let node = Scripted::start([results(&vec![done(); 5_000]), results(&vec![done(); 2_000])]);
     let node = node.await;
     let path = file.path().display().to_string();
-    let told = out(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
-    assert_eq!(told, "7000 instances were registered\n");
+    let output = out(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
+    assert_eq!(output, "7000 instances were registered\n");
     let sent: Vec<usize> = node
         .received()
         .iter()
@@ -80,12 +80,12 @@ async fn refused_lines_are_reported_and_all_others_registered() {
     let refused = json!({"code": "invalid-ip", "detail": "too long", "outcome": "none"});
     let node = Scripted::start([results(&[done, refused])]).await;
     let path = file.path().display().to_string();
-    let told = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
-    assert_eq!((told.code, told.out.as_str()), (Some(4), "1 instances were registered\n"));
+    let output = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
+    assert_eq!((output.code, output.out.as_str()), (Some(4), "1 instances were registered\n"));
     for part in
         ["line 3: not a JSON object", "line 4: \"id\" is missing", "line 5: pay/b: invalid-ip"]
     {
-        assert!(told.error.contains(part), "{part}: {}", told.error);
+        assert!(output.error.contains(part), "{part}: {}", output.error);
     }
 }
 
@@ -109,9 +109,9 @@ async fn instances_from_a_file_are_kept_although_a_line_was_refused() {
     let opened = json!({"session": "4", "ttl": "60s", "heartbeat_interval": "20s", "revision": 2});
     let closed = json!({"session": "4", "instances": 1, "revision": 9});
     let node = Scripted::on([
-        ("POST /v1/sessions", vec![Act::Answer(201, opened)]),
+        ("POST /v1/sessions", vec![Action::Answer(201, opened)]),
         ("POST /v1/instances:batch", vec![results(&[done])]),
-        ("DELETE /v1/sessions/4", vec![Act::Answer(200, closed)]),
+        ("DELETE /v1/sessions/4", vec![Action::Answer(200, closed)]),
     ]);
     let node = node.await;
     let path = file.path().display().to_string();
@@ -130,17 +130,17 @@ async fn an_item_without_a_result_counts_as_refused() {
     let done = json!({"app": "pay", "id": "a", "incarnation": 2});
     let node = Scripted::start([results(&[done])]).await;
     let path = file.path().display().to_string();
-    let told = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
-    assert_eq!((told.code, told.out.as_str()), (Some(4), "1 instances were registered\n"));
-    assert!(told.error.contains("line 2: pay/b: no result in the answer"), "{told:?}");
+    let output = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
+    assert_eq!((output.code, output.out.as_str()), (Some(4), "1 instances were registered\n"));
+    assert!(output.error.contains("line 2: pay/b: no result in the answer"), "{output:?}");
 }
 
 #[tokio::test]
 async fn options_that_would_have_no_effect_are_refused() {
     let register = ["instance", "register", "--file", "-"];
     for flags in [&["--create-only"][..], &["--zone", "a"], &["--keep-alive", "--session", "4"]] {
-        let told = ended(&[&register, flags].concat(), "127.0.0.1:1").await;
-        assert_eq!(told.code, Some(2), "{flags:?}: {told:?}");
+        let output = ended(&[&register, flags].concat(), "127.0.0.1:1").await;
+        assert_eq!(output.code, Some(2), "{flags:?}: {output:?}");
     }
     let list = ["instance", "list", "pay", "--limit", "3", "--watch"];
     assert_eq!(ended(&list, "127.0.0.1:1").await.code, Some(2));

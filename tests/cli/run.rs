@@ -187,11 +187,11 @@ impl Cluster {
     }
 
     pub async fn stop(mut self) {
-        self.tell_to_stop();
+        self.request_stop();
         within("its end", self.process.wait()).await.expect("a status");
     }
 
-    fn tell_to_stop(&self) {
+    fn request_stop(&self) {
         if let Some(pid) = self.process.id().and_then(|pid| Pid::from_raw(pid as i32)) {
             let _ = kill_process(pid, Signal::TERM);
         }
@@ -200,7 +200,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.tell_to_stop();
+        self.request_stop();
     }
 }
 

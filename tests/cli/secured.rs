@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::run::{Ended, ended, roster, within};
-use crate::scripted::{Act, Scripted, endpoints, problem};
+use crate::scripted::{Action, Scripted, endpoints, problem};
 
 /// A secured cluster of one node.
 struct Secured {
@@ -75,7 +75,7 @@ async fn end(command: &mut Command) -> Ended {
     Ended { code: output.status.code(), out: text(output.stdout), error: text(output.stderr) }
 }
 
-fn said(ended: &Ended, code: i32, text: &str) {
+fn assert_exit(ended: &Ended, code: i32, text: &str) {
     let all = format!("{}{}", ended.out, ended.error);
     assert!(ended.code == Some(code) && all.contains(text), "{code}, {text:?}: {ended:?}");
 }
@@ -90,7 +90,7 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
     let created = end(&mut cluster.command(&create)).await;
     let token = created.out.trim();
     assert!(token.starts_with("rst_ci_") && token.len() == 50, "{created:?}");
-    said(&end(&mut cluster.command(&create)).await, 4, "roster token rotate");
+    assert_exit(&end(&mut cluster.command(&create)).await, 4, "roster token rotate");
 
     let by = |token: &str, arguments: &[&str]| {
         let mut command = cluster.command(arguments);
@@ -98,8 +98,8 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
         command
     };
     let register = ["instance", "register", "pay-1", "a", "--ttl", "10m"];
-    said(&end(&mut by(token, &register)).await, 0, "registered");
-    said(&end(&mut by(token, &["instance", "list", "cart"])).await, 1, "read cart");
+    assert_exit(&end(&mut by(token, &register)).await, 0, "registered");
+    assert_exit(&end(&mut by(token, &["instance", "list", "cart"])).await, 1, "read cart");
 
     // After a rotation, the former token is invalid. Only the file's owner can read the new one.
     let file = cluster.folder.path().join("ci.token");
@@ -110,9 +110,9 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
         &std::fs::metadata(&file).expect("a file").permissions(),
     );
     assert_eq!(mode & 0o777, 0o600);
-    said(&end(&mut by(token, &["whoami"])).await, 1, "ROSTER_TOKEN_FILE");
+    assert_exit(&end(&mut by(token, &["whoami"])).await, 1, "ROSTER_TOKEN_FILE");
     let token = std::fs::read_to_string(&file).expect("a token");
-    said(&end(&mut by(token.trim(), &["whoami"])).await, 0, "ci may: join pay-*");
+    assert_exit(&end(&mut by(token.trim(), &["whoami"])).await, 0, "ci may: join pay-*");
 
     // Revoking a token also ends the watches that use it.
     let mut watch = by(token.trim(), &["watch", "--app", "pay-1", "--kind", "instance"]);
@@ -122,7 +122,11 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
         while !lines.next_line().await.expect("text").expect("the instance").contains("pay-1/a") {}
     };
     within("the instance", first).await;
-    said(&end(&mut cluster.command(&["token", "revoke", "ci"])).await, 0, "token ci is revoked");
+    assert_exit(
+        &end(&mut cluster.command(&["token", "revoke", "ci"])).await,
+        0,
+        "token ci is revoked",
+    );
     let ended = within("the watch's end", watch.wait_with_output()).await.expect("its output");
     let error = String::from_utf8(ended.stderr).expect("text");
     assert!(ended.status.code() == Some(1) && error.contains("unauthenticated"), "{error}");
@@ -137,18 +141,30 @@ async fn errors_say_how_to_reach_a_secured_cluster() {
         command.env(name, value);
         command
     };
-    said(&end(&mut with("ROSTER_TOKEN_FILE", "")).await, 1, "roster login");
-    said(&end(&mut with("ROSTER_TOKEN_FILE", "/nowhere")).await, 2, "the token file /nowhere");
-    said(&end(&mut with("ROSTER_CA_FILE", "")).await, 1, "--ca-file");
+    assert_exit(&end(&mut with("ROSTER_TOKEN_FILE", "")).await, 1, "roster login");
+    assert_exit(
+        &end(&mut with("ROSTER_TOKEN_FILE", "/nowhere")).await,
+        2,
+        "the token file /nowhere",
+    );
+    assert_exit(&end(&mut with("ROSTER_CA_FILE", "")).await, 1, "--ca-file");
     let other = cluster.folder.path().join("other");
     let other = other.to_str().expect("text");
-    said(&end(&mut roster(&["cert", "create", other, "1=127.0.0.1"], "")).await, 0, "new CA");
+    assert_exit(
+        &end(&mut roster(&["cert", "create", other, "1=127.0.0.1"], "")).await,
+        0,
+        "new CA",
+    );
     let other = format!("{other}/ca.crt");
-    said(&end(&mut with("ROSTER_CA_FILE", &other)).await, 1, &format!("no CA in {other}"));
+    assert_exit(&end(&mut with("ROSTER_CA_FILE", &other)).await, 1, &format!("no CA in {other}"));
     let plain = cluster.endpoint.trim_start_matches("https://");
     // When a token is set, the command uses TLS for an address without a scheme.
-    said(&end(&mut with("ROSTER_ENDPOINT", plain)).await, 0, "INSTANCES");
-    said(&end(&mut roster(&["app", "list"], plain)).await, 2, "write https:// instead of http://");
+    assert_exit(&end(&mut with("ROSTER_ENDPOINT", plain)).await, 0, "INSTANCES");
+    assert_exit(
+        &end(&mut roster(&["app", "list"], plain)).await,
+        2,
+        "write https:// instead of http://",
+    );
     cluster.stop().await;
 }
 
@@ -176,13 +192,13 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
     assert!(!config.exists(), "a wrong token is not stored");
     let token = std::fs::read_to_string(data.join("token")).expect("a token");
     assert_eq!(log_in(&token).await, Some(0));
-    said(&end(&mut run(&["whoami"])).await, 0, "dev may: admin *");
+    assert_exit(&end(&mut run(&["whoami"])).await, 0, "dev may: admin *");
     let without_scheme = cluster.endpoint.replace("https://", "");
     let same = ["whoami", "--endpoint", &without_scheme];
-    said(&end(&mut run(&same)).await, 0, "dev may: admin *");
-    let other = Scripted::start([Act::Answer(200, json!({"name": null, "grants": []}))]).await;
+    assert_exit(&end(&mut run(&same)).await, 0, "dev may: admin *");
+    let other = Scripted::start([Action::Answer(200, json!({"name": null, "grants": []}))]).await;
     let elsewhere = ["whoami", "--endpoint", &other.address.to_string()];
-    said(&end(&mut run(&elsewhere)).await, 0, "the cluster is open");
+    assert_exit(&end(&mut run(&elsewhere)).await, 0, "the cluster is open");
     let received = other.received();
     assert!(received[0].headers.get("authorization").is_none(), "it is another cluster's token");
 
@@ -192,17 +208,17 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
         command
     };
     let node = data.join("node-1");
-    said(&end(&mut on_the_node(&["whoami"], &node)).await, 0, "local may: admin *");
-    said(&end(&mut on_the_node(&elsewhere, &node)).await, 5, "not-ready");
-    said(&end(&mut run(&["logout"])).await, 0, "is deleted");
-    said(&end(&mut run(&["logout"])).await, 0, "no login is stored");
+    assert_exit(&end(&mut on_the_node(&["whoami"], &node)).await, 0, "local may: admin *");
+    assert_exit(&end(&mut on_the_node(&elsewhere, &node)).await, 5, "not-ready");
+    assert_exit(&end(&mut run(&["logout"])).await, 0, "is deleted");
+    assert_exit(&end(&mut run(&["logout"])).await, 0, "no login is stored");
     cluster.stop().await;
 }
 
 /// Returns a scripted node's response that describes the token `ci` with these secrets.
-fn token(secrets: Value) -> Act {
+fn token(secrets: Value) -> Action {
     let token = json!({"name": "ci", "grants": [], "note": "", "secrets": secrets, "revision": 7});
-    Act::Answer(200, token)
+    Action::Answer(200, token)
 }
 
 #[tokio::test]
@@ -216,7 +232,7 @@ async fn neither_the_new_nor_the_last_token_is_lost_if_the_outcome_is_unknown() 
     for arguments in [&rotate[..], &to_file[..]] {
         let node = Scripted::start([valid(), problem(503, "no-leader", "unknown")]).await;
         let rotated = ended(arguments, &endpoints(&[&node])).await;
-        said(&rotated, 5, "roster whoami");
+        assert_exit(&rotated, 5, "roster whoami");
         let is_printed = rotated.out.starts_with("rst_ci_");
         assert_eq!(is_printed, arguments.len() == rotate.len(), "{rotated:?}");
     }
@@ -230,7 +246,7 @@ async fn a_created_token_is_shown_if_the_outcome_is_unknown() {
     let node = Scripted::start([problem(503, "no-leader", "unknown")]).await;
     let created =
         ended(&["token", "create", "ci", "--grant", "read *"], &endpoints(&[&node])).await;
-    said(&created, 5, "roster whoami");
+    assert_exit(&created, 5, "roster whoami");
     assert!(created.out.starts_with("rst_ci_"), "{created:?}");
 }
 
@@ -238,7 +254,7 @@ async fn a_created_token_is_shown_if_the_outcome_is_unknown() {
 async fn a_token_whose_secret_has_expired_does_not_become_permanent() {
     let node = Scripted::start([token(json!([]))]).await;
     let rotated = ended(&["token", "rotate", "ci"], &endpoints(&[&node])).await;
-    said(&rotated, 2, "--expires");
+    assert_exit(&rotated, 2, "--expires");
     assert_eq!(node.lines(), ["GET /v1/tokens/ci"], "nothing was changed");
 }
 
@@ -249,7 +265,8 @@ async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
     let cluster = json!({"term": 1, "nodes": [member], "alarms": []});
     let folder = tempfile::tempdir().expect("a folder");
     for arguments in [["cluster", "show"], ["backup", folder.path().to_str().expect("text")]] {
-        let node = Scripted::on([("/v1/cluster", vec![Act::Answer(200, cluster.clone())])]).await;
+        let node =
+            Scripted::on([("/v1/cluster", vec![Action::Answer(200, cluster.clone())])]).await;
         let mut command = roster(&arguments, &format!("http://{}", node.address));
         let ended = end(command.env("ROSTER_TOKEN", "rst_ci_1")).await;
         assert!(ended.error.contains("would get the token unencrypted"), "{ended:?}");
@@ -260,7 +277,21 @@ async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
 #[tokio::test]
 async fn escape_sequences_in_an_answer_do_not_reach_the_terminal() {
     let renewed = json!({"ttl": "\u{1b}[2J", "heartbeat_interval": "\u{1b}[2J"});
-    let node = Scripted::start([Act::Answer(200, renewed)]).await;
+    let node = Scripted::start([Action::Answer(200, renewed)]).await;
     let renewed = ended(&["instance", "heartbeat", "pay", "a"], &endpoints(&[&node])).await;
-    said(&renewed, 0, r"TTL \u{1b}[2J, heartbeat interval \u{1b}[2J");
+    assert_exit(&renewed, 0, r"TTL \u{1b}[2J, heartbeat interval \u{1b}[2J");
+}
+
+#[tokio::test]
+async fn an_admin_socket_that_another_user_may_have_planted_is_refused() {
+    let cluster = Secured::start().await;
+    let link = cluster.folder.path().join("admin.sock");
+    std::os::unix::fs::symlink(cluster.data().join("admin.sock"), &link).expect("a link");
+    for (mode, code) in [(0o700, 0), (0o1777, 2)] {
+        let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
+        std::fs::set_permissions(cluster.folder.path(), mode).expect("a mode");
+        let ended = end(roster(&["whoami"], "").env("ROSTER_ADMIN_SOCKET", &link)).await;
+        assert_eq!(ended.code, Some(code), "{}", ended.error);
+    }
+    cluster.stop().await;
 }

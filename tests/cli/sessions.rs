@@ -4,37 +4,37 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::commands::{Running, output};
-use crate::scripted::{Act, Scripted, problem};
+use crate::scripted::{Action, Scripted, problem};
 
 const OPEN: &str = "POST /v1/sessions";
 const HEARTBEAT: &str = "PUT /v1/sessions/4/heartbeat";
 const CLOSE: &str = "DELETE /v1/sessions/4";
 
 /// Answers that a session was opened, with a TTL of only three heartbeat intervals.
-fn opened() -> Act {
+fn opened() -> Action {
     let session =
         json!({"session": "4", "ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4});
-    Act::Answer(201, session)
+    Action::Answer(201, session)
 }
 
-fn heard() -> Act {
-    Act::Answer(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4}))
+fn heard() -> Action {
+    Action::Answer(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4}))
 }
 
 /// Starts a scripted node with one session. `heartbeats` has its answers to heartbeats, in order.
-async fn node(heartbeats: Vec<Act>) -> Scripted {
-    let closed = Act::Answer(200, json!({"instances": 0, "revision": 9}));
+async fn node(heartbeats: Vec<Action>) -> Scripted {
+    let closed = Action::Answer(200, json!({"instances": 0, "revision": 9}));
     Scripted::on([(HEARTBEAT, heartbeats), (OPEN, vec![opened()]), (CLOSE, vec![closed])]).await
 }
 
 /// Returns enough 503 responses to make heartbeats fail for longer than the session's TTL.
-fn outage() -> impl Iterator<Item = Act> {
+fn outage() -> impl Iterator<Item = Action> {
     (0..20).map(|_| problem(503, "no-leader", "none"))
 }
 
 #[tokio::test]
 async fn a_session_that_survives_an_outage_longer_than_its_ttl_is_kept() {
-    let always = vec![Act::Always(Box::new(heard))];
+    let always = vec![Action::Always(Box::new(heard))];
     let node = node(outage().chain(always).collect()).await;
     let mut keep = Running::start(&["session", "keep-alive", "-o", "name"], &[&node]);
     assert_eq!(keep.line().await, "4");

@@ -88,10 +88,12 @@ fn a_misspelled_variable_causes_a_warning() {
 fn a_boolean_variable_accepts_yes_no_and_digits() {
     let folder = Folder::new();
     let file = folder.file(WHOLE);
-    for (value, said) in [("1", true), ("yes", true), ("true", true), ("0", false), ("No", false)] {
-        let shown = config(&["show", "-o", "json"], &file, &[("ROSTER_LEASE_READS", value)]);
-        let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).expect("JSON");
-        assert_eq!(shown["lease_reads"]["value"], said, "{value}");
+    for (value, expected) in
+        [("1", true), ("yes", true), ("true", true), ("0", false), ("No", false)]
+    {
+        let output = config(&["show", "-o", "json"], &file, &[("ROSTER_LEASE_READS", value)]);
+        let output: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_eq!(output["lease_reads"]["value"], expected, "{value}");
     }
     let wrong = config(&["check"], &file, &[("ROSTER_LEASE_READS", "maybe")]);
     assert_eq!(wrong.status.code(), Some(2));
@@ -104,18 +106,18 @@ fn config_show_names_the_origin_of_each_value() {
     let file =
         folder.file(&format!("{WHOLE}client_threads = 2\nraft_threads = 2\nlog = \"warn\"\n"));
     let variables = [("ROSTER_CLIENT_THREADS", "3"), ("ROSTER_LOG", "debug")];
-    let shown = config(&["show", "--log", "trace"], &file, &variables);
-    let shown = text(&shown.stdout);
+    let output = config(&["show", "--log", "trace"], &file, &variables);
+    let output = text(&output.stdout);
     let line = |key: &str| {
-        let line = shown.lines().find(|line| line.starts_with(&format!("{key} = ")));
-        let line = line.unwrap_or_else(|| panic!("{key}: {shown}")).split("  #");
+        let line = output.lines().find(|line| line.starts_with(&format!("{key} = ")));
+        let line = line.unwrap_or_else(|| panic!("{key}: {output}")).split("  #");
         line.map(|part| part.trim().to_owned()).collect::<Vec<_>>().join(" from ")
     };
     let in_file = format!("file {}", file.display());
     assert_eq!(line("raft_threads"), format!("raft_threads = 2 from {in_file}"));
     assert_eq!(line("client_threads"), "client_threads = 3 from environment ROSTER_CLIENT_THREADS");
     assert_eq!(line("log"), r#"log = "trace" from flag --log"#);
-    assert!(!shown.contains("default"), "{shown}");
+    assert!(!output.contains("default"), "{output}");
 
     let all = config(&["show", "--effective", "-o", "json"], &file, &variables);
     let all: serde_json::Value = serde_json::from_slice(&all.stdout).expect("JSON");
@@ -130,13 +132,13 @@ fn config_show_names_the_origin_of_each_value() {
 #[test]
 fn the_output_of_config_show_is_a_valid_config_file() {
     let folder = Folder::new();
-    let shown = config(&["show", "--effective"], &folder.file(WHOLE), &[]);
-    let again = config(&["show", "--effective"], &folder.file(&text(&shown.stdout)), &[]);
+    let output = config(&["show", "--effective"], &folder.file(WHOLE), &[]);
+    let again = config(&["show", "--effective"], &folder.file(&text(&output.stdout)), &[]);
     let values = |output: &Output| {
         let lines = text(&output.stdout);
         let values =
             lines.lines().map(|line| line.split("  #").next().unwrap_or("").trim().to_owned());
         values.collect::<Vec<_>>()
     };
-    assert_eq!(values(&again), values(&shown), "{}", text(&again.stderr));
+    assert_eq!(values(&again), values(&output), "{}", text(&again.stderr));
 }

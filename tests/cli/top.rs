@@ -13,7 +13,7 @@ use tokio::process::Child;
 use tokio::sync::mpsc;
 
 use crate::run::{Cluster, out, roster, within};
-use crate::scripted::{Act, Scripted, endpoints};
+use crate::scripted::{Action, Scripted, endpoints};
 
 /// A pseudo-terminal with a simulated user.
 struct Terminal {
@@ -32,11 +32,11 @@ impl Terminal {
         let user_side = open(name, OFlags::RDWR | OFlags::NOCTTY, Mode::empty()).expect("open");
         let keys = File::from(screen);
         let mut reader = keys.try_clone().expect("the same terminal");
-        let (tell, output) = mpsc::unbounded_channel();
+        let (sender, output) = mpsc::unbounded_channel();
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(count @ 1..) = reader.read(&mut bytes) {
-                if tell.send(bytes[..count].to_vec()).is_err() {
+                if sender.send(bytes[..count].to_vec()).is_err() {
                     return;
                 }
             }
@@ -176,7 +176,7 @@ async fn ctrl_c_and_q_quit_even_if_no_node_answers() {
 
 #[tokio::test]
 async fn an_unresponsive_node_is_skipped_even_while_keys_are_pressed() {
-    let silence = vec![Act::Always(Box::new(|| Act::Silence))];
+    let silence = vec![Action::Always(Box::new(|| Action::Silence))];
     let silent = Scripted::on([("GET", silence)]).await;
     let cluster = Cluster::start(1).await;
     let endpoints = format!("{},{}", endpoints(&[&silent]), cluster.endpoints());
@@ -184,10 +184,10 @@ async fn an_unresponsive_node_is_skipped_even_while_keys_are_pressed() {
     let mut top = start(&terminal, &endpoints);
     // Keys arrive faster than the timeout after which `roster top` skips a node. If a key restarted
     // that timeout, the silent node would never be skipped.
-    let mut hand = tokio::time::interval(Duration::from_millis(500));
+    let mut key_timer = tokio::time::interval(Duration::from_millis(500));
     let pressed = async {
         loop {
-            hand.tick().await;
+            key_timer.tick().await;
             terminal.press("j");
             if terminal.picture("a picture", |_| true).await.contains("Healthy") {
                 return;

@@ -35,8 +35,8 @@ function metadata(instance) {
 }
 
 /** Shows an instance's state. If an operator has overridden the state, also shows why, since when and until when. */
-function stateCell({ state: word, override }) {
-  return [state(word), override ? el('span', { class: 'override' },
+function stateCell({ state: value, override }) {
+  return [state(value), override ? el('span', { class: 'override' },
     override.reason ? name(override.reason, { class: 'sentence' }) : null,
     el('span', { class: 'wide-only' }, override.reason ? ', since ' : 'since ', time(override.since)),
     override.expires ? [', until ', time(override.expires)] : null) : null];
@@ -110,7 +110,7 @@ export async function open({ parts: [app], query, root, signal }) {
     selectAll.checked = chosen.length > 0 && chosen.length === rows.length;
     selectAll.indeterminate = chosen.length > 0 && chosen.length < rows.length;
     selection.hidden = chosen.length === 0;
-    fillIfChanged(selection, chosen.map(({ id, state: word, incarnation }) => [id, word, incarnation]), () => chosen.length > 0 && [
+    fillIfChanged(selection, chosen.map(({ id, state: value, incarnation }) => [id, value, incarnation]), () => chosen.length > 0 && [
       el('b', null, `${number(chosen.length)} selected`), actions(chosen, () => { select([]); read(); }), button('Clear', () => select([]))]);
   }
 

@@ -3,7 +3,7 @@
 import { STATES, ago, el, link, name, number, route } from '../dom.js';
 import { every, throttled, watch } from '../live.js';
 import { sortedTable } from '../table.js';
-import { RecentChanges, byTrouble, readApps } from '../troubles.js';
+import { RecentChanges, bySeverity, readApps } from '../problems.js';
 
 /** Milliseconds between two redraws of the table. A timer is needed, because an expired instance stops counting as a
  *  problem after ten minutes, and no event marks that moment. */
@@ -21,15 +21,15 @@ const COUNT_COLUMNS = STATES.map((each) => ({
 }));
 
 /** Shows the problem that `RecentChanges.assess` has found in an app. */
-export function trouble({ severity, trouble: text }) {
-  return text && el('span', { class: severity > 2 ? 'trouble bad' : 'trouble' }, text);
+export function problemCell({ severity, problem: text }) {
+  return text && el('span', { class: severity > 2 ? 'app-problem bad' : 'app-problem' }, text);
 }
 
 const COLUMNS = [
   { head: 'App', kind: 'wide', sort: (app) => app.app, cell: (app) => link(route('apps', app.app), name(app.app)) },
   { head: 'Instances', kind: 'number', sort: (app) => app.all, cell: (app) => number(app.all) },
   ...COUNT_COLUMNS,
-  { head: 'Problem', kind: 'wide', sort: (app) => app.severity, cell: trouble },
+  { head: 'Problem', kind: 'wide', sort: (app) => app.severity, cell: problemCell },
   { head: 'Recent change', kind: 'minor wide-only', quiet: true, sort: (app) => Date.parse(app.changedAt ?? 0), cell: (app) => ago(app.changedAt) },
 ];
 
@@ -49,7 +49,7 @@ export async function open({ root, signal, query }) {
   const show = (isUpdate) => {
     const text = search.value.trim().toLowerCase();
     const isWanted = (app) => app.app.toLowerCase().includes(text) && (!states.value || app.counts[states.value] > 0);
-    table.show(apps.filter(isWanted).map((app) => changes.assess(app)).sort(byTrouble), isUpdate);
+    table.show(apps.filter(isWanted).map((app) => changes.assess(app)).sort(bySeverity), isUpdate);
   };
   const read = async () => {
     apps = await readApps(signal);

@@ -168,7 +168,7 @@ async function openDocument({ parts: [app, id], root, signal }) {
       fields: [],
       grant: ['operate', app],
       ...texts,
-      act: () => guarded(() => put(to, new Blob([text]), base.revision === null ? { 'If-None-Match': '*' } : { 'If-Match': `"r${base.revision}"` })),
+      run: () => guarded(() => put(to, new Blob([text]), base.revision === null ? { 'If-None-Match': '*' } : { 'If-Match': `"r${base.revision}"` })),
     });
     if (!isSaved) return;
     if (editor.value === text) editor.value = edited.text;
@@ -207,7 +207,7 @@ async function openDocument({ parts: [app, id], root, signal }) {
       fields: [],
       verb: 'Delete',
       danger: true,
-      act: () => guarded(() => remove(to, null, { 'If-Match': `"r${base.revision}"` })),
+      run: () => guarded(() => remove(to, null, { 'If-Match': `"r${base.revision}"` })),
     });
     if (isRemoved) await readAll();
   }

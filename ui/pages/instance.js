@@ -3,7 +3,7 @@
 import { get, may, path, revisionOf } from '../api.js';
 import { actions, onlyWith } from '../dialogs.js';
 import { addressOf, ago, button, card, el, empty, escaped, figure, fill, fillIfChanged, link, name, number, plural, route, shardRoute, showRevision, state, time } from '../dom.js';
-import { INSTANCE_EVENT_COLUMNS, departure, eventKey, merge } from '../events.js';
+import { INSTANCE_EVENT_COLUMNS, removalText, eventKey, merge } from '../events.js';
 import { every, throttled, watch } from '../live.js';
 import { rowTable } from '../table.js';
 import { assignment } from './shards.js';
@@ -115,7 +115,7 @@ function showRecord(record, onChange) {
 
 /** Shows that the instance is not registered, and why it left. `last` is its newest event in the history, if any. */
 function notRegistered(last) {
-  return el('p', null, el('b', null, 'Not registered'), last?.event === 'delete' ? [': ', departure(last)] : null, '. This page updates when the instance registers.');
+  return el('p', null, el('b', null, 'Not registered'), last?.event === 'delete' ? [': ', removalText(last)] : null, '. This page updates when the instance registers.');
 }
 
 /** Reads in which shard sets the instance is a shard or a worker. Returns that data, and a function that shows it. */

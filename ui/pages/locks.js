@@ -21,38 +21,38 @@ function byLock(requests) {
   return [...locks.values()].sort((one, other) => waits(other) - waits(one) || (one.name < other.name ? -1 : 1));
 }
 
-/** Creates the list and detail pages for either locks or elections. `words` holds the texts that differ between
+/** Creates the list and detail pages for either locks or elections. `texts` holds the texts that differ between
  *  them. */
-function pages(words) {
-  const { kind, section, caption } = words;
+function pages(texts) {
+  const { kind, section, caption } = texts;
   const columns = [
-    { head: words.holder, kind: 'wide', quiet: true, cell: (request) => sessionLink(request.session, request.sessionName) },
-    ...words.columns,
+    { head: texts.holder, kind: 'wide', quiet: true, cell: (request) => sessionLink(request.session, request.sessionName) },
+    ...texts.columns,
     { head: 'Fencing token', kind: 'number', cell: (request) => request.fencing_token && showRevision(request.fencing_token) },
     { head: 'Since', kind: 'number', quiet: true, cell: (request) => time(request.since) },
   ];
 
-  function takeAway({ name: id, holders, waiters: [next, ...others] }) {
+  function revoke({ name: id, holders, waiters: [next, ...others] }) {
     const nameOf = (request) => name(request.sessionName || request.session);
     return confirm({
-      title: words.title,
+      title: texts.title,
       subject: name(id),
-      text: words.warning,
+      text: texts.warning,
       preview: async () => el('ul', null,
-        holders.map((each) => el('li', null, nameOf(each), ` ${words.loses}.`)),
-        el('li', null, next ? [nameOf(next), ` ${words.gains}${others.length > 0 ? `; ${plural(others.length, 'other')} in the queue` : ''}.`] : words.nobody)),
+        holders.map((each) => el('li', null, nameOf(each), ` ${texts.loses}.`)),
+        el('li', null, next ? [nameOf(next), ` ${texts.gains}${others.length > 0 ? `; ${plural(others.length, 'other')} in the queue` : ''}.`] : texts.nobody)),
       fields: [REASON],
-      verb: words.verb,
+      verb: texts.verb,
       danger: true,
       // Send the fencing tokens, so that only the holders shown in the dialog lose the lock, never a later holder.
-      act: ({ reason }) => Promise.all([...new Set(holders.map((each) => each.fencing_token))]
+      run: ({ reason }) => Promise.all([...new Set(holders.map((each) => each.fencing_token))]
         .map((token) => remove(`v1/${section}/${segment(id)}`, { fencing_token: token, reason }))),
     });
   }
 
-  function takeAwayButton(lock) {
+  function revokeButton(lock) {
     if (lock.holders.length === 0) return null;
-    return changeButton(['operate', lock.name], words.verb, () => takeAway(lock), { class: 'danger', 'aria-label': `${words.verb}: ${lock.name}`, 'data-holders': lock.holders.map((each) => each.fencing_token) });
+    return changeButton(['operate', lock.name], texts.verb, () => revoke(lock), { class: 'danger', 'aria-label': `${texts.verb}: ${lock.name}`, 'data-holders': lock.holders.map((each) => each.fencing_token) });
   }
 
   async function list({ root, signal }) {
@@ -65,15 +65,15 @@ function pages(words) {
     const table = rowTable({
       caption,
       columns: [
-        { head: words.one, kind: 'wide', cell: ({ name: id, waiters }) => [
+        { head: texts.one, kind: 'wide', cell: ({ name: id, waiters }) => [
           link(route(section, id), name(id)),
-          waiters.length > 0 ? el('small', null, ` ${plural(waiters.length, words.waiter)}`) : null,
+          waiters.length > 0 ? el('small', null, ` ${plural(waiters.length, texts.waiter)}`) : null,
         ] },
         ...columns.map(ofHolder),
-        { head: 'Actions', kind: 'last', cell: takeAwayButton },
+        { head: 'Actions', kind: 'last', cell: revokeButton },
       ],
       key: (lock) => lock.name,
-      emptyText: words.empty,
+      emptyText: texts.empty,
     });
     let locks = [];
     let shown = [];
@@ -104,9 +104,9 @@ function pages(words) {
     let events;
     const queue = rowTable({
       caption: `Queue of ${id}`,
-      columns: [{ head: 'Place', cell: (request) => request.place }, { ...columns[0], head: 'Session' }, ...columns.slice(1)],
+      columns: [{ head: 'Place', cell: (request) => request.position }, { ...columns[0], head: 'Session' }, ...columns.slice(1)],
       key: (request) => `${request.session}\n${request.owner}`,
-      emptyText: words.free,
+      emptyText: texts.free,
     });
     const history = rowTable({
       caption: `History of ${id}`,
@@ -114,7 +114,7 @@ function pages(words) {
         TIME,
         CHANGE,
         { head: 'Session', quiet: true, cell: ({ value }) => sessionLink(value.session, sessionNames.get(value.session)) },
-        ...words.columns.map((column) => ({ ...column, cell: (event) => column.cell(event.value) })),
+        ...texts.columns.map((column) => ({ ...column, cell: (event) => column.cell(event.value) })),
         { head: 'Details', kind: 'details', cell: (event) => event.detail && name(event.detail, { class: 'sentence' }) },
         BY,
       ],
@@ -124,14 +124,14 @@ function pages(words) {
     const show = () => {
       const { holders, waiters } = lock;
       const places = [
-        ...holders.map((each) => ({ ...each, place: words.holder.toLowerCase() })),
-        ...waiters.map((each, index) => ({ ...each, place: `${number(index + 1)} in the queue` })),
+        ...holders.map((each) => ({ ...each, position: texts.holder.toLowerCase() })),
+        ...waiters.map((each, index) => ({ ...each, position: `${number(index + 1)} in the queue` })),
       ];
       places.forEach((each) => sessionNames.set(each.session, each.sessionName));
       queue.show(places.slice(0, ROWS_MAX));
       more.textContent = places.length > ROWS_MAX ? `The first ${number(ROWS_MAX)} of ${number(places.length)}.` : '';
       history.show(events);
-      fillIfChanged(action, lock, () => takeAwayButton(lock));
+      fillIfChanged(action, lock, () => revokeButton(lock));
     };
     const describe = describer(signal, show);
     await followRequests({ [kind]: id }, signal, async (requests) => {

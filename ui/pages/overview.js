@@ -8,8 +8,8 @@ import { STATES, button, card, duration, el, empty, escaped, figure, fillIfChang
 import { EVENT_COLUMNS, eventKey, merge } from '../events.js';
 import { every, throttled, watch } from '../live.js';
 import { rowTable } from '../table.js';
-import { RecentChanges, byTrouble, readApps } from '../troubles.js';
-import { trouble } from './apps.js';
+import { RecentChanges, bySeverity, readApps } from '../problems.js';
+import { problemCell } from './apps.js';
 
 /** Number of events shown. */
 const EVENTS = 15;
@@ -26,7 +26,7 @@ const KINDS = ['instance', 'app', 'ring', 'lock', 'election', 'alarm', 'document
 
 const APP_COLUMNS = [
   { head: 'App', kind: 'wide', cell: (app) => link(route('apps', app.app), name(app.app)) },
-  { head: 'Problem', kind: 'wide', cell: trouble },
+  { head: 'Problem', kind: 'wide', cell: problemCell },
   { head: 'Up', kind: 'number', cell: (app) => `${number(app.counts.up)} of ${number(app.all)}` },
   { head: 'Last change', cell: (app) => time(app.changedAt) },
 ];
@@ -68,13 +68,13 @@ export async function open({ root, signal }) {
       chart('heartbeats', 'Heartbeats per second', span)]);
   };
   const showApps = () => {
-    const troubled = apps.map((app) => changes.assess(app)).filter((app) => app.severity > 0).sort(byTrouble);
-    appTable.show(troubled.slice(0, APPS_MAX));
-    appTable.node.hidden = troubled.length === 0;
-    fillIfChanged(appsNote, [troubled.length, apps.length], () => {
+    const unhealthy = apps.map((app) => changes.assess(app)).filter((app) => app.severity > 0).sort(bySeverity);
+    appTable.show(unhealthy.slice(0, APPS_MAX));
+    appTable.node.hidden = unhealthy.length === 0;
+    fillIfChanged(appsNote, [unhealthy.length, apps.length], () => {
       if (apps.length === 0) return ['No apps. An app is created with its first instance; ', el('code', null, 'roster demo'), ' registers some.'];
-      if (troubled.length === 0) return `All ${plural(apps.length, 'app')} are well: no instance is suspect, and none expired in the last 10 minutes.`;
-      return troubled.length > APPS_MAX ? `The worst ${number(APPS_MAX)} of ${plural(troubled.length, 'app')} with problems.` : null;
+      if (unhealthy.length === 0) return `All ${plural(apps.length, 'app')} are well: no instance is suspect, and none expired in the last 10 minutes.`;
+      return unhealthy.length > APPS_MAX ? `The worst ${number(APPS_MAX)} of ${plural(unhealthy.length, 'app')} with problems.` : null;
     });
   };
   const readEvents = async () => {
@@ -87,14 +87,14 @@ export async function open({ root, signal }) {
     const { shard_sets: sets } = await get('v1/shard-sets', null, signal);
     fillIfChanged(shards, sets, () => showShards(sets));
   };
-  const readTroubles = async () => {
+  const readProblems = async () => {
     apps = await readApps(signal);
     await changes.readLastEvents(apps, signal);
     showApps();
   };
   const readAll = async () => {
     const [from] = await Promise.all([readEvents(), readShards(), changes.read(signal)]);
-    await readTroubles();
+    await readProblems();
     return from;
   };
   const mayRead = may('read');
@@ -119,7 +119,7 @@ export async function open({ root, signal }) {
     alarmsBox.hidden = !alarmsBox.hasChildNodes();
   }, signal);
   if (!mayRead) return;
-  const refresh = throttled(readTroubles, 1_000, signal);
+  const refresh = throttled(readProblems, 1_000, signal);
   every(3_000, throttled(readShards, 1_000, signal), signal);
   // An expired instance counts as a problem for ten minutes, so the list of apps also changes without events.
   every(10_000, showApps, signal);

@@ -92,7 +92,7 @@ async function readInitialState(signal) {
 }
 
 async function showRing({ parts: [app], query, root, signal }) {
-  const facts = el('div');
+  const figuresBox = el('div');
   const picture = el('div', { class: 'ring-picture' });
   const moves = el('div', { role: 'status' });
   const found = el('div', { role: 'status', class: 'found' });
@@ -115,7 +115,7 @@ async function showRing({ parts: [app], query, root, signal }) {
   const missing = el('div');
   const missingCard = card('Ring', link(route('apps', app), 'Instances'), missing);
   const ringCards = el('div', { class: 'columns' },
-    card('Ring', link(`#/events?app=${encodeURIComponent(app)}&kind=ring`, 'Changes'), picture, facts),
+    card('Ring', link(`#/events?app=${encodeURIComponent(app)}&kind=ring`, 'Changes'), picture, figuresBox),
     el('div', null,
       card('Look up a key', null, el('div', { class: 'tools' }, key), found),
       card('Workers', null, moves, table.node)));
@@ -141,7 +141,7 @@ async function showRing({ parts: [app], query, root, signal }) {
     const shares = await dryRun(path`v1/apps/${app}/ring/simulate`, {}, signal);
     const workers = workersOf(ring, shares);
     colours = palette(workers.map((worker) => worker.id));
-    fillIfChanged(facts, [ring.epoch, workers.length], () => ringFigures(ring, workers, shares));
+    fillIfChanged(figuresBox, [ring.epoch, workers.length], () => ringFigures(ring, workers, shares));
     fillIfChanged(picture, [ring.epoch, workers], () => draw(ring, workers, colours));
     table.show(workers);
     if (key.value) await lookUp();

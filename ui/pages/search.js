@@ -3,7 +3,7 @@
 import { get, may } from '../api.js';
 import { onlyWith } from '../dialogs.js';
 import { button, card, el, empty, link, name, number, plural, route, state } from '../dom.js';
-import { departure } from '../events.js';
+import { removalText } from '../events.js';
 import { sleep } from '../live.js';
 import { sortedTable } from '../table.js';
 
@@ -32,7 +32,7 @@ const COLUMNS = [
 const hitOf = (kind, id, to, status) => ({ kind, name: id, to, status });
 
 /** Searches instances that left, the newest first. */
-async function findDeparted(text, signal) {
+async function findRemoved(text, signal) {
   const { events } = await get('v1/events', { kind: 'instance', limit: EVENTS_MAX }, signal);
   const seen = new Set();
   return events.filter((event) => {
@@ -41,7 +41,7 @@ async function findDeparted(text, signal) {
     if (seen.has(key)) return false;
     seen.add(key);
     return event.event === 'delete' && key.toLowerCase().includes(text);
-  }).slice(0, OTHERS_MAX).map((event) => ({ ...hitOf('instance', event.id, route('apps', event.app, event.id), departure(event)), parent: event.app }));
+  }).slice(0, OTHERS_MAX).map((event) => ({ ...hitOf('instance', event.id, route('apps', event.app, event.id), removalText(event)), parent: event.app }));
 }
 
 async function findNamed(text, signal) {
@@ -71,7 +71,7 @@ export async function open({ query, root, signal }) {
   const more = button('Find more', () => search(), { hidden: true });
   root.replaceChildren(card(['Results for “', name(text), '”'], null, progress, table.node, more));
   table.node.hidden = true;
-  const [named, departed] = await Promise.all([findNamed(text.toLowerCase(), signal), findDeparted(text.toLowerCase(), signal)]);
+  const [named, removed] = await Promise.all([findNamed(text.toLowerCase(), signal), findRemoved(text.toLowerCase(), signal)]);
   let instances = [];
   let cursor;
 
@@ -88,7 +88,7 @@ export async function open({ query, root, signal }) {
       progress.textContent = `${number(instances.length)} instances found so far …`;
       await sleep(0, signal);
     } while (cursor && instances.length < limit && !signal.aborted);
-    const hits = [...named, ...instances, ...departed];
+    const hits = [...named, ...instances, ...removed];
     progress.textContent = cursor ? `The first ${number(hits.length)}; there are more.` : `${number(hits.length)} found.`;
     table.show(hits);
     table.node.hidden = false;

@@ -87,7 +87,7 @@ async function openSession({ parts: [id], root, signal }) {
     // The API reports a session's last heartbeat only as a field of its instances, so read the first instance.
     const [first] = session.instances;
     const instance = first && await get(path`v1/apps/${first.app}/instances/${first.id}`, null, signal).catch(() => null);
-    table.show(belongings(session));
+    table.show(ownedResources(session));
     const close = changeButton(['operate', '*'], 'Close session', async () => { if (await closeSession(session)) read(); }, { class: 'danger' });
     fillIfChanged(summary, [session, instance && Math.floor(Date.now() / READ_EVERY)], () => card('Session', close, el('dl', { class: 'figures' },
       figure('Name', name(session.name || '–')),
@@ -101,7 +101,7 @@ async function openSession({ parts: [id], root, signal }) {
 }
 
 /** Returns a row for everything that belongs to a session. */
-function belongings({ instances, locks, elections }) {
+function ownedResources({ instances, locks, elections }) {
   return [
     ...instances.map(({ app, id }) => ({ kind: 'instance', name: `${app}/${id}`, to: route('apps', app, id), state: 'registered' })),
     ...locks.map((each) => ({ kind: 'lock', to: route('locks', each.name), state: each.fencing_token === null ? 'waits' : 'holds', ...each })),
@@ -123,6 +123,6 @@ function closeSession({ session, name: text, instances, locks, elections }) {
     fields: [],
     verb: 'Close session',
     danger: true,
-    act: () => remove(path`v1/sessions/${session}`),
+    run: () => remove(path`v1/sessions/${session}`),
   });
 }

@@ -57,7 +57,7 @@ async function listSets({ root, signal }) {
 }
 
 async function showSet({ parts: [set], query, root, signal }) {
-  const facts = el('div');
+  const figuresBox = el('div');
   const grid = el('div', { class: 'cells', role: 'listbox', tabindex: '0', 'aria-label': 'Shards by holder' });
   const selection = el('div', { class: 'selection', role: 'status' });
   const errorBox = el('div');
@@ -103,7 +103,7 @@ async function showSet({ parts: [set], query, root, signal }) {
     colours = palette(ids);
     const heldMax = Math.max(0, ...workers.map((worker) => worker.held));
     table.show(workers.map((worker) => ({ ...worker, heldMax })));
-    fillIfChanged(facts, answer, () => setFigures(answer));
+    fillIfChanged(figuresBox, answer, () => setFigures(answer));
     fillIfChanged(workerFilter, ids, () => [el('option', { value: '' }, 'any holder'), ids.map((id) => el('option', { value: id }, escaped(id)))]);
     workerFilter.value = ids.includes(wantedHolder) ? wantedHolder : '';
     return answer;
@@ -209,7 +209,7 @@ async function showSet({ parts: [set], query, root, signal }) {
   const from = await read();
   select(-1);
   root.replaceChildren(
-    card('Shard set', null, facts),
+    card('Shard set', null, figuresBox),
     await scalingCard(shardSet, signal),
     card('Shards by holder', null,
       el('div', { class: 'tools' }, appFilter, workerFilter), selection, grid, errorBox,

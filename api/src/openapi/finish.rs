@@ -228,26 +228,26 @@ fn name_of(parameter: &Value, n: usize) -> String {
     if n == 1 { name } else { format!("{name}.{n}") }
 }
 
-fn each_parameter(document: &mut Value, mut act: impl FnMut(&mut Value)) {
+fn each_parameter(document: &mut Value, mut visit: impl FnMut(&mut Value)) {
     each_operation(document, |_, operation| {
         let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
-        parameters.into_iter().flatten().for_each(&mut act);
+        parameters.into_iter().flatten().for_each(&mut visit);
     });
 }
 
-fn each_response(document: &mut Value, mut act: impl FnMut(&str, &mut Value)) {
+fn each_response(document: &mut Value, mut visit: impl FnMut(&str, &mut Value)) {
     each_operation(document, |_, operation| {
         for (status, response) in members(operation, "responses") {
-            act(status, response);
+            visit(status, response);
         }
     });
 }
 
-fn each_operation(document: &mut Value, mut act: impl FnMut(&str, &mut Value)) {
+fn each_operation(document: &mut Value, mut visit: impl FnMut(&str, &mut Value)) {
     for (_, item) in members(document, "paths") {
         for method in METHODS {
             if let Some(operation) = item.get_mut(method) {
-                act(method, operation);
+                visit(method, operation);
             }
         }
     }

@@ -250,10 +250,10 @@ parameters! {
     ]
 }
 
-fn parameter(name: &str, place: ParameterIn, schema: RefOr<Schema>, about: &str) -> Parameter {
+fn parameter(name: &str, location: ParameterIn, schema: RefOr<Schema>, about: &str) -> Parameter {
     ParameterBuilder::new()
         .name(name)
-        .parameter_in(place)
+        .parameter_in(location)
         .required(Required::False)
         .schema(Some(schema))
         .description(Some(about))

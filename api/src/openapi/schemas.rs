@@ -28,7 +28,7 @@ const DURATION: &str = "^ *([0-9]+ *(ns|nsec|us|usec|ms|msec|s|sec|secs|second|s
 const DURATION_BYTES_MAX: usize = 64;
 
 macro_rules! schemas {
-    ($($(#[doc = $doc:literal])+ $name:ident as $shown:expr, $schema:expr;)*) => {$(
+    ($($(#[doc = $doc:literal])+ $name:ident as $schema_name:expr, $schema:expr;)*) => {$(
         impl PartialSchema for $name {
             fn schema() -> RefOr<Schema> {
                 let description = concat!($($doc),+).trim();
@@ -38,7 +38,7 @@ macro_rules! schemas {
 
         impl ToSchema for $name {
             fn name() -> std::borrow::Cow<'static, str> {
-                $shown.into()
+                $schema_name.into()
             }
         }
     )*};
@@ -129,7 +129,7 @@ described! {
     EventKind = words(Kind::VISIBLE.map(Kind::as_str));
     /// The outcome of a failed write: `none` (it had no effect and never will) or `unknown` (it may
     /// still take effect).
-    OutcomeWord = words(["none", "unknown"]);
+    WriteOutcome = words(["none", "unknown"]);
     /// The scope of self-preservation: all instances, those of one app, or those that send their
     /// heartbeats to one node.
     EvictionScope = words(["all", "app", "node"]);

@@ -19,7 +19,7 @@ use crate::openapi::refusals::{READ, Refused};
 use crate::openapi::shapes::EventList;
 use crate::registry::{HistoryPage, HistoryQuery};
 use crate::state::Api;
-use crate::wire::event::{HistoryView, filter_event, reason_word};
+use crate::wire::event::{HistoryView, filter_event, reason_code};
 use crate::wire::scalar::{Moment, parse_time};
 
 /// Number of changes to read from the history at a time.
@@ -202,7 +202,7 @@ impl Page {
             let notifications = change.notifications().enumerate();
             let has_reason = |notice| {
                 self.reasons.is_empty()
-                    || reason_word(notice).is_some_and(|word| self.reasons.contains(&word))
+                    || reason_code(notice).is_some_and(|code| self.reasons.contains(&code))
             };
             let wanted = notifications
                 .filter(|(_, notice)| self.query.interest.wants(*notice) && has_reason(*notice));

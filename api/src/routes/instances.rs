@@ -218,9 +218,9 @@ pub(super) async fn deregister(
 ) -> HandlerResult {
     let incarnation = params.number("incarnation")?.map(Incarnation);
     // Only operators give a reason. Instances that deregister themselves do not.
-    let said = params.text("reason").map(reason).transpose()?;
+    let given_reason = params.text("reason").map(reason).transpose()?;
     params.end()?;
-    let (by_operator, reason) = (said.is_some(), said.unwrap_or_default());
+    let (by_operator, reason) = (given_reason.is_some(), given_reason.unwrap_or_default());
     let command = Deregister { key: key.clone(), incarnation, by_operator, reason, condition };
     let (revision, reply) = api.propose(Command::Deregister(command)).await?;
     let Reply::Deregistered { incarnation } = reply else {

@@ -72,7 +72,7 @@ impl Api {
     ) -> Result<AcquireOutcome, ApiError> {
         let AcquireRequest { command, wait } = acquire_request;
         let deadline = Instant::now() + wait;
-        let mut place = QueueEntry {
+        let mut entry = QueueEntry {
             api: self.clone(),
             lock: command.lock.clone(),
             by: command.by.clone(),
@@ -80,13 +80,13 @@ impl Api {
             afterwards,
             stage: Stage::Known,
         };
-        match place.take(command).await? {
+        match entry.take(command).await? {
             Taken::Waits { asked } if !wait.is_zero() => {
-                let outcome = place.wait(asked, deadline).await?;
-                let name = place.lock.name.as_str();
+                let outcome = entry.wait(asked, deadline).await?;
+                let name = entry.lock.name.as_str();
                 // The caller's token may have been revoked during the wait.
                 if let Err(why) = self.registry.check_grants(|it| it.require(Level::Join, name)) {
-                    let (api, withdrawal) = (self.clone(), place.withdrawal(true));
+                    let (api, withdrawal) = (self.clone(), entry.withdrawal(true));
                     tokio::spawn(async move {
                         // Give the owner time to repeat the request with a valid access token.
                         sleep(RESUMES_WITHIN).await;
@@ -96,9 +96,9 @@ impl Api {
                 }
                 Ok(outcome)
             }
-            Taken::Waits { asked } => Ok(place.known(AcquireOutcome::Waits { at: asked })),
+            Taken::Waits { asked } => Ok(entry.known(AcquireOutcome::Waits { at: asked })),
             Taken::Holds { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
-            Taken::GivenUp { at } => Err(place.still_held(at).await),
+            Taken::GivenUp { at } => Err(entry.still_held(at).await),
         }
     }
 
@@ -385,13 +385,14 @@ impl QueueEntry {
         let at = change.at.revision;
         let ended = |event: &Event| match event {
             Event::LockRequestPut { lock, lock_request } => {
-                let fencing_token =
-                    lock_request.fencing_token.filter(|_| self.is_mine(lock, lock_request))?;
+                let fencing_token = lock_request
+                    .fencing_token
+                    .filter(|_| self.is_own_request(lock, lock_request))?;
                 Some(Ok(AcquireOutcome::Won { fencing_token, at }))
             }
-            Event::LockRequestEnded { lock, lock_request, reason } => {
-                self.is_mine(lock, lock_request).then(|| Err(self.why_it_ended(reason).at(at)))
-            }
+            Event::LockRequestEnded { lock, lock_request, reason } => self
+                .is_own_request(lock, lock_request)
+                .then(|| Err(self.why_it_ended(reason).at(at))),
             // `SessionEnded` needs no arm: when a session ends, each of its lock requests first
             // gets its own `LockRequestEnded`.
             _ => None,
@@ -406,7 +407,7 @@ impl QueueEntry {
         }
     }
 
-    fn is_mine(&self, lock: &LockKey, lock_request: &LockRequest) -> bool {
+    fn is_own_request(&self, lock: &LockKey, lock_request: &LockRequest) -> bool {
         *lock == self.lock && lock_request.by == self.by
     }
 
@@ -426,7 +427,7 @@ impl QueueEntry {
             }
             (at, Reply::LeftQueue(QueueExit::Left | QueueExit::NotQueued)) => Ok(Left::Gone { at }),
             (at, Reply::LeftQueue(QueueExit::Kept)) => {
-                Err(ApiError::place_taken_over(&self.lock).at(at))
+                Err(ApiError::lock_request_taken_over(&self.lock).at(at))
             }
             (_, other) => Err(ApiError::unexpected(&other)),
         }

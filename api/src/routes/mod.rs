@@ -16,6 +16,7 @@ mod lock_queue;
 mod locks;
 mod metrics;
 mod nodes;
+mod openapi;
 mod overrides;
 pub(crate) mod prometheus;
 mod rings;
@@ -39,7 +40,6 @@ use utoipa::{OpenApi, Path};
 use crate::dyn_handler::DynHandler;
 use crate::error::ApiError;
 use crate::foreign_paths::UnservedConsulPath;
-use crate::openapi;
 use crate::state::{Api, ApiState};
 
 /// Defines `described_routes` and `Descriptions` from one list of handlers, so that every route is

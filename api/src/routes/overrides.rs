@@ -93,9 +93,9 @@ pub(super) async fn clear(
     _: Unconditional,
     mut params: Params,
 ) -> HandlerResult {
-    let said = params.text("reason").map(reason).transpose()?;
+    let given_reason = params.text("reason").map(reason).transpose()?;
     params.end()?;
-    let reason = said.unwrap_or_default();
+    let reason = given_reason.unwrap_or_default();
     let command = Command::ClearOverride(ClearOverride { key: key.clone(), reason });
     let (revision, reply) = api.propose(command).await?;
     let Reply::OverrideCleared = reply else { return Err(ApiError::unexpected(&reply)) };

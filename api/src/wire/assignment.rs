@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use super::batch::ItemFailed;
 use super::scalar::Integer;
 use crate::error::ApiError;
-use crate::openapi::schemas::{InstanceState, Name, OutcomeWord, ShardText};
+use crate::openapi::schemas::{InstanceState, Name, ShardText, WriteOutcome};
 
 /// A shard of a set with its assignment. A deleted shard has no address.
 #[derive(Serialize, ToSchema)]
@@ -190,7 +190,7 @@ pub(crate) struct ReleasedView<'a> {
     detail: Option<String>,
     /// The effect of a failed release: `none`, or `unknown` if it may still take effect.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<OutcomeWord>)]
+    #[schema(value_type = Option<WriteOutcome>)]
     outcome: Option<&'static str>,
     /// The current holder, if the fencing token was not the current one.
     #[serde(skip_serializing_if = "Option::is_none")]

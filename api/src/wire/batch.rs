@@ -15,7 +15,7 @@ use crate::access::SessionIds;
 use crate::error::{ApiError, Invalid};
 use crate::extract::{Content, item_from_json};
 use crate::openapi::schemas::{
-    Address, Name, OutcomeWord, Payload, Port, SessionText, ShortText, Weight,
+    Address, Name, Payload, Port, SessionText, ShortText, Weight, WriteOutcome,
 };
 
 /// Up to 5,000 registrations and deregistrations. An invalid item does not affect the others.
@@ -168,7 +168,7 @@ pub(crate) enum ItemView<'a> {
 pub(crate) struct ItemFailed {
     pub code: String,
     pub detail: String,
-    #[schema(value_type = OutcomeWord)]
+    #[schema(value_type = WriteOutcome)]
     pub outcome: &'static str,
 }
 

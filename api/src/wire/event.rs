@@ -147,7 +147,7 @@ impl<'a> EventView<'a> {
             time: wall_ms.map(Moment),
             app: event.app().map(AppName::as_str),
             id: id(event, kind)?,
-            reason: word_of(event, kind),
+            reason: reason_code_of(event, kind),
             detail: ended.map(Reason::detail),
             ..Self::default()
         };
@@ -240,10 +240,10 @@ impl<'a> EventView<'a> {
         if was.is_none() && override_reason.is_empty() {
             return;
         }
-        let was_word = was.map_or_else(String::new, |was| format!(", was {}", was.as_str()));
+        let was_suffix = was.map_or_else(String::new, |was| format!(", was {}", was.as_str()));
         let override_reason =
             if override_reason.is_empty() { String::new() } else { format!(": {override_reason}") };
-        self.detail = Some(format_smolstr!("{}{was_word}{override_reason}", state.as_str()));
+        self.detail = Some(format_smolstr!("{}{was_suffix}{override_reason}", state.as_str()));
     }
 
     /// Encodes the event as JSON without the closing brace, so that [`Frames::event`] can still
@@ -274,11 +274,11 @@ fn reason(event: &Event) -> Option<&Reason> {
 
 /// Returns the one-word reason that clients see in an event. Only deletions and an operator's
 /// changes to an instance's state have one.
-pub(crate) fn reason_word(notification: Notification<'_>) -> Option<&'static str> {
-    word_of(notification.event, notification.kind())
+pub(crate) fn reason_code(notification: Notification<'_>) -> Option<&'static str> {
+    reason_code_of(notification.event, notification.kind())
 }
 
-fn word_of(event: &Event, kind: Kind) -> Option<&'static str> {
+fn reason_code_of(event: &Event, kind: Kind) -> Option<&'static str> {
     let Event::InstancePut { now, before, override_reason, .. } = event else {
         return reason(event).map(Reason::code);
     };
@@ -325,7 +325,7 @@ pub(crate) fn filter_event(
     wanted: &Wanted,
 ) -> Option<MatchedEvent> {
     let matching = matching(notification.event, wanted)?;
-    Some(MatchedEvent { position: notification.place, matching })
+    Some(MatchedEvent { position: notification.position, matching })
 }
 
 /// Matches an event against a filter on instances. Returns `None` if the instance matched neither

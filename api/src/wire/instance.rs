@@ -342,7 +342,7 @@ impl<'a> InstanceView<'a> {
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct OverrideBody {
-    state: OverrideWord,
+    state: OutOfServiceState,
     #[schema(value_type = Option<ReasonText>)]
     reason: Option<SmolStr>,
     /// The expiry of the override: a duration from now (`"2h"`), or an RFC 3339 time.
@@ -352,7 +352,7 @@ pub(crate) struct OverrideBody {
 
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum OverrideWord {
+enum OutOfServiceState {
     Draining,
     Maintenance,
 }
@@ -362,8 +362,8 @@ impl OverrideBody {
         Ok(PutOverride {
             key,
             state: match self.state {
-                OverrideWord::Draining => OverrideState::Draining,
-                OverrideWord::Maintenance => OverrideState::Maintenance,
+                OutOfServiceState::Draining => OverrideState::Draining,
+                OutOfServiceState::Maintenance => OverrideState::Maintenance,
             },
             reason: reason(self.reason.unwrap_or_default())?,
             expires_in_ms: self.expires.as_deref().map(expires_in).transpose()?,
@@ -390,11 +390,11 @@ struct SetOverrideView<'a> {
 }
 
 impl<'a> From<&'a Override> for SetOverrideView<'a> {
-    fn from(word: &'a Override) -> Self {
+    fn from(state_override: &'a Override) -> Self {
         Self {
-            reason: &word.reason,
-            since: Moment(word.since_ms),
-            expires: word.expires_wall_ms.map(Moment),
+            reason: &state_override.reason,
+            since: Moment(state_override.since_ms),
+            expires: state_override.expires_wall_ms.map(Moment),
         }
     }
 }
@@ -404,7 +404,7 @@ impl<'a> From<&'a Override> for SetOverrideView<'a> {
 pub(crate) struct OverrideView<'a> {
     app: &'a str,
     id: &'a str,
-    #[schema(value_type = OverrideWord)]
+    #[schema(value_type = OutOfServiceState)]
     state: &'static str,
     #[serde(flatten)]
     set: SetOverrideView<'a>,
@@ -412,13 +412,13 @@ pub(crate) struct OverrideView<'a> {
 }
 
 impl<'a> OverrideView<'a> {
-    pub fn new(key: &'a InstanceKey, word: &'a Override) -> Self {
+    pub fn new(key: &'a InstanceKey, state_override: &'a Override) -> Self {
         Self {
             app: key.app.as_str(),
             id: key.id.as_str(),
-            state: State::from(word.state).as_str(),
-            set: word.into(),
-            revision: word.revision.0,
+            state: State::from(state_override.state).as_str(),
+            set: state_override.into(),
+            revision: state_override.revision.0,
         }
     }
 }
@@ -429,7 +429,7 @@ pub(crate) struct OverrideChanged<'a> {
     pub app: &'a str,
     pub id: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<OverrideWord>)]
+    #[schema(value_type = Option<OutOfServiceState>)]
     pub state: Option<&'static str>,
     pub revision: u64,
 }

@@ -32,7 +32,7 @@ pub(crate) struct AcquireBody {
     session: SmolStr,
     #[schema(value_type = Option<OwnerText>)]
     owner: Option<SmolStr>,
-    mode: Option<ModeWord>,
+    mode: Option<LockModeField>,
     /// Maximum time to wait for the lock, at most 10m [default: 0s].
     wait: Option<Millis>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct AcquireBody {
 #[derive(Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = LockMode)]
-enum ModeWord {
+enum LockModeField {
     #[default]
     Exclusive,
     Shared,
@@ -60,8 +60,8 @@ impl AcquireBody {
     ) -> Result<AcquireRequest, ApiError> {
         let wait = self.wait.map(wait).transpose()?.unwrap_or_default();
         let mode = match self.mode.unwrap_or_default() {
-            ModeWord::Exclusive => Mode::Exclusive,
-            ModeWord::Shared => Mode::Shared,
+            LockModeField::Exclusive => Mode::Exclusive,
+            LockModeField::Shared => Mode::Shared,
         };
         let by = lock_owner(session_ids, &self.session, self.owner.unwrap_or_default())?;
         let (waits, request_id) = (!wait.is_zero(), request_id());
@@ -213,7 +213,7 @@ pub(crate) struct AcquiredView<'a> {
     #[schema(value_type = Name)]
     pub name: &'a LockName,
     pub fencing_token: u64,
-    #[schema(value_type = ModeWord)]
+    #[schema(value_type = LockModeField)]
     pub mode: &'static str,
     pub revision: u64,
 }
@@ -263,7 +263,7 @@ pub(crate) struct LockRequestView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ModeWord>)]
+    #[schema(value_type = Option<LockModeField>)]
     mode: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
@@ -369,7 +369,7 @@ pub(crate) struct HeldLockView<'a> {
     #[schema(value_type = Name)]
     pub name: &'a LockName,
     pub owner: &'a str,
-    #[schema(value_type = ModeWord)]
+    #[schema(value_type = LockModeField)]
     pub mode: &'static str,
     #[schema(required)]
     pub fencing_token: Option<u64>,

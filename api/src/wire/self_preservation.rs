@@ -62,11 +62,11 @@ struct PreservedScopeView<'a> {
 /// An operator's override of self-preservation, which allows or suspends evictions.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct EvictionOverrideView<'a> {
-    #[schema(value_type = ScopeWord)]
+    #[schema(value_type = ScopeKind)]
     scope: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     app: Option<&'a str>,
-    #[schema(value_type = ModeWord)]
+    #[schema(value_type = OverrideMode)]
     mode: &'static str,
     reason: &'a str,
     since: Moment,
@@ -113,7 +113,7 @@ fn worst(catalog: &Catalog) -> (Vec<(&Scope, &SelfPreservation)>, usize) {
 impl<'a> SelfPreservationView<'a> {
     pub fn new(catalog: &'a Catalog, settings: SelfPreservationSettings) -> Self {
         let (worst, more) = worst(catalog);
-        let held = Held::by_operators(catalog);
+        let held = SuspendedScopes::by_operators(catalog);
         let preserved_scopes =
             worst.into_iter().map(|(scope, self_preservation)| PreservedScopeView {
                 app: scope.app().map(AppName::as_str),
@@ -125,14 +125,14 @@ impl<'a> SelfPreservationView<'a> {
                 },
                 revision: self_preservation.since.0,
             });
-        let overrides = catalog.eviction_overrides().map(|(scope, word)| EvictionOverrideView {
+        let overrides = catalog.eviction_overrides().map(|(scope, entry)| EvictionOverrideView {
             scope: scope.kind_name(),
             app: scope.app().map(AppName::as_str),
-            mode: word.state.as_str(),
-            reason: &word.reason,
-            since: Moment(word.since_ms),
-            expires: word.expires_wall_ms.map(Moment),
-            revision: word.revision.0,
+            mode: entry.state.as_str(),
+            reason: &entry.reason,
+            since: Moment(entry.since_ms),
+            expires: entry.expires_wall_ms.map(Moment),
+            revision: entry.revision.0,
         });
         let more_overrides = catalog.eviction_overrides().count().saturating_sub(SHOWN_MAX);
         let overrides = overrides.take(SHOWN_MAX).collect();
@@ -147,15 +147,15 @@ impl<'a> SelfPreservationView<'a> {
 }
 
 /// The scopes (all instances, or single apps) in which an operator has suspended evictions.
-struct Held<'a>(BTreeSet<&'a Scope>);
+struct SuspendedScopes<'a>(BTreeSet<&'a Scope>);
 
-impl<'a> Held<'a> {
+impl<'a> SuspendedScopes<'a> {
     fn by_operators(catalog: &'a Catalog) -> Self {
-        let is_hold = |word: &Override<EvictionMode>| word.state == EvictionMode::Suspend;
+        let is_suspension = |entry: &Override<EvictionMode>| entry.state == EvictionMode::Suspend;
         Self(
             catalog
                 .eviction_overrides()
-                .filter(|(_, word)| is_hold(word))
+                .filter(|(_, entry)| is_suspension(entry))
                 .map(|(of, _)| of)
                 .collect(),
         )
@@ -231,7 +231,7 @@ impl From<SelfPreservationSettings> for SettingsView {
 /// there are too many, the last alarm says how many are left out.
 pub(crate) fn alarms(catalog: &Catalog) -> Vec<Alarm> {
     let (worst, more) = worst(catalog);
-    let held = Held::by_operators(catalog);
+    let held = SuspendedScopes::by_operators(catalog);
     let mut alarms: Vec<_> =
         worst.into_iter().map(|(scope, on)| alarm(catalog, scope, on, held.has(scope))).collect();
     if more > 0 {
@@ -289,10 +289,10 @@ fn alarm(
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct EvictionOverrideBody {
-    scope: ScopeWord,
+    scope: ScopeKind,
     #[schema(value_type = Option<Name>)]
     app: Option<SmolStr>,
-    mode: ModeWord,
+    mode: OverrideMode,
     #[schema(value_type = Option<ReasonText>)]
     reason: Option<SmolStr>,
     /// The end of the override: a duration from now (`"2h"`), or a time in the format that `GET`
@@ -303,7 +303,7 @@ pub(crate) struct EvictionOverrideBody {
 
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum ScopeWord {
+enum ScopeKind {
     All,
     App,
 }
@@ -312,7 +312,7 @@ enum ScopeWord {
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = EvictionMode)]
-enum ModeWord {
+enum OverrideMode {
     Allow,
     Suspend,
 }
@@ -322,8 +322,8 @@ impl EvictionOverrideBody {
         Ok(PutEvictionOverride {
             scope: scope_of(self.scope, self.app)?,
             mode: match self.mode {
-                ModeWord::Allow => EvictionMode::Allow,
-                ModeWord::Suspend => EvictionMode::Suspend,
+                OverrideMode::Allow => EvictionMode::Allow,
+                OverrideMode::Suspend => EvictionMode::Suspend,
             },
             reason: reason(self.reason.unwrap_or_default())?,
             expires_in_ms: self.expires.as_deref().map(expires_in).transpose()?,
@@ -334,27 +334,27 @@ impl EvictionOverrideBody {
 /// Returns the instances that a query's `scope` and `app` parameters select: those of one app if
 /// `app` is given, else all.
 pub(crate) fn scope_named(scope: Option<&str>, app: Option<String>) -> Result<Scope, Invalid> {
-    let word = match scope {
-        Some("all") => ScopeWord::All,
-        Some("app") => ScopeWord::App,
+    let kind = match scope {
+        Some("all") => ScopeKind::All,
+        Some("app") => ScopeKind::App,
         Some(_) => return Err(Invalid::new("scope", "must be all or app")),
-        None if app.is_some() => ScopeWord::App,
-        None => ScopeWord::All,
+        None if app.is_some() => ScopeKind::App,
+        None => ScopeKind::All,
     };
-    scope_of(word, app.map(SmolStr::from))
+    scope_of(kind, app.map(SmolStr::from))
 }
 
-fn scope_of(word: ScopeWord, app: Option<SmolStr>) -> Result<Scope, Invalid> {
-    match (word, app) {
-        (ScopeWord::All, None) => Ok(Scope::All),
-        (ScopeWord::All, Some(_)) => {
+fn scope_of(kind: ScopeKind, app: Option<SmolStr>) -> Result<Scope, Invalid> {
+    match (kind, app) {
+        (ScopeKind::All, None) => Ok(Scope::All),
+        (ScopeKind::All, Some(_)) => {
             Err(Invalid::new("app", "is only possible with scope app, not with scope all"))
         }
-        (ScopeWord::App, Some(app)) => {
+        (ScopeKind::App, Some(app)) => {
             let app = AppName::new(app).map_err(|e| Invalid::new("app", e.to_string()))?;
             Ok(Scope::App(app))
         }
-        (ScopeWord::App, None) => Err(Invalid::new("app", "is missing; scope app needs one")),
+        (ScopeKind::App, None) => Err(Invalid::new("app", "is missing; scope app needs one")),
     }
 }
 
@@ -362,12 +362,12 @@ fn scope_of(word: ScopeWord, app: Option<SmolStr>) -> Result<Scope, Invalid> {
 /// evictions.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct EvictionOverrideChanged<'a> {
-    #[schema(value_type = ScopeWord)]
+    #[schema(value_type = ScopeKind)]
     scope: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     app: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<ModeWord>)]
+    #[schema(value_type = Option<OverrideMode>)]
     mode: Option<&'static str>,
     revision: u64,
 }

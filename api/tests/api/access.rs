@@ -100,9 +100,9 @@ async fn every_operation_refuses_callers_without_a_valid_token() {
         for header in std::iter::once(None).chain(wrong.map(Some)) {
             let headers: Vec<_> = header.into_iter().collect();
             let reply = server.call_with(&format!("{method} {path}"), &headers, "").await;
-            let told = format!("{method} {path} with {header:?}: {}", reply.text());
-            assert_eq!(reply.status, 401, "{told}");
-            assert_eq!(reply.header("www-authenticate"), "Bearer", "{told}");
+            let context = format!("{method} {path} with {header:?}: {}", reply.text());
+            assert_eq!(reply.status, 401, "{context}");
+            assert_eq!(reply.header("www-authenticate"), "Bearer", "{context}");
         }
     }
 }
@@ -252,6 +252,39 @@ async fn a_watch_ends_when_its_token_is_revoked() {
     let rest = watch.rest().await;
     assert!(rest.starts_with(r#"{"event":"forbidden","#), "{rest}");
     assert_eq!(server.call_as(&token, "GET /v1/apps/pay", "").await.status, 401);
+}
+
+#[tokio::test]
+async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
+    let server = secured();
+    server.set_leaders_clock(SystemTime::now());
+    let token = text_of("ci", "1");
+    let body = json!({"grants": ["read pay"], "sha256": digest(&token), "expires": "3s"});
+    server.as_admin("PUT /v1/tokens/ci", body).await;
+    let authorization = format!("Bearer {token}");
+    let headers = [("authorization", authorization.as_str()), ("accept", "application/x-ndjson")];
+    let mut watch = server.stream("/v1/watch?app=pay", &headers).await;
+    while server.call_as(&token, "GET /v1/whoami", "").await.status != 401 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    server.as_admin("PUT /v1/apps/pay", json!({})).await;
+    let line = watch.line().await.expect("a line");
+    assert!(line.starts_with(r#"{"event":"forbidden","#), "{line}");
+}
+
+#[tokio::test]
+async fn a_batch_of_heartbeats_is_refused_if_its_secret_is_replaced_while_it_arrives() {
+    let server = secured();
+    let token = server.token("ci", "1", &["join pay"]).await;
+    let (send, body) = tokio::sync::oneshot::channel::<&str>();
+    let request = Request::post("/v1/heartbeats")
+        .header("authorization", format!("Bearer {token}"))
+        .body(Body::from_stream(futures::stream::once(body)));
+    let mut reply = std::pin::pin!(server.send(request.expect("a request")));
+    assert!(futures::poll!(&mut reply).is_pending(), "the token is accepted");
+    server.token("ci", "2", &["join pay"]).await;
+    send.send(r#"{"instances":[{"app":"pay","id":"a"}]}"#).expect("the node waits for the body");
+    assert_eq!(reply.await.status, 401);
 }
 
 #[tokio::test]
@@ -583,9 +616,9 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
                 answered += u32::from(status < 300);
                 assert!(status < 500, "{line} {body}: {status} {text}");
                 // An error may repeat a text from the request, which reveals nothing.
-                let said = line.contains(CANARY) || body.to_string().contains(CANARY);
+                let in_request = line.contains(CANARY) || body.to_string().contains(CANARY);
                 let secrets = text.matches(CANARY).count();
-                assert!(secrets == 0 || (said && status >= 400), "{line} {body}: {text}");
+                assert!(secrets == 0 || (in_request && status >= 400), "{line} {body}: {text}");
                 assert!(!text.contains("10.9.9.9"), "{line} {body}: {text}");
             }
         }

@@ -67,8 +67,8 @@ async fn the_check_of_an_instance_says_whether_it_may_be_called() {
         register(&server, &format!("pay/instances/{id}")).await;
     }
     for state in ["draining", "maintenance"] {
-        let word = json!({"state": state}).to_string();
-        put(&server, &format!("pay/instances/{state}/override"), &word).await;
+        let body = json!({"state": state}).to_string();
+        put(&server, &format!("pay/instances/{state}/override"), &body).await;
     }
     suspect(&server, "suspect").await;
     let all = [

@@ -157,8 +157,8 @@ async fn a_null_is_the_same_as_an_absent_field() {
 async fn times_with_an_offset_are_accepted() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
-    let word = r#"{"state":"draining","expires":"9999-12-31T23:59:59+08:00"}"#;
-    let put = server.call(&format!("PUT {INSTANCE}/override"), word).await;
+    let override_body = r#"{"state":"draining","expires":"9999-12-31T23:59:59+08:00"}"#;
+    let put = server.call(&format!("PUT {INSTANCE}/override"), override_body).await;
     assert_eq!(put.status, 200, "{}", put.text());
     // The test server's fixed clock dates the PUT above at 20:36:17.352Z, 1 ms after `since`.
     for since in ["2026-11-22T04:36:17.351%2B08:00", "2026-11-22T04:36:17.351+08:00"] {
@@ -494,8 +494,8 @@ async fn every_answer_to_a_heartbeat_has_the_leaders_revision() {
 
     let registered = server.call(sentinel, "").await;
     assert_eq!(registered.header("roster-revision"), (here + 1).to_string());
-    let beaten = server.call(sentinel, "").await;
-    assert_eq!(beaten.header("roster-revision"), (here + 101).to_string());
+    let renewed = server.call(sentinel, "").await;
+    assert_eq!(renewed.header("roster-revision"), (here + 101).to_string());
 }
 
 #[tokio::test]
@@ -587,8 +587,8 @@ async fn invalid_heartbeat_batches_are_not_forwarded_to_the_leader() {
         assert_eq!((status, code.as_str()), problem, "{begin:?}: {}", reply.text());
         assert_eq!(server.registry.bodies.lock().len(), 0, "{begin:?}");
     }
-    let told = server.call("POST /v1/heartbeats", " {\"sessions\":[]}").await;
-    assert_eq!(told.status.as_u16(), 200, "{}", told.text());
+    let reply = server.call("POST /v1/heartbeats", " {\"sessions\":[]}").await;
+    assert_eq!(reply.status.as_u16(), 200, "{}", reply.text());
     assert_eq!(server.registry.bodies.lock().len(), 1);
 }
 
@@ -714,8 +714,8 @@ async fn apps_can_be_filtered_by_name_and_state_of_their_instances() {
     for app in ["Pay", "payments", "cart"] {
         server.call(&format!("PUT /v1/apps/{app}/instances/a"), "{}").await;
     }
-    let word = r#"{"state":"draining"}"#;
-    server.call("PUT /v1/apps/payments/instances/a/override", word).await;
+    let override_body = r#"{"state":"draining"}"#;
+    server.call("PUT /v1/apps/payments/instances/a/override", override_body).await;
     let apps = async |query: &str| -> Vec<String> {
         let json = server.get(&format!("/v1/apps?{query}")).await.json();
         let lines = json["apps"].as_array().unwrap_or_else(|| panic!("{json}")).iter();
@@ -740,8 +740,8 @@ async fn instances_can_be_filtered_by_state() {
     for id in ["a", "b", "c"] {
         server.call(&format!("PUT /v1/apps/pay/instances/{id}"), "{}").await;
     }
-    let word = r#"{"state":"draining"}"#;
-    server.call("PUT /v1/apps/pay/instances/b/override", word).await;
+    let override_body = r#"{"state":"draining"}"#;
+    server.call("PUT /v1/apps/pay/instances/b/override", override_body).await;
     let ids = async |path: &str| -> Vec<String> {
         let json = server.get(path).await.json();
         let lines = json["instances"].as_array().unwrap_or_else(|| panic!("{json}")).iter();
@@ -803,13 +803,13 @@ async fn events_contain_the_reason_given_for_an_override() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
     let path = format!("{INSTANCE}/override");
-    let word =
+    let override_body =
         |state: &str, reason: &str| format!("{{\"state\":\"{state}\",\"reason\":\"{reason}\"}}");
     for (call, body, reason, detail) in [
-        ("PUT", word("draining", "rack 7"), Some("operator"), "draining, was up: rack 7"),
-        ("PUT", word("draining", "all of it"), Some("operator"), "draining: all of it"),
-        ("PUT", word("maintenance", ""), Some("operator"), "maintenance, was draining"),
-        ("PUT", word("maintenance", ""), None, ""),
+        ("PUT", override_body("draining", "rack 7"), Some("operator"), "draining, was up: rack 7"),
+        ("PUT", override_body("draining", "all of it"), Some("operator"), "draining: all of it"),
+        ("PUT", override_body("maintenance", ""), Some("operator"), "maintenance, was draining"),
+        ("PUT", override_body("maintenance", ""), None, ""),
         ("DELETE", String::new(), Some("operator"), "up, was maintenance"),
     ] {
         let reply = server.call(&format!("{call} {path}"), &body).await;
@@ -819,7 +819,7 @@ async fn events_contain_the_reason_given_for_an_override() {
         assert_eq!(event["reason"].as_str(), reason, "{event}");
         assert_eq!(event["detail"].as_str().unwrap_or_default(), detail);
     }
-    server.call(&format!("PUT {path}"), &word("draining", "rack 7")).await;
+    server.call(&format!("PUT {path}"), &override_body("draining", "rack 7")).await;
     let listed = server.get("/v1/instances").await.json()["instances"][0]["override"].clone();
     assert_eq!(listed["reason"], "rack 7");
     assert!(listed["since"].is_string() && listed["expires"].is_null(), "{listed}");

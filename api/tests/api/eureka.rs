@@ -169,7 +169,7 @@ async fn an_override_ends_with_its_instance() {
 /// The hash only counts instances by status, so it stays the same when one instance replaces
 /// another. Clients would not notice if such a change were missing, so the delta must list both.
 #[tokio::test]
-async fn a_delta_names_all_that_came_and_went() {
+async fn a_delta_lists_all_added_and_removed_instances() {
     let server = server();
     for id in ["a", "b"] {
         register(&server, "PAY", &instance(id, "UP")).await;
@@ -194,7 +194,7 @@ async fn a_node_that_does_not_know_all_changes_makes_clients_fetch_the_whole_lis
 }
 
 #[tokio::test]
-async fn one_strange_instance_costs_no_client_the_others() {
+async fn one_unusual_instance_does_not_break_the_list_for_clients() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
     let metadata =
@@ -214,11 +214,11 @@ async fn one_strange_instance_costs_no_client_the_others() {
     }
     server.call("POST /registry/machine?app=PAY&ip=10.0.0.2&port=8719", "").await;
     assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED", "strange UP ADDED"]);
-    let strange = read(&server, &format!("{APPS}/PAY/strange")).await.json();
-    assert_eq!(strange["instance"]["metadata"], json!({"1 <b>": "\u{1}<&\">"}));
-    assert_eq!(strange["instance"]["vipAddress"], "pay");
-    assert_eq!(strange["instance"]["securePort"], json!({"$": 0, "@enabled": "false"}));
-    assert!(strange["instance"]["other"].is_null());
+    let unusual = read(&server, &format!("{APPS}/PAY/strange")).await.json();
+    assert_eq!(unusual["instance"]["metadata"], json!({"1 <b>": "\u{1}<&\">"}));
+    assert_eq!(unusual["instance"]["vipAddress"], "pay");
+    assert_eq!(unusual["instance"]["securePort"], json!({"$": 0, "@enabled": "false"}));
+    assert!(unusual["instance"]["other"].is_null());
     let xml = server.get(&format!("{APPS}/PAY/strange")).await.text();
     assert!(xml.contains("<metadata><_1__b_>&lt;&amp;&quot;&gt;</_1__b_></metadata>"), "{xml}");
 }

@@ -18,7 +18,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 /// Test timeout, far longer than any step takes.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns a server with the sessions `1` to `count`. Session `n` was opened at revision `n`.
 async fn with_sessions(count: usize) -> Server {
@@ -88,11 +88,11 @@ async fn eventually(holds: impl Fn() -> bool) {
             sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, turns).await.expect("the condition holds in time");
+    tokio::time::timeout(TIMEOUT, turns).await.expect("the condition holds in time");
 }
 
 async fn answer_in_time(request: Request<'_>) -> Reply {
-    tokio::time::timeout(PATIENCE, request).await.expect("an answer in time")
+    tokio::time::timeout(TIMEOUT, request).await.expect("an answer in time")
 }
 
 #[tokio::test]
@@ -414,11 +414,11 @@ async fn repeated_requests_of_an_owner_share_one_place_which_the_last_one_contro
     let body = json!({"session": "2", "wait": "1m"});
     let first = queued(&server, "backup", body.clone()).await;
     let second = queued(&server, "backup", body.clone()).await;
-    let hung_up = queued(&server, "backup", body.clone()).await;
+    let disconnected = queued(&server, "backup", body.clone()).await;
     let last = queued(&server, "backup", body).await;
     assert_eq!(queue(&server, "backup"), (1, 1));
     let written = server.registry.written();
-    drop(hung_up);
+    drop(disconnected);
     eventually(|| server.registry.written() == written + 1).await;
     assert_eq!(queue(&server, "backup"), (1, 1), "the last request still waits");
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
@@ -878,8 +878,8 @@ async fn a_filter_by_app_includes_locks_and_elections_of_the_same_name() {
     let changed = async |query: &str| {
         let json = server.get(&format!("/v1/changes?index=0&{query}")).await.json();
         let changed = json["changed"].as_array().expect("changes").clone();
-        let word = |value: &Value| value.as_str().unwrap_or("-").to_owned();
-        let line = |c: &Value| format!("{} {}", word(&c["kind"]), word(&c["id"]));
+        let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
+        let line = |c: &Value| format!("{} {}", text(&c["kind"]), text(&c["id"]));
         changed.iter().map(line).collect::<Vec<_>>()
     };
     let app = "app pay";
@@ -899,9 +899,9 @@ async fn a_filter_by_app_includes_locks_and_elections_of_the_same_name() {
     assert_eq!(events, ["put lock pay 1 3 - 3", "put election pay 1 5 - 5"]);
     let of_app = server.get("/v1/events?order=asc&app=pay&kind=lock,election").await.json();
     assert_eq!(of_app["events"].as_array().map(Vec::len), Some(2));
-    let mut standing = server.lines("/v1/watch?app=pay").await;
+    let mut app_watch = server.lines("/v1/watch?app=pay").await;
     assert_eq!(
-        short_events(&mut standing, 5).await,
+        short_events(&mut app_watch, 5).await,
         [
             "initial-state-begin - - - - - 5",
             "put app pay - - - 2",

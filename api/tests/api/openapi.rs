@@ -324,7 +324,7 @@ async fn the_manual_and_the_document_list_the_same_error_codes() {
     let errors = HTTP_API.split("## Errors").nth(1).expect("a chapter");
     let table =
         errors.lines().filter(|line| line.starts_with("| ") && line[2..5].parse::<u16>().is_ok());
-    let told: BTreeSet<_> = table
+    let documented: BTreeSet<_> = table
         .flat_map(|line| line.split('`').skip(1).step_by(2))
         .filter(|word| {
             let plain =
@@ -336,7 +336,7 @@ async fn the_manual_and_the_document_list_the_same_error_codes() {
     let of_document = &document.0["components"]["schemas"]["Code"]["anyOf"][0]["enum"];
     let words = of_document.as_array().expect("words").iter();
     let known: BTreeSet<_> = words.filter_map(Value::as_str).chain(["invalid-<field>"]).collect();
-    assert_eq!(told, known);
+    assert_eq!(documented, known);
 }
 
 /// `docs/http-api.md` contains every path, complete or shortened with an ellipsis.
@@ -344,11 +344,11 @@ async fn the_manual_and_the_document_list_the_same_error_codes() {
 async fn the_manual_covers_every_path() {
     let document = Document::of(&Server::new()).await;
     let paths: BTreeSet<_> = document.operations().map(|operation| operation.path).collect();
-    let missing: Vec<_> = paths.iter().filter(|path| !is_told(path)).collect();
+    let missing: Vec<_> = paths.iter().filter(|path| !is_documented(path)).collect();
     assert!(missing.is_empty(), "docs/http-api.md lacks {missing:?}");
 }
 
-fn is_told(path: &str) -> bool {
+fn is_documented(path: &str) -> bool {
     let ends = path.match_indices('/').skip(1).map(|(at, _)| format!("…{}", &path[at..]));
     let whole = [format!("{path}`"), format!("{path} "), format!("{path}?"), format!("{path}\n")];
     whole.into_iter().chain(ends).any(|text| HTTP_API.contains(&text))
@@ -364,11 +364,11 @@ async fn the_manual_names_no_unknown_operation() {
         for (at, found) in HTTP_API.match_indices(&format!("{method} /")) {
             let ends = |c: char| c.is_whitespace() || "`?,;".contains(c);
             let path = HTTP_API[at + found.len() - 1..].split(ends).next().unwrap_or_default();
-            let told = format!("{method} {path}");
-            let generic = told.replace("{s}", "{session}");
+            let operation = format!("{method} {path}");
+            let generic = operation.replace("{s}", "{session}");
             assert!(
                 known.contains(&generic),
-                "docs/http-api.md names the unknown operation {told}"
+                "docs/http-api.md names the unknown operation {operation}"
             );
         }
     }

@@ -109,7 +109,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
     let written = server.registry.written();
     let many = format!(r#"{{"keys":[{}"a"]}}"#, r#""a","#.repeat(10_000));
     let long = format!(r#"{{"keys":["a","{}"]}}"#, "k".repeat(64 * 1024 + 1));
-    let crowd = format!(r#"{{"leave":[{}"a"]}}"#, r#""a","#.repeat(10_000));
+    let too_many = format!(r#"{{"leave":[{}"a"]}}"#, r#""a","#.repeat(10_000));
     let (put, many_owners) = (format!("PUT {RING}"), format!("POST {RING}/owners"));
     let simulate = format!("POST {RING}/simulate");
     for (line, body, status, code) in [
@@ -132,7 +132,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
         (&many_owners, &long, 400, "invalid-key"),
         (&many_owners, &many, 413, "too-large"),
         (&simulate, &many, 413, "too-large"),
-        (&simulate, &crowd, 413, "too-large"),
+        (&simulate, &too_many, 413, "too-large"),
         (&simulate, r#"{"leave":["f2"]}"#, 400, "invalid-leave"),
         (&simulate, r#"{"leave":["f1","f1"]}"#, 400, "invalid-leave"),
         (&simulate, r#"{"join":[{"id":"f2","weight":0}]}"#, 400, "invalid-weight"),
@@ -157,12 +157,12 @@ async fn clients_compute_the_same_owners_from_the_description() {
     let view = View::try_from(description).expect("well-formed");
     let keys = keys(200);
     for replicas in [1, 3] {
-        let told = owners(&server, &keys, replicas).await;
-        for (key, told) in keys.iter().zip(&told) {
-            assert_eq!(view.owners(key.as_bytes(), replicas), *told);
+        let actual = owners(&server, &keys, replicas).await;
+        for (key, actual) in keys.iter().zip(&actual) {
+            assert_eq!(view.owners(key.as_bytes(), replicas), *actual);
             let path = format!("{RING}/owners?key={key}&replicas={replicas}&epoch={epoch}");
             let one = server.get(&path).await.json();
-            assert_eq!(ids(&one), json!(told));
+            assert_eq!(ids(&one), json!(actual));
         }
     }
 }
@@ -210,7 +210,8 @@ async fn a_key_can_be_any_bytes() {
         ("%2b%C3%A9", "+é".as_bytes()),
     ];
     let body: Vec<_> = keys.iter().map(|(_, bytes)| Bytes::new(bytes)).collect();
-    let body = rmp_serde::to_vec_named(&Asking { keys: body, replicas: 2 }).expect("msgpack");
+    let body =
+        rmp_serde::to_vec_named(&OwnersRequest { keys: body, replicas: 2 }).expect("msgpack");
     let many = server.call_with(&format!("POST {RING}/owners"), &[MSGPACK], body).await;
     let many = from_msgpack(&many);
     for (n, (key, bytes)) in keys.iter().enumerate() {
@@ -225,7 +226,7 @@ async fn a_key_can_be_any_bytes() {
 }
 
 #[derive(serde::Serialize)]
-struct Asking<'a> {
+struct OwnersRequest<'a> {
     keys: Vec<&'a Bytes>,
     replicas: usize,
 }
@@ -235,13 +236,14 @@ async fn text_and_bytes_are_the_same_key() {
     let server = ring_of(9).await;
     let text = keys(50);
     let bytes = text.iter().map(|key| Bytes::new(key.as_bytes())).collect();
-    let body = rmp_serde::to_vec_named(&Asking { keys: bytes, replicas: 3 }).expect("msgpack");
+    let body =
+        rmp_serde::to_vec_named(&OwnersRequest { keys: bytes, replicas: 3 }).expect("msgpack");
     let headers = [MSGPACK, ("accept", "application/json")];
     let reply = server.call_with(&format!("POST {RING}/owners"), &headers, body).await;
-    let told = reply.json()["results"].clone();
+    let actual = reply.json()["results"].clone();
     let expected = owners(&server, &text, 3).await;
     let expected: Vec<_> = expected.into_iter().map(|ids| json!({"owners": ids})).collect();
-    assert_eq!(told, Value::from(expected));
+    assert_eq!(actual, Value::from(expected));
 }
 
 #[tokio::test]
@@ -292,7 +294,7 @@ async fn a_dry_run_predicts_the_moves_and_changes_nothing() {
     let before = owners(&server, &keys, 1).await;
     let (ring, written) = (server.get(RING).await.text(), server.registry.written());
     let body = json!({"leave": ["f2"], "join": [{"id": "f7", "weight": 3}], "keys": keys});
-    let told = server.call(&format!("POST {RING}/simulate"), &body.to_string()).await.json();
+    let simulated = server.call(&format!("POST {RING}/simulate"), &body.to_string()).await.json();
     assert_eq!((server.get(RING).await.text(), server.registry.written()), (ring, written));
 
     let batch = r#"{"items":[{"op":"deregister","app":"fetchers","id":"f2"},
@@ -303,15 +305,15 @@ async fn a_dry_run_predicts_the_moves_and_changes_nothing() {
     let moved: Vec<_> =
         moved.map(|(key, (from, to))| json!({"key": key, "from": from[0], "to": to[0]})).collect();
     assert!(moved.len() > 1_000, "{}", moved.len());
-    assert_eq!(told["moved"], moved.len());
-    assert_eq!(told["moves"].as_array().expect("moves")[..], moved[..1_000]);
-    assert_eq!(told["moves_left_off"], moved.len() - 1_000);
-    assert_eq!(told["keys"], 4_096);
+    assert_eq!(simulated["moved"], moved.len());
+    assert_eq!(simulated["moves"].as_array().expect("moves")[..], moved[..1_000]);
+    assert_eq!(simulated["moves_left_off"], moved.len() - 1_000);
+    assert_eq!(simulated["keys"], 4_096);
     let share = |owners: &[Vec<String>], id: &str| {
         owners.iter().filter(|owners| owners[0] == id).count() as f64 / 4_096.0
     };
     for (n, id) in ["f1", "f2", "f3", "f4", "f5", "f6", "f7"].iter().enumerate() {
-        let worker = &told["workers"][n];
+        let worker = &simulated["workers"][n];
         assert_eq!(worker["id"], *id);
         assert_eq!(worker["share_before"], share(&before, id));
         assert_eq!(worker["share_after"], share(&after, id));

@@ -124,8 +124,11 @@ async fn an_operator_can_suspend_evictions_and_clear_the_override() {
     let server = Server::new();
     ok(&server, "PUT /v1/apps/pay/instances/a", "{}").await;
     let hold = r#"{"scope":"app","app":"pay","mode":"suspend","reason":"work","expires":"2h"}"#;
-    let said = ok(&server, &format!("PUT {SELF_PRESERVATION}"), hold).await;
-    assert_eq!((said["app"].as_str(), said["mode"].as_str()), (Some("pay"), Some("suspend")));
+    let response = ok(&server, &format!("PUT {SELF_PRESERVATION}"), hold).await;
+    assert_eq!(
+        (response["app"].as_str(), response["mode"].as_str()),
+        (Some("pay"), Some("suspend"))
+    );
     let status = ok(&server, &format!("GET {SELF_PRESERVATION}"), "").await;
     assert_eq!(status["overrides"][0]["reason"], "work", "{status}");
     assert!(status["overrides"][0]["expires"].is_string(), "{status}");

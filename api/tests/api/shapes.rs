@@ -6,7 +6,7 @@ const RECORD: &str = r#"{"ip":"10.0.0.1","port":8719,"hostname":"h","version":"2
     "weight":3,"metadata":{"team":"pay"},"payload":"AAEC","ttl":"30s"}"#;
 
 #[tokio::test]
-async fn the_life_of_an_instance() {
+async fn the_lifecycle_of_an_instance() {
     let server = Server::new();
     let path = "/v1/apps/pay/instances/10.0.0.1:8719";
     let made = server.call(&format!("PUT {path}"), RECORD).await;
@@ -44,8 +44,8 @@ async fn overrides() {
     let server = Server::new();
     let path = "/v1/apps/pay/instances/a/override";
     server.call("PUT /v1/apps/pay/instances/a", "{}").await;
-    let word = r#"{"state":"draining","reason":"disk","expires":"2h"}"#;
-    insta::assert_snapshot!(server.call(&format!("PUT {path}"), word).await.text(), @r#"{"app":"pay","id":"a","state":"draining","revision":2}"#);
+    let override_body = r#"{"state":"draining","reason":"disk","expires":"2h"}"#;
+    insta::assert_snapshot!(server.call(&format!("PUT {path}"), override_body).await.text(), @r#"{"app":"pay","id":"a","state":"draining","revision":2}"#);
     insta::assert_snapshot!(server.get(path).await.text(), @r#"{"app":"pay","id":"a","state":"draining","reason":"disk","since":"2026-11-21T20:36:17.352Z","expires":"2026-11-21T22:36:17.352Z","revision":2}"#);
     assert_eq!(server.get("/v1/apps/pay/instances/a").await.json()["state"], "draining");
     assert_eq!(server.get("/v1/apps/pay").await.json()["counts"]["draining"], 1);

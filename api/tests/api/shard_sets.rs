@@ -177,7 +177,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
     let long = "x".repeat(roster_registry::limits::METADATA_BYTES_MAX);
     let shard = r#"{"shard":"pay/s1","fencing_token":1}"#;
     let many = format!(r#"{{"shards":[{}{shard}]}}"#, format!("{shard},").repeat(10_000));
-    let crowd = format!(r#"{{"leave":[{}"a"]}}"#, r#""a","#.repeat(10_000));
+    let too_many = format!(r#"{{"leave":[{}"a"]}}"#, r#""a","#.repeat(10_000));
     let (put, plan) = (format!("PUT {SET}"), format!("POST {SET}/plan"));
     let release = format!("POST {SET}/workers/f1/release");
     for (line, body, status, code) in [
@@ -224,7 +224,7 @@ async fn invalid_input_names_the_field_and_writes_nothing() {
         (&plan, r#"{"leave":["f2"]}"#.into(), 400, "invalid-leave"),
         (&plan, r#"{"join":[{"id":"f2","weight":1025}]}"#.into(), 400, "invalid-weight"),
         (&plan, r#"{"join":[{"id":"f2","zone":"a\nb"}]}"#.into(), 400, "invalid-zone"),
-        (&plan, crowd, 413, "too-large"),
+        (&plan, too_many, 413, "too-large"),
     ] {
         let reply = server.call(line, &body).await;
         assert_eq!(reply.problem(), (status, code.into()), "{line}: {}", reply.text());
@@ -449,7 +449,7 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     let server = set_of(3, 9).await;
     let (before, written) = (server.get(SET).await.text(), server.registry.written());
     let body = r#"{"leave":["f1"],"join":[{"id":"f4","weight":2,"zone":"b"}]}"#;
-    let told = server.call(&format!("POST {SET}/plan"), body).await.json();
+    let plan = server.call(&format!("POST {SET}/plan"), body).await.json();
     assert_eq!((server.get(SET).await.text(), server.registry.written()), (before, written));
     let nothing = server.call(&format!("POST {SET}/plan"), "").await;
     insta::assert_snapshot!(nothing.text(), @r#"{"epoch":15,"moves":[],"moves_left_off":0,"voluntary":0,"fewest":0,"loads":[{"worker":"f1","before":3,"after":3},{"worker":"f2","before":3,"after":3},{"worker":"f3","before":3,"after":3}]}"#);
@@ -472,13 +472,13 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     let moved: Vec<_> =
         moved.map(|((s, from), (_, to))| json!({"shard": s, "from": from, "to": to})).collect();
     assert!(!moved.is_empty());
-    assert_eq!(told["moves"], json!(moved));
-    assert_eq!((&told["moves_left_off"], &told["voluntary"]), (&json!(0), &told["fewest"]));
+    assert_eq!(plan["moves"], json!(moved));
+    assert_eq!((&plan["moves_left_off"], &plan["voluntary"]), (&json!(0), &plan["fewest"]));
     let load = |moved: &[(Value, Value)], id: &str| moved.iter().filter(|(_, w)| w == id).count();
     for (n, id) in ["f1", "f2", "f3", "f4"].iter().enumerate() {
         let expected =
             json!({"worker": id, "before": load(&before, id), "after": load(&after, id)});
-        assert_eq!(told["loads"][n], expected);
+        assert_eq!(plan["loads"][n], expected);
     }
 }
 
@@ -520,13 +520,13 @@ async fn a_partly_failed_release_reports_the_outcome_of_each_shard() {
     *server.registry.fail.lock() = Some(Unavailable::Unknown("cut off".into()));
     let answer = server.call(&format!("POST {SET}/release"), &body).await;
     let answer = answer.json();
-    let mut told: Vec<_> = answer["results"].as_array().expect("results").iter().collect();
-    assert_eq!(told.len(), 600);
-    told.dedup_by_key(|result| (result["code"].clone(), result["outcome"].clone()));
-    let told: Vec<_> = told.iter().map(|r| (&r["code"], &r["outcome"])).collect();
+    let mut results: Vec<_> = answer["results"].as_array().expect("results").iter().collect();
+    assert_eq!(results.len(), 600);
+    results.dedup_by_key(|result| (result["code"].clone(), result["outcome"].clone()));
+    let results: Vec<_> = results.iter().map(|r| (&r["code"], &r["outcome"])).collect();
     let expected = [("stale-fencing-token", "none"), ("timeout", "unknown"), ("timeout", "none")];
-    assert_eq!(told.len(), 3, "{told:?}");
-    for ((code, outcome), expected) in told.iter().zip(expected) {
+    assert_eq!(results.len(), 3, "{results:?}");
+    for ((code, outcome), expected) in results.iter().zip(expected) {
         assert_eq!((code.as_str(), outcome.as_str()), (Some(expected.0), Some(expected.1)));
     }
     server.registry.fail_after.store(0, Ordering::Relaxed);
@@ -627,12 +627,12 @@ async fn the_initial_state_contains_each_assigned_shard_once() {
     server.registry.rebalance("other").await;
     server.call("PUT /v1/shard-sets/empty", r#"{"workers":"fetchers","apps":["cart"]}"#).await;
     let mut stream = server.lines("/v1/watch?kind=worker").await;
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for line in stream.some(82).await.lines().filter(|line| line.contains("\"put\"")) {
         let event: Value = serde_json::from_str(line).expect("JSON");
         let set = event["set"].as_str().expect("a set").to_owned();
         let worker = event["id"].as_str().expect("a worker").to_owned();
-        told.push((set, worker, event["shard"].as_str().expect("a shard").to_owned()));
+        reported.push((set, worker, event["shard"].as_str().expect("a shard").to_owned()));
     }
     let mut expected = Vec::new();
     for set in ["main", "other"] {
@@ -644,8 +644,8 @@ async fn the_initial_state_contains_each_assigned_shard_once() {
             }
         }
     }
-    assert_eq!(told.len(), 80);
-    assert_eq!(told, expected);
+    assert_eq!(reported.len(), 80);
+    assert_eq!(reported, expected);
 }
 
 #[tokio::test]

@@ -67,7 +67,7 @@ const SECONDS: Unit = Unit::new("s", false, 2);
 
 impl Figure {
     /// Returns the figure's name, its target value and its unit.
-    fn facts(self) -> (&'static str, f64, Unit) {
+    fn definition(self) -> (&'static str, f64, Unit) {
         match self {
             Self::HeartbeatCpu => ("heartbeats, single calls, 64 connections", 0.025, CPU),
             Self::HeartbeatsBatched => ("heartbeats, 1,000 per call, msgpack", 1e6, PER_SECOND),
@@ -101,7 +101,7 @@ impl Figure {
     /// Returns the figure's name in the results table. The number of instances is a separate
     /// column.
     pub fn what(self) -> &'static str {
-        self.facts().0
+        self.definition().0
     }
 
     /// Returns the number of instances at which the figure is measured. `fleet` is the number that
@@ -161,7 +161,7 @@ impl Measured {
     /// Formats results for the terminal as soon as they are measured.
     pub fn progress(&self, figures: &[Figure]) -> String {
         let shown = figures.iter().filter_map(|figure| {
-            let (what, _, unit) = figure.facts();
+            let (what, _, unit) = figure.definition();
             Some(match self.values.get(figure)? {
                 Ok(value) => format!("{what}: {} {}", unit.show(*value), unit.name),
                 Err(e) => format!("{what}: failed: {e}"),
@@ -192,7 +192,7 @@ impl Line {
     /// Creates the line for a figure, or returns `None` if the figure needs more than the `fleet`
     /// instances that the run registers.
     pub fn new(figure: Figure, fleet: usize, results: &Measured) -> Option<Self> {
-        let (what, goal, unit) = figure.facts();
+        let (what, goal, unit) = figure.definition();
         let measured = results.value(figure);
         let is_reached = |value| if unit.goal_is_minimum { value >= goal } else { value <= goal };
         Some(Self {

@@ -14,18 +14,18 @@ use crate::connection::{Connection, Request};
 use crate::scale::servers::Servers;
 
 /// Number of connections over which [`HeartbeatLoad`] sends its heartbeats.
-const BEATERS: usize = 6;
+const HEARTBEAT_CONNECTIONS: usize = 6;
 
 /// Time to wait before memory is measured, so that the nodes' allocators can return unused memory
 /// to the system.
-const SETTLE: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// CPU usage, in cores, below which the servers count as idle. The usage is summed over all servers
-/// and averaged over `REST_LOOK`. Three idle nodes use a few hundredths of a core, and several
-/// times as much in a debug build. If they are still busy after `REST_WITHIN`, measuring starts
-/// nevertheless.
+/// and averaged over `REST_SAMPLE_TIME`. Three idle nodes use a few hundredths of a core, and
+/// several times as much in a debug build. If they are still busy after `REST_WITHIN`, measuring
+/// starts nevertheless.
 const CORES_AT_REST: f64 = if cfg!(debug_assertions) { 0.6 } else { 0.15 };
-const REST_LOOK: Duration = Duration::from_millis(400);
+const REST_SAMPLE_TIME: Duration = Duration::from_millis(400);
 const REST_WITHIN: Duration = Duration::from_secs(60);
 
 /// Parameters for registering many instances in batches.
@@ -91,7 +91,7 @@ pub async fn send_each(
 
 /// Returns the resident memory of each node after a quiet period.
 pub async fn memory_when_idle(servers: &Servers) -> Vec<u64> {
-    sleep(SETTLE).await;
+    sleep(SETTLE_TIME).await;
     servers.memory()
 }
 
@@ -101,7 +101,7 @@ pub async fn wait_until_idle(servers: &Servers) {
     let begun = Instant::now();
     while begun.elapsed() < REST_WITHIN {
         let (busy, since) = (servers.cpu_seconds(), Instant::now());
-        sleep(REST_LOOK).await;
+        sleep(REST_SAMPLE_TIME).await;
         let cores = (servers.cpu_seconds() - busy) / since.elapsed().as_secs_f64();
         if cores < CORES_AT_REST {
             return;
@@ -131,11 +131,11 @@ impl HeartbeatLoad {
         let calls = Arc::new(calls);
         let begun = tokio::time::Instant::now();
         let mut workers = JoinSet::new();
-        for worker in 0..BEATERS {
+        for worker in 0..HEARTBEAT_CONNECTIONS {
             let mut connection = Connection::open(&addresses[worker % addresses.len()]).await?;
             let (calls, sent, failed) = (calls.clone(), sent.clone(), failed.clone());
             workers.spawn(async move {
-                for turn in (worker..).step_by(BEATERS) {
+                for turn in (worker..).step_by(HEARTBEAT_CONNECTIONS) {
                     let call = &calls[turn % calls.len()];
                     sleep_until(begun + period.mul_f64(turn as f64 / calls.len() as f64)).await;
                     match connection.send(call).await {

@@ -49,29 +49,29 @@ type Seen = Arc<[Mutex<std::collections::BTreeMap<usize, Instant>>; NODES]>;
 async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, String> {
     let addresses = servers.addresses();
     let seen = Seen::default();
-    let (woken, mut news) = mpsc::unbounded_channel();
+    let (woken, mut wakeups) = mpsc::unbounded_channel();
     let mut watchers = JoinSet::new();
     for (node, address) in addresses.iter().enumerate() {
         let lines = follow(&servers.roster, address, numbers.clone()).await?;
         watchers.spawn(note(servers.roster.clone(), lines, node, seen.clone(), woken.clone()));
     }
-    let mut lives = JoinSet::new();
+    let mut instances = JoinSet::new();
     for number in numbers.clone() {
         let (roster, address) = (servers.roster.clone(), addresses[number % NODES].clone());
-        lives.spawn(async move {
+        instances.spawn(async move {
             run_instance(&roster, &address, number).await.map(|end| (number, end))
         });
     }
     let mut late = Vec::new();
-    while let Some(life) = lives.join_next().await {
-        let (number, end) = life.map_err(|e| e.to_string())??;
+    while let Some(joined) = instances.join_next().await {
+        let (number, end) = joined.map_err(|e| e.to_string())??;
         let watcher = (number + 1) % NODES;
         let notified = async {
             loop {
                 if let Some(at) = seen[watcher].lock().get(&number) {
                     return Ok(*at);
                 }
-                if news.recv().await.is_none() {
+                if wakeups.recv().await.is_none() {
                     return Err("a watch has closed".to_owned());
                 }
             }

@@ -92,8 +92,8 @@ impl Roster {
     pub fn registrations(&self, numbers: Range<usize>) -> Request {
         let mut body = String::with_capacity(numbers.len() * 512);
         body.push_str(r#"{"items":["#);
-        for (place, number) in numbers.enumerate() {
-            if place > 0 {
+        for (index, number) in numbers.enumerate() {
+            if index > 0 {
                 body.push(',');
             }
             registration(&mut body, number);

@@ -140,14 +140,14 @@ fn status_text(status: &Status, style: TableStyle) -> String {
     let mut text = match status.scopes.is_empty() {
         true => format!("not active; {} instances are suspect", status.suspect),
         false => {
-            let mut grid = Table::with(
+            let mut table = Table::with(
                 &["SCOPE", "ACTIVE SINCE", ">EXPIRED", ">OF", ">EVICTIONS PER MINUTE"],
                 style,
             );
             for self_preservation in &status.scopes {
                 let (missing, of) = (&self_preservation["missing"], &self_preservation["of"]);
                 let since = str_or_dash(&self_preservation["since"]);
-                grid.row(&[
+                table.row(&[
                     &scope_text(self_preservation),
                     &since,
                     missing,
@@ -159,19 +159,19 @@ fn status_text(status: &Status, style: TableStyle) -> String {
             format!(
                 "active: evictions are slowed down; {} instances are suspect\n{}{more}",
                 status.suspect,
-                grid.text()
+                table.text()
             )
         }
     };
     if !status.overrides.is_empty() {
-        let mut grid = Table::with(&["OVERRIDE", "SCOPE", "EXPIRES", "REASON"], style);
+        let mut table = Table::with(&["OVERRIDE", "SCOPE", "EXPIRES", "REASON"], style);
         for entry in &status.overrides {
             let mode = str_or_dash(&entry["mode"]);
             let (expires, reason) = (str_or_dash(&entry["expires"]), str_or_dash(&entry["reason"]));
-            grid.row(&[&mode, &scope_text(entry), &expires, &reason]);
+            table.row(&[&mode, &scope_text(entry), &expires, &reason]);
         }
         let more = more_text(status.more_overrides, "overrides");
-        text += &format!("\n\n{}{more}", grid.text());
+        text += &format!("\n\n{}{more}", table.text());
     }
     text + &format!(
         "\n\nself-preservation starts if, within {window}, more than {threshold_percent} % of all \

@@ -15,7 +15,7 @@ use roster_client::{
 use serde_json::{Value, json};
 
 use crate::connection::Connection;
-use crate::demo::ledger::Holders;
+use crate::demo::assignment_diff::Holders;
 use crate::progress::Progress;
 
 /// TTL of all instances. Short, so that the demo does not take long.
@@ -277,8 +277,8 @@ impl Fleet {
     /// last heartbeat for each, so that all their TTLs start at the same moment.
     pub async fn kill(&mut self, worker: &str, instances: &[String]) -> Result<(), Error> {
         drop(self.workers.remove(worker));
-        let doomed = |instance: &Service| instances.contains(&instance.shard());
-        let (dead, alive) = self.services.drain(..).partition(doomed);
+        let is_victim = |instance: &Service| instances.contains(&instance.shard());
+        let (dead, alive) = self.services.drain(..).partition(is_victim);
         self.services = alive;
         let dead: Vec<(String, String)> =
             dead.into_iter().map(|instance: Service| (instance.app, instance.id)).collect();

@@ -266,7 +266,7 @@ impl Register {
         // Even if some lines of the file were refused, keep the other instances registered.
         if matches!(kept, Ok(()) | Err(CommandError::PartlyRefused(_))) && !stop.is_cancelled() {
             tokio::select! {
-                lost = Self::stay(&session) => kept = lost,
+                lost = Self::wait_until_lost(&session) => kept = lost,
                 () = stop.cancelled() => {}
             }
         }
@@ -276,7 +276,7 @@ impl Register {
 
     /// Waits until the session is lost, reporting failed heartbeats meanwhile. Always returns an
     /// error.
-    async fn stay(session: &KeptSession) -> Result<(), CommandError> {
+    async fn wait_until_lost(session: &KeptSession) -> Result<(), CommandError> {
         note("the instances stay registered until Ctrl-C");
         Err(session.wait_until_ended(|status| report_heartbeats(session.id(), status)).await.into())
     }

@@ -30,7 +30,7 @@ impl Sort {
         }
     }
 
-    fn word(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             Self::Instances => "instances",
             Self::Changes => "changes in 10 s",
@@ -93,11 +93,11 @@ impl View {
 
     /// Limits the scroll positions to the number of rows. Otherwise, after scrolling past the end,
     /// the first steps back would have no effect.
-    pub fn stay_within(&mut self, reading: &Reading, height: usize) {
+    pub fn clamp_scroll(&mut self, reading: &Reading, height: usize) {
         let shown = Frame { reading, view: self, colours: false }.rows(height);
         for part in Part::ALL {
-            let place = part as usize;
-            self.scrolled[place] = self.first(part, reading.count(part), shown[place]);
+            let index = part as usize;
+            self.scrolled[index] = self.first(part, reading.count(part), shown[index]);
         }
     }
 
@@ -172,10 +172,10 @@ impl Frame<'_> {
         let time = time.split(['T', 'Z']).nth(1).unwrap_or_default().to_owned();
         let health = Health::of(self.reading);
         let paused = if self.view.is_paused { "   PAUSED" } else { "" };
-        let word = self.styled(health.colour, health.word);
+        let label = self.styled(health.colour, health.label);
         let mut lines = vec![
             format!("roster top   {}   {time} UTC{paused}", escaped(node)),
-            format!("{word}: {}", escaped(&health.why)),
+            format!("{label}: {}", escaped(&health.why)),
             self.figures(),
             self.instances(),
         ];
@@ -246,12 +246,12 @@ impl Frame<'_> {
 
     fn nodes(&self) -> Vec<String> {
         let nodes = &self.reading.cluster.nodes;
-        let mut grid = Table::with(
+        let mut table = Table::with(
             &["NODE", "ROLE", ">APPLIED", ">LAG", "STATE HASH", "ADDRESS", "VERSION"],
             self.style(),
         );
-        nodes.iter().for_each(|node| node_row(&mut grid, node));
-        lines_of(grid, String::new())
+        nodes.iter().for_each(|node| node_row(&mut table, node));
+        lines_of(table, String::new())
     }
 
     fn title(&self, part: Part, text: &str) -> String {
@@ -271,16 +271,16 @@ impl Frame<'_> {
         let first = self.view.first(Part::Apps, apps.len(), rows);
         let columns =
             ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", ">CHANGES"];
-        let mut grid = Table::with(&columns, self.style());
+        let mut table = Table::with(&columns, self.style());
         for app in apps.iter().skip(first).take(rows) {
             let [up, suspect, draining, maintenance] =
                 ["up", "suspect", "draining", "maintenance"].map(|state| app.count(state));
             let (all, changes) = (app.instances(), app.changes);
-            grid.row(&[&app.app, &all, &up, &suspect, &draining, &maintenance, &changes]);
+            table.row(&[&app.app, &all, &up, &suspect, &draining, &maintenance, &changes]);
         }
         let count = counted(apps.len(), self.reading.more_apps);
-        let title = format!("Apps: {count}, by {}", self.view.sort.word());
-        lines_of(grid, self.title(Part::Apps, &title))
+        let title = format!("Apps: {count}, by {}", self.view.sort.label());
+        lines_of(table, self.title(Part::Apps, &title))
     }
 
     fn sets(&self, rows: usize) -> Vec<String> {
@@ -295,16 +295,16 @@ impl Frame<'_> {
             ">UNASSIGNED",
             ">AVAILABLE",
         ];
-        let mut grid = Table::with(&columns, self.style());
+        let mut table = Table::with(&columns, self.style());
         for set in sets.iter().skip(first).take(rows) {
             let numbers = ["shards", "assigned", "pending", "unassigned", "available_workers"];
             let [shards, assigned, moving, unassigned, workers] =
                 numbers.map(|field| &set["counts"][field]);
             let (name, app) = (str_or_dash(&set["set"]), str_or_dash(&set["workers"]));
-            grid.row(&[&name, &app, shards, assigned, moving, unassigned, workers]);
+            table.row(&[&name, &app, shards, assigned, moving, unassigned, workers]);
         }
         let count = counted(sets.len(), self.reading.more_sets);
-        lines_of(grid, self.title(Part::Sets, &format!("Shard sets: {count}")))
+        lines_of(table, self.title(Part::Sets, &format!("Shard sets: {count}")))
     }
 
     fn events(&self, rows: usize) -> Vec<String> {
@@ -322,22 +322,22 @@ fn counted(count: usize, more: bool) -> String {
     format!("{count}{more}")
 }
 
-fn node_row(grid: &mut Table, node: &NodeStatus) {
+fn node_row(table: &mut Table, node: &NodeStatus) {
     let number = |value: Option<u64>| value.map_or_else(|| "-".into(), |value| value.to_string());
     let text = |value: &Option<String>| value.clone().unwrap_or_else(|| "-".into());
     let role = node.role.clone().unwrap_or_else(|| "unreachable".into());
     let (applied, lag) = (number(node.applied), number(node.lag));
     let (hash, version) = (text(&node.state_hash), text(&node.version));
-    grid.row(&[&node.id, &role, &applied, &lag, &hash, &node.api, &version]);
+    table.row(&[&node.id, &role, &applied, &lag, &hash, &node.api, &version]);
 }
 
 /// Returns a blank line, the title, if any, and the table.
-fn lines_of(grid: Table, title: String) -> Vec<String> {
+fn lines_of(table: Table, title: String) -> Vec<String> {
     let mut lines = vec![String::new()];
     if !title.is_empty() {
         lines.push(title);
     }
-    lines.extend(grid.text().lines().map(str::to_owned));
+    lines.extend(table.text().lines().map(str::to_owned));
     lines
 }
 
@@ -386,7 +386,7 @@ mod tests {
         let (reading, height) = (reading(), 0);
         let mut view = View::default();
         view.scroll_by(100);
-        view.stay_within(&reading, height);
+        view.clamp_scroll(&reading, height);
         assert_eq!(view.first(Part::Apps, 3, 1), 2, "the last app is seen");
         view.scroll_by(-1);
         assert_eq!(view.first(Part::Apps, 3, 1), 1);

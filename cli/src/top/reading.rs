@@ -345,7 +345,7 @@ async fn newest_events(client: &Client) -> Result<Vec<Event>, Error> {
 
 /// The health of the cluster in one word, with the reason.
 pub(super) struct Health {
-    pub word: &'static str,
+    pub label: &'static str,
     pub why: String,
     /// ANSI colour code.
     pub colour: u8,
@@ -357,7 +357,7 @@ impl Health {
     const BAD: u8 = 31;
 
     pub fn of(reading: &Reading) -> Self {
-        let health = |word, colour, why| Self { word, why, colour };
+        let health = |label, colour, why| Self { label, why, colour };
         let cluster = &reading.cluster;
         if cluster.nodes.is_empty() {
             return health("Unknown", Self::BAD, "no answer yet".into());
@@ -374,8 +374,8 @@ impl Health {
             "no-workers" => Some(("No workers", alarm)),
             _ => None,
         });
-        if let Some((word, alarm)) = outage {
-            return health(word, Self::BAD, alarm.detail.clone());
+        if let Some((label, alarm)) = outage {
+            return health(label, Self::BAD, alarm.detail.clone());
         }
         let silent = cluster.nodes.iter().filter(|node| node.role.is_none());
         let silent: Vec<&str> = silent.map(|node| node.id.as_str()).collect();
@@ -452,8 +452,8 @@ mod tests {
                 "alarms": alarms.collect::<Vec<_>>()});
             let cluster = serde_json::from_value(cluster).expect("a status");
             let reading = Reading { cluster, ..Reading::without(&refused()) };
-            let Health { word, why, .. } = Health::of(&reading);
-            (word, why)
+            let Health { label, why, .. } = Health::of(&reading);
+            (label, why)
         };
         assert_eq!(of(&["disk-full"]), ("Degraded", "unreachable: node 2".into()));
         assert_eq!(of(&["disk-full", "read-only"]), ("Read-only", "read-only".into()));

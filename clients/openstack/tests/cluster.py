@@ -62,7 +62,7 @@ class Cluster:
                 self._command, stdout=log, stderr=subprocess.STDOUT, stdin=subprocess.DEVNULL
             )
 
-    def begin_anew(self) -> None:
+    def recreate(self) -> None:
         """Stops all nodes, empties their disks and starts them again: another cluster at the same
         addresses."""
         self.stop()
@@ -82,8 +82,8 @@ class Cluster:
         return False
 
     def _pids(self) -> Dict[str, int]:
-        shown = re.findall(r"node (\d+)\s+\S+\s+\(pid (\d+)\)", self._log.read_text())
-        return {node: int(pid) for node, pid in shown}
+        matches = re.findall(r"node (\d+)\s+\S+\s+\(pid (\d+)\)", self._log.read_text())
+        return {node: int(pid) for node, pid in matches}
 
     def leader(self) -> str:
         """Returns the id of the leader."""

@@ -20,7 +20,7 @@ class RingModel:
 
     def describe(self) -> Dict[str, Any]:
         workers = sorted(self._weights().items(), key=lambda worker: worker[0].encode())
-        places = {worker: place for place, (worker, _) in enumerate(workers)}
+        positions = {worker: position for position, (worker, _) in enumerate(workers)}
         return {
             "v": 1,
             "kind": "jump-probe-1",
@@ -29,7 +29,7 @@ class RingModel:
             "seed": self.seed,
             "replicas": self.replicas,
             "workers": [[worker, weight] for worker, weight in workers],
-            "slots": [places.get(worker, -1) for worker in self.slots],
+            "slots": [positions.get(worker, -1) for worker in self.slots],
         }
 
     def _operation(self, name: str, *arguments: Any) -> bool:
@@ -53,7 +53,7 @@ class RingModel:
         return self._vacate(worker, old - weight) or weight > old
 
     def _take(self, worker: str) -> None:
-        own = [place for place, (_, last) in enumerate(self.holes) if last == worker]
+        own = [position for position, (_, last) in enumerate(self.holes) if last == worker]
         if own or self.holes:
             slot, _ = self.holes.pop(own[-1] if own else 0)
             self.slots[slot] = worker

@@ -22,7 +22,7 @@ def pauses(schedule: HeartbeatSchedule, safe_for: float = SAFE) -> List[float]:
     return [schedule.pause(safe_for, chance) for chance in CHANCES]
 
 
-def going(interval: float = INTERVAL) -> HeartbeatSchedule:
+def steady(interval: float = INTERVAL) -> HeartbeatSchedule:
     schedule = HeartbeatSchedule(interval)
     schedule.answered(interval, SOON)
     return schedule
@@ -40,12 +40,12 @@ def test_clients_that_start_together_are_spread_over_the_first_interval() -> Non
 
 
 def test_later_heartbeats_keep_the_interval_within_the_jitter() -> None:
-    assert all(INTERVAL * 0.9 <= pause <= INTERVAL * 1.1 for pause in pauses(going()))
-    assert going().pause(SAFE, 0.000_9) > going().pause(SAFE, 0.000_1)
+    assert all(INTERVAL * 0.9 <= pause <= INTERVAL * 1.1 for pause in pauses(steady()))
+    assert steady().pause(SAFE, 0.000_9) > steady().pause(SAFE, 0.000_1)
 
 
 def test_a_new_interval_applies_from_the_next_heartbeat() -> None:
-    schedule = going()
+    schedule = steady()
     schedule.answered(INTERVAL * 3, SOON)
     schedule.answered(INTERVAL * 3, SOON)
     assert all(pause >= INTERVAL * 2.7 for pause in pauses(schedule))
@@ -58,14 +58,14 @@ def test_a_new_interval_applies_from_the_next_heartbeat() -> None:
 
 
 def test_clients_whose_interval_doubles_do_not_all_skip_the_same_heartbeat() -> None:
-    schedule = going()
+    schedule = steady()
     schedule.answered(INTERVAL * 2, SOON)
     early = sum(pause < INTERVAL * 1.5 for pause in pauses(schedule))
     assert 450 < early < 550
 
 
 def test_retries_start_early_and_back_off_up_to_the_interval() -> None:
-    schedule = going()
+    schedule = steady()
     longest = []
     for _ in range(6):
         schedule.failed()
@@ -78,7 +78,7 @@ def test_retries_start_early_and_back_off_up_to_the_interval() -> None:
 
 @pytest.mark.parametrize("refused", [True, False])
 def test_clients_are_spread_again_after_an_outage(refused: bool) -> None:
-    schedule = going()
+    schedule = steady()
     if refused:
         schedule.failed()
     # When an outage ends, all clients get their answers at the same moment. Their next heartbeats
@@ -88,21 +88,21 @@ def test_clients_are_spread_again_after_an_outage(refused: bool) -> None:
 
 
 def test_retry_after_is_obeyed_with_jitter() -> None:
-    schedule = going()
+    schedule = steady()
     schedule.failed(2.0)
     assert min(pauses(schedule)) >= 2.0
     assert max(pauses(schedule)) - min(pauses(schedule)) > 0.4
 
 
 def test_retry_after_cannot_delay_a_heartbeat_beyond_the_lease() -> None:
-    schedule = going()
+    schedule = steady()
     schedule.failed(1e9)
     assert max(pauses(schedule)) <= SAFE / 2
 
 
 def test_after_a_long_outage_every_client_returns_within_half_a_ttl() -> None:
     ttl = INTERVAL * 3
-    schedule = going()
+    schedule = steady()
     for _ in range(20):
         schedule.failed(ttl * 2)
         assert max(pauses(schedule, 0)) <= ttl / 2
@@ -110,7 +110,7 @@ def test_after_a_long_outage_every_client_returns_within_half_a_ttl() -> None:
 
 
 def test_extreme_intervals_from_a_proxy_are_bounded() -> None:
-    schedule = going(1e300)
+    schedule = steady(1e300)
     assert max(pauses(schedule)) <= INTERVAL_SECONDS_MAX * 2
     schedule.failed(1e300)
     assert max(pauses(schedule, 0)) <= 60 * 60

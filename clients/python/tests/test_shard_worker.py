@@ -107,7 +107,7 @@ class Work:
             raise RuntimeError(f"cannot {call}")
 
 
-class Scene:
+class Harness:
     def __init__(
         self, node: ScriptedServer, shards: Shards, lease: FakeLease, timeout: float = 0.2
     ) -> None:
@@ -132,70 +132,72 @@ class Scene:
 
 
 @pytest.fixture
-def scene() -> Iterator[Scene]:
+def harness() -> Iterator[Harness]:
     shards = Shards()
     shards.set(s1=(5, False), s2=(5, False), s3=(6, False))
     with ScriptedServer(shards) as node:
-        scene = Scene(node, shards, FakeLease())
-        scene.wait_for_running(s1=5, s2=5, s3=6)
-        yield scene
-        scene.work.broken.clear()
-        scene.worker.stop()
+        harness = Harness(node, shards, FakeLease())
+        harness.wait_for_running(s1=5, s2=5, s3=6)
+        yield harness
+        harness.work.broken.clear()
+        harness.worker.stop()
 
 
-def test_revoked_shards_are_stopped_and_then_released_in_one_call(scene: Scene) -> None:
-    scene.shards.set(s1=(5, True), s2=(5, True), s3=(6, False), s4=(12, False))
-    scene.wait_for_running(s3=6, s4=12)
-    wait_until(lambda: scene.shards.held.keys() == {"s3", "s4"}, "the release")
-    assert scene.releases() == [
+def test_revoked_shards_are_stopped_and_then_released_in_one_call(harness: Harness) -> None:
+    harness.shards.set(s1=(5, True), s2=(5, True), s3=(6, False), s4=(12, False))
+    harness.wait_for_running(s3=6, s4=12)
+    wait_until(lambda: harness.shards.held.keys() == {"s3", "s4"}, "the release")
+    assert harness.releases() == [
         [{"shard": "s1", "fencing_token": 5}, {"shard": "s2", "fencing_token": 5}]
     ]
-    assert scene.work.calls[3:] == ["stop s1", "stop s2", "start s4 12"]
+    assert harness.work.calls[3:] == ["stop s1", "stop s2", "start s4 12"]
 
 
-def test_a_new_fencing_token_restarts_a_shard_and_kept_shards_are_left_alone(scene: Scene) -> None:
-    scene.shards.set(s1=(13, False), s2=(5, False))
-    scene.wait_for_running(s1=13, s2=5)
-    assert sorted(scene.work.calls[3:]) == ["start s1 13", "stop s1", "stop s3"]
-    assert scene.work.calls.index("stop s1") < scene.work.calls.index("start s1 13")
+def test_a_new_fencing_token_restarts_a_shard_and_kept_shards_are_left_alone(
+    harness: Harness,
+) -> None:
+    harness.shards.set(s1=(13, False), s2=(5, False))
+    harness.wait_for_running(s1=13, s2=5)
+    assert sorted(harness.work.calls[3:]) == ["start s1 13", "stop s1", "stop s3"]
+    assert harness.work.calls.index("stop s1") < harness.work.calls.index("start s1 13")
 
 
 def test_all_work_stops_when_the_lease_ends_and_starts_again_with_the_next_one(
-    scene: Scene,
+    harness: Harness,
 ) -> None:
-    scene.lease.incarnation = None
-    scene.wait_for_running()
-    scene.lease.incarnation = 7
-    scene.shards.set(s1=(5, False))
-    scene.wait_for_running(s1=5)
+    harness.lease.incarnation = None
+    harness.wait_for_running()
+    harness.lease.incarnation = 7
+    harness.shards.set(s1=(5, False))
+    harness.wait_for_running(s1=5)
 
 
 def test_a_worker_whose_id_was_taken_over_stops_and_never_sees_the_shards_of_its_successor(
-    scene: Scene,
+    harness: Harness,
 ) -> None:
     def taken_over(request: Request) -> Reply:
         # The next process with this id has incarnation 9.
         if request.one("incarnation") not in (None, "9"):
             return problem(409, "stale-incarnation", incarnation=9)
-        return scene.shards(request)
+        return harness.shards(request)
 
-    scene.node.script = taken_over
+    harness.node.script = taken_over
     # End the poll in progress, which the earlier script still answers, with unchanged shards.
-    scene.shards.set(**scene.shards.held)
-    scene.wait_for_running()
-    scene.shards.set(s1=(13, False))
-    seen = len(scene.node.requests)
-    wait_until(lambda: len(scene.node.requests) > seen + 1, "more polls")
-    assert "start s1 13" not in scene.work.calls
+    harness.shards.set(**harness.shards.held)
+    harness.wait_for_running()
+    harness.shards.set(s1=(13, False))
+    seen = len(harness.node.requests)
+    wait_until(lambda: len(harness.node.requests) > seen + 1, "more polls")
+    assert "start s1 13" not in harness.work.calls
 
 
-def test_all_work_stops_before_that_of_the_next_incarnation_starts(scene: Scene) -> None:
-    with scene.shards.changed:
-        scene.lease.incarnation = 20
-        scene.wait_for_running()
-    scene.shards.set(s1=(21, False))
-    scene.wait_for_running(s1=21)
-    assert set(scene.work.calls[3:6]) == {"stop s1", "stop s2", "stop s3"}
+def test_all_work_stops_before_that_of_the_next_incarnation_starts(harness: Harness) -> None:
+    with harness.shards.changed:
+        harness.lease.incarnation = 20
+        harness.wait_for_running()
+    harness.shards.set(s1=(21, False))
+    harness.wait_for_running(s1=21)
+    assert set(harness.work.calls[3:6]) == {"stop s1", "stop s2", "stop s3"}
 
 
 def test_all_work_restarts_with_another_incarnation_even_if_the_lease_never_looked_unsafe() -> None:
@@ -205,16 +207,16 @@ def test_all_work_restarts_with_another_incarnation_even_if_the_lease_never_look
     held = {"s1": (5, False), "s2": (5, False)}
     shards.set(**held)
     with ScriptedServer(shards) as node:
-        scene = Scene(node, shards, lease)
-        scene.wait_for_running(s1=5, s2=5)
+        harness = Harness(node, shards, lease)
+        harness.wait_for_running(s1=5, s2=5)
         lease.incarnation = 8
 
         def restarted() -> bool:
             shards.set(**held)
-            return "stop s1" in scene.work.calls and scene.work.calls.count("start s1 5") == 2
+            return "stop s1" in harness.work.calls and harness.work.calls.count("start s1 5") == 2
 
         wait_until(restarted, "the work of the next incarnation")
-        scene.worker.stop()
+        harness.worker.stop()
 
 
 def test_a_view_read_by_an_earlier_incarnation_starts_nothing() -> None:
@@ -230,50 +232,50 @@ def test_a_view_read_by_an_earlier_incarnation_starts_nothing() -> None:
         return reply
 
     with ScriptedServer(slow) as node:
-        scene = Scene(node, shards, lease)
-        scene.wait_for_running(s2=9)
-        scene.worker.stop()
-    assert scene.work.calls == ["start s2 9", "stop s2"]
+        harness = Harness(node, shards, lease)
+        harness.wait_for_running(s2=9)
+        harness.worker.stop()
+    assert harness.work.calls == ["start s2 9", "stop s2"]
 
 
-def test_a_shard_that_fails_to_stop_is_not_released_before_it_stops(scene: Scene) -> None:
-    scene.work.broken.add("stop s1")
-    scene.shards.set(s1=(5, True), s2=(5, True), s3=(6, False))
-    wait_until(lambda: scene.work.calls.count("stop s1") >= 2, "another attempt")
-    assert scene.releases() == [[{"shard": "s2", "fencing_token": 5}]]
-    scene.work.broken.clear()
-    scene.wait_for_running(s3=6)
+def test_a_shard_that_fails_to_stop_is_not_released_before_it_stops(harness: Harness) -> None:
+    harness.work.broken.add("stop s1")
+    harness.shards.set(s1=(5, True), s2=(5, True), s3=(6, False))
+    wait_until(lambda: harness.work.calls.count("stop s1") >= 2, "another attempt")
+    assert harness.releases() == [[{"shard": "s2", "fencing_token": 5}]]
+    harness.work.broken.clear()
+    harness.wait_for_running(s3=6)
     wait_until(
-        lambda: scene.releases()[1:] == [[{"shard": "s1", "fencing_token": 5}]], "its release"
+        lambda: harness.releases()[1:] == [[{"shard": "s1", "fencing_token": 5}]], "its release"
     )
 
 
-def test_a_shard_that_fails_to_stop_at_the_end_is_reported(scene: Scene) -> None:
-    scene.work.broken.add("stop s1")
+def test_a_shard_that_fails_to_stop_at_the_end_is_reported(harness: Harness) -> None:
+    harness.work.broken.add("stop s1")
     with pytest.raises(RuntimeError, match="s1"):
-        scene.worker.stop()
-    assert scene.worker.running == {"s1": 5}
-    scene.work.broken.clear()
-    scene.worker.stop()
-    assert scene.worker.running == {}
+        harness.worker.stop()
+    assert harness.worker.running == {"s1": 5}
+    harness.work.broken.clear()
+    harness.worker.stop()
+    assert harness.worker.running == {}
 
 
-def test_a_failed_start_is_retried(scene: Scene) -> None:
-    scene.work.broken.add("start s4 12")
-    scene.shards.set(s4=(12, False))
-    wait_until(lambda: scene.work.calls.count("start s4 12") >= 2, "another attempt")
-    assert scene.worker.running == {}
-    scene.work.broken.clear()
-    scene.wait_for_running(s4=12)
+def test_a_failed_start_is_retried(harness: Harness) -> None:
+    harness.work.broken.add("start s4 12")
+    harness.shards.set(s4=(12, False))
+    wait_until(lambda: harness.work.calls.count("start s4 12") >= 2, "another attempt")
+    assert harness.worker.running == {}
+    harness.work.broken.clear()
+    harness.wait_for_running(s4=12)
 
 
-def test_a_failed_release_is_retried(scene: Scene) -> None:
-    scene.shards.refuse_releases = True
-    scene.shards.set(s1=(5, True), s2=(5, False))
-    wait_until(lambda: scene.worker.error is not None, "a refused release")
-    scene.shards.refuse_releases = False
-    wait_until(lambda: "s1" not in scene.shards.held, "the release")
-    scene.wait_for_running(s2=5)
+def test_a_failed_release_is_retried(harness: Harness) -> None:
+    harness.shards.refuse_releases = True
+    harness.shards.set(s1=(5, True), s2=(5, False))
+    wait_until(lambda: harness.worker.error is not None, "a refused release")
+    harness.shards.refuse_releases = False
+    wait_until(lambda: "s1" not in harness.shards.held, "the release")
+    harness.wait_for_running(s2=5)
 
 
 def test_a_callback_may_stop_the_worker() -> None:
@@ -282,42 +284,44 @@ def test_a_callback_may_stop_the_worker() -> None:
     with ScriptedServer(shards) as node:
         lease = FakeLease()
         lease.incarnation = None
-        scene = Scene(node, shards, lease)
-        scene.work.on_start = lambda: scene.worker.stop()
+        harness = Harness(node, shards, lease)
+        harness.work.on_start = lambda: harness.worker.stop()
         lease.incarnation = 7
-        wait_until(lambda: scene.work.calls[-1:] == ["stop s1"], "the stop")
-        scene.worker._threads[0].join(20)
-        assert scene.worker.running == {}
-    assert scene.work.calls == ["start s1 5", "stop s1"]
+        wait_until(lambda: harness.work.calls[-1:] == ["stop s1"], "the stop")
+        harness.worker._threads[0].join(20)
+        assert harness.worker.running == {}
+    assert harness.work.calls == ["start s1 5", "stop s1"]
 
 
-def test_no_shard_runs_after_the_stop(scene: Scene) -> None:
-    scene.worker.stop()
-    assert sorted(scene.work.calls[3:]) == ["stop s1", "stop s2", "stop s3"]
-    scene.shards.set(s9=(30, False))
-    for thread in scene.worker._threads:
+def test_no_shard_runs_after_the_stop(harness: Harness) -> None:
+    harness.worker.stop()
+    assert sorted(harness.work.calls[3:]) == ["stop s1", "stop s2", "stop s3"]
+    harness.shards.set(s9=(30, False))
+    for thread in harness.worker._threads:
         thread.join(20)
         assert not thread.is_alive()
-    assert scene.worker.running == {}
-    assert len(scene.work.calls) == 6
-    assert scene.releases() == []
+    assert harness.worker.running == {}
+    assert len(harness.work.calls) == 6
+    assert harness.releases() == []
 
 
-def test_a_released_shard_is_not_started_again_under_the_same_fencing_token(scene: Scene) -> None:
+def test_a_released_shard_is_not_started_again_under_the_same_fencing_token(
+    harness: Harness,
+) -> None:
     """The revocation is cancelled while the release is on its way. The release may still take
     effect."""
-    scene.shards.refuse_releases = True
-    scene.shards.set(s1=(5, True), s2=(5, False), s3=(6, False))
-    wait_until(lambda: bool(scene.releases()), "a release")
-    scene.shards.set(s1=(5, False), s2=(5, False), s3=(6, False))
-    before = len(scene.releases())
-    wait_until(lambda: len(scene.releases()) > before + 1, "further releases")
-    scene.wait_for_running(s2=5, s3=6)
-    assert scene.work.calls[3:] == ["stop s1"]
-    scene.shards.refuse_releases = False
-    wait_until(lambda: "s1" not in scene.shards.held, "the release")
-    scene.shards.set(s1=(15, False), s2=(5, False), s3=(6, False))
-    scene.wait_for_running(s1=15, s2=5, s3=6)
+    harness.shards.refuse_releases = True
+    harness.shards.set(s1=(5, True), s2=(5, False), s3=(6, False))
+    wait_until(lambda: bool(harness.releases()), "a release")
+    harness.shards.set(s1=(5, False), s2=(5, False), s3=(6, False))
+    before = len(harness.releases())
+    wait_until(lambda: len(harness.releases()) > before + 1, "further releases")
+    harness.wait_for_running(s2=5, s3=6)
+    assert harness.work.calls[3:] == ["stop s1"]
+    harness.shards.refuse_releases = False
+    wait_until(lambda: "s1" not in harness.shards.held, "the release")
+    harness.shards.set(s1=(15, False), s2=(5, False), s3=(6, False))
+    harness.wait_for_running(s1=15, s2=5, s3=6)
 
 
 def test_a_large_release_is_split_into_several_calls() -> None:
@@ -325,78 +329,78 @@ def test_a_large_release_is_split_into_several_calls() -> None:
     shards.set(**{f"s{number}": (5, True) for number in range(10_001)})
     with ScriptedServer(shards) as node:
         # A large release takes time, and one that times out would be repeated.
-        scene = Scene(node, shards, FakeLease(), timeout=20.0)
+        harness = Harness(node, shards, FakeLease(), timeout=20.0)
         wait_until(lambda: not shards.held, "the releases")
-        scene.worker.stop()
-        assert [len(release) for release in scene.releases()] == [10_000, 1]
-        assert scene.worker.error is None
+        harness.worker.stop()
+        assert [len(release) for release in harness.releases()] == [10_000, 1]
+        assert harness.worker.error is None
 
 
-def test_a_failing_release_does_not_delay_starts(scene: Scene) -> None:
-    scene.shards.refuse_releases = True
-    scene.shards.set(s1=(5, True), s2=(5, False), s3=(6, False), s4=(12, False))
-    scene.wait_for_running(s2=5, s3=6, s4=12)
-    wait_until(lambda: scene.worker.error is not None, "a refused release")
-    scene.shards.refuse_releases = False
-    wait_until(lambda: "s1" not in scene.shards.held, "the release")
+def test_a_failing_release_does_not_delay_starts(harness: Harness) -> None:
+    harness.shards.refuse_releases = True
+    harness.shards.set(s1=(5, True), s2=(5, False), s3=(6, False), s4=(12, False))
+    harness.wait_for_running(s2=5, s3=6, s4=12)
+    wait_until(lambda: harness.worker.error is not None, "a refused release")
+    harness.shards.refuse_releases = False
+    wait_until(lambda: "s1" not in harness.shards.held, "the release")
 
 
-def test_a_release_that_times_out_for_one_shard_is_repeated_for_it(scene: Scene) -> None:
-    scene.shards.timing_out.add("s1")
-    scene.shards.set(s1=(5, True), s2=(5, True), s3=(6, False), s4=(12, False))
-    scene.wait_for_running(s3=6, s4=12)
+def test_a_release_that_times_out_for_one_shard_is_repeated_for_it(harness: Harness) -> None:
+    harness.shards.timing_out.add("s1")
+    harness.shards.set(s1=(5, True), s2=(5, True), s3=(6, False), s4=(12, False))
+    harness.wait_for_running(s3=6, s4=12)
     again = [{"shard": "s1", "fencing_token": 5}]
-    wait_until(lambda: again in scene.releases(), "the second release, of the remaining shard")
-    wait_until(lambda: scene.worker.error is not None, "the reason")
-    error = scene.worker.error
+    wait_until(lambda: again in harness.releases(), "the second release, of the remaining shard")
+    wait_until(lambda: harness.worker.error is not None, "the reason")
+    error = harness.worker.error
     assert error is not None and (error.code, "s1" in error.detail) == ("timeout", True)
-    scene.shards.timing_out.clear()
-    wait_until(lambda: "s1" not in scene.shards.held, "the release")
-    wait_until(lambda: scene.worker.error is None, "a successful round")
+    harness.shards.timing_out.clear()
+    wait_until(lambda: "s1" not in harness.shards.held, "the release")
+    wait_until(lambda: harness.worker.error is None, "a successful round")
 
 
 def test_a_failed_stop_after_the_end_of_the_lease_is_retried_with_backoff(
-    scene: Scene, caplog: pytest.LogCaptureFixture
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    scene.work.broken.add("stop s1")
-    scene.lease.incarnation = None
-    scene.wait_for_running(s1=5)
-    wait_until(lambda: scene.work.calls.count("stop s1") >= 4, "the fourth attempt")
-    at = [at for call, at in zip(scene.work.calls, scene.work.called_at) if call == "stop s1"]
+    harness.work.broken.add("stop s1")
+    harness.lease.incarnation = None
+    harness.wait_for_running(s1=5)
+    wait_until(lambda: harness.work.calls.count("stop s1") >= 4, "the fourth attempt")
+    at = [at for call, at in zip(harness.work.calls, harness.work.called_at) if call == "stop s1"]
     # The three pauses between the four attempts are at least 0.2 s, 0.4 s and 0.8 s.
     assert at[3] - at[0] >= 1.4
     [raised] = [record for record in caplog.records if record.exc_info]
     assert "stop of shard s1 failed" in raised.getMessage()
     warned = [record for record in caplog.records if record.levelno == logging.WARNING]
     assert len(warned) == 1, "the end of the lease is logged once"
-    scene.work.broken.clear()
-    scene.wait_for_running()
+    harness.work.broken.clear()
+    harness.wait_for_running()
 
 
-def test_a_delayed_retry_does_not_delay_the_stop_of_other_shards(scene: Scene) -> None:
+def test_a_delayed_retry_does_not_delay_the_stop_of_other_shards(harness: Harness) -> None:
     """The failed ``stop`` of s1 waits for its retry. Meanwhile s9 appears, as if the worker had got
     a new lease and lost it again. s9 must be stopped without that wait."""
-    scene.work.broken.add("stop s1")
-    scene.lease.incarnation = None
-    scene.wait_for_running(s1=5)
-    with scene.worker._lock:
-        failures = scene.worker._failures["s1"]
+    harness.work.broken.add("stop s1")
+    harness.lease.incarnation = None
+    harness.wait_for_running(s1=5)
+    with harness.worker._lock:
+        failures = harness.worker._failures["s1"]
         failures.retry_stop_at = math.inf
-        scene.worker._running["s9"] = 30
-    wait_until(lambda: "stop s9" in scene.work.calls, "the stop of the newer shard")
-    scene.work.broken.clear()
-    scene.lease.incarnation = 7
+        harness.worker._running["s9"] = 30
+    wait_until(lambda: "stop s9" in harness.work.calls, "the stop of the newer shard")
+    harness.work.broken.clear()
+    harness.lease.incarnation = 7
     wait_until(lambda: failures.retry_stop_at == 0.0, "the end of the delay")
-    scene.lease.incarnation = None
-    scene.wait_for_running()
+    harness.lease.incarnation = None
+    harness.wait_for_running()
 
 
 def test_each_type_of_exception_is_logged_once(
-    scene: Scene, caplog: pytest.LogCaptureFixture
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    scene.work.broken.add("start s4 12")
-    scene.shards.set(s4=(12, False))
-    wait_until(lambda: scene.work.calls.count("start s4 12") >= 2, "another attempt")
+    harness.work.broken.add("start s4 12")
+    harness.shards.set(s4=(12, False))
+    wait_until(lambda: harness.work.calls.count("start s4 12") >= 2, "another attempt")
 
     def fail() -> None:
         raise KeyError("another type")
@@ -405,45 +409,45 @@ def test_each_type_of_exception_is_logged_once(
         return [record.exc_info[0] for record in caplog.records if record.exc_info]
 
     # Hold the worker's mutex, so that it calls no `start` between these two changes.
-    with scene.worker._lock:
-        scene.work.on_start = fail
-        scene.work.broken.clear()
+    with harness.worker._lock:
+        harness.work.on_start = fail
+        harness.work.broken.clear()
     wait_until(lambda: KeyError in logged_types(), "the other type")
     assert logged_types() == [RuntimeError, KeyError]
-    scene.work.on_start = lambda: None
-    scene.wait_for_running(s4=12)
+    harness.work.on_start = lambda: None
+    harness.wait_for_running(s4=12)
 
 
-def test_an_outdated_view_of_the_same_incarnation_is_ignored(scene: Scene) -> None:
-    scene.shards.set(s2=(5, False))
-    scene.wait_for_running(s2=5)
-    calls = len(scene.work.calls)
-    polls = len(scene.node.requests)
-    with scene.shards.changed:
-        scene.shards.revision = 3
-        scene.shards.held = {"s1": (2, False), "s2": (5, True)}
-        scene.shards.changed.notify_all()
-    wait_until(lambda: len(scene.node.requests) >= polls + 3, "more polls")
-    assert (scene.work.calls[calls:], scene.releases()) == ([], [])
-    with scene.shards.changed:
-        scene.shards.revision = 50
-    scene.shards.set(s2=(5, False), s5=(49, False))
-    scene.wait_for_running(s2=5, s5=49)
+def test_an_outdated_view_of_the_same_incarnation_is_ignored(harness: Harness) -> None:
+    harness.shards.set(s2=(5, False))
+    harness.wait_for_running(s2=5)
+    calls = len(harness.work.calls)
+    polls = len(harness.node.requests)
+    with harness.shards.changed:
+        harness.shards.revision = 3
+        harness.shards.held = {"s1": (2, False), "s2": (5, True)}
+        harness.shards.changed.notify_all()
+    wait_until(lambda: len(harness.node.requests) >= polls + 3, "more polls")
+    assert (harness.work.calls[calls:], harness.releases()) == ([], [])
+    with harness.shards.changed:
+        harness.shards.revision = 50
+    harness.shards.set(s2=(5, False), s5=(49, False))
+    harness.wait_for_running(s2=5, s5=49)
     # After the worker has registered again (a new incarnation), it must accept the first list of
     # shards even if that list's version (epoch) is lower than the last one.
-    with scene.shards.changed:
-        scene.shards.revision = 4
-        scene.shards.held = {"s1": (4, False)}
-        scene.lease.incarnation = 60
-        scene.shards.changed.notify_all()
-    scene.wait_for_running(s1=4)
+    with harness.shards.changed:
+        harness.shards.revision = 4
+        harness.shards.held = {"s1": (4, False)}
+        harness.lease.incarnation = 60
+        harness.shards.changed.notify_all()
+    harness.wait_for_running(s1=4)
 
 
-def test_all_work_stops_when_the_shard_set_is_deleted(scene: Scene) -> None:
-    scene.shards.deleted = True
-    scene.shards.set(s1=(5, False))
-    scene.wait_for_running()
+def test_all_work_stops_when_the_shard_set_is_deleted(harness: Harness) -> None:
+    harness.shards.deleted = True
+    harness.shards.set(s1=(5, False))
+    harness.wait_for_running()
     # The set is created again with new assignments.
-    scene.shards.deleted = False
-    scene.shards.set(s1=(40, False))
-    scene.wait_for_running(s1=40)
+    harness.shards.deleted = False
+    harness.shards.set(s1=(40, False))
+    harness.wait_for_running(s1=40)

@@ -80,9 +80,9 @@ def test_a_broken_stream_resumes_on_the_next_node_without_loss_or_repetition() -
 
 
 def test_bye_and_lagging_set_the_revision_to_resume_from() -> None:
-    for word in ("bye", "lagging"):
+    for event_type in ("bye", "lagging"):
         with ScriptedServer(unexpected) as first, ScriptedServer(unexpected) as second:
-            first.script = lambda _: Stream([put(5, "b"), mark(word, 9)])
+            first.script = lambda _: Stream([put(5, "b"), mark(event_type, 9)])
             second.script = lambda _: open_stream(second, put(10, "c"))
             client = Client([first.endpoint, second.endpoint])
             events = take(client, 2, from_revision=4)

@@ -57,8 +57,9 @@ impl Token {
             }
         };
         let text = text.trim();
-        let is_word = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
-        let header = HeaderValue::try_from(format!("Bearer {text}")).ok().filter(|_| is_word);
+        let is_well_formed = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let header =
+            HeaderValue::try_from(format!("Bearer {text}")).ok().filter(|_| is_well_formed);
         let mut header = header.ok_or_else(|| {
             Error::Invalid(format!("{from} must be a single word that begins with rst_"))
         })?;

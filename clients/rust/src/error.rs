@@ -246,7 +246,7 @@ fn innermost(e: &reqwest::Error) -> &(dyn std::error::Error + 'static) {
 fn root_cause(e: &reqwest::Error) -> String {
     let text = innermost(e).to_string();
     match text.split_once(" (os error ") {
-        Some((words, _)) => words.to_owned(),
+        Some((message, _)) => message.to_owned(),
         None => text,
     }
 }
@@ -297,7 +297,7 @@ struct Document {
 }
 
 /// Maximum length of the excerpt that is shown of a response without a problem document.
-const SHOWN_CHARS_MAX: usize = 200;
+const EXCERPT_CHARS_MAX: usize = 200;
 
 impl Problem {
     pub(super) fn parse(status: StatusCode, retry_after: Option<Duration>, body: &[u8]) -> Self {
@@ -309,7 +309,7 @@ impl Problem {
         let passing = [429, 502, 503, 504].contains(&status.as_u16());
         let code = document.code.unwrap_or_else(|| format!("http-{}", status.as_u16()));
         let detail = document.detail.unwrap_or_else(|| {
-            String::from_utf8_lossy(body).chars().take(SHOWN_CHARS_MAX).collect()
+            String::from_utf8_lossy(body).chars().take(EXCERPT_CHARS_MAX).collect()
         });
         Self {
             status: status.as_u16(),

@@ -264,8 +264,8 @@ mod tests {
             r#"{"event":"delete","kind":"worker","revision":9,"app":"fetchers","id":"f1","set":"main","shard":"pay/s2","fencing_token":7,"reason":"released"}"#,
         );
         for event in [held, lost] {
-            let told = (event.set.as_deref(), event.shard.as_deref(), event.fencing_token);
-            assert_eq!(told, (Some("main"), Some("pay/s2"), Some(Revision(7))));
+            let actual = (event.set.as_deref(), event.shard.as_deref(), event.fencing_token);
+            assert_eq!(actual, (Some("main"), Some("pay/s2"), Some(Revision(7))));
         }
         let gone = event(
             r#"{"event":"delete","kind":"shard","revision":9,"app":"pay","id":"pay/s2","set":"main","holder":"f1","also_held":[{"set":"other","holder":null}],"reason":"expired"}"#,
@@ -278,17 +278,17 @@ mod tests {
     fn a_deleted_lock_request_has_no_app_but_its_last_value() {
         let line = r#"{"event":"delete","kind":"lock","revision":9,"id":"db/a","value":{"session":"7","owner":"w","mode":"shared","fencing_token":8},"reason":"released"}"#;
         let Ok(Message::Change(event)) = Message::parse(line.into()) else { panic!("a change") };
-        let told = (event.kind.as_str(), event.id.as_str(), event.app.as_str());
-        assert_eq!(told, ("lock", "db/a", ""));
+        let actual = (event.kind.as_str(), event.id.as_str(), event.app.as_str());
+        assert_eq!(actual, ("lock", "db/a", ""));
         assert_eq!(event.value_as::<serde_json::Value>().expect("a value")["fencing_token"], 8);
     }
 
     #[test]
     fn a_missing_field_is_named_and_an_unknown_event_ignored() {
-        let said = |line: &str| Message::parse(line.into()).expect_err(line);
-        assert!(said(r#"{"event":"put"}"#).contains("without a revision"));
-        assert!(said(r#"{"event":"compacted"}"#).contains("without restart_from"));
-        assert!(said("<html>").contains("expected value"));
+        let parse_error = |line: &str| Message::parse(line.into()).expect_err(line);
+        assert!(parse_error(r#"{"event":"put"}"#).contains("without a revision"));
+        assert!(parse_error(r#"{"event":"compacted"}"#).contains("without restart_from"));
+        assert!(parse_error("<html>").contains("expected value"));
         assert!(matches!(Message::parse(r#"{"event":"new"}"#.into()), Ok(Message::Unknown)));
     }
 }

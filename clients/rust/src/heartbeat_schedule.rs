@@ -175,7 +175,7 @@ mod tests {
         chances().map(|chance| schedule.pause(safe_for, chance)).collect()
     }
 
-    fn going(interval: Duration) -> HeartbeatSchedule {
+    fn running_schedule(interval: Duration) -> HeartbeatSchedule {
         let mut schedule = HeartbeatSchedule::new(interval);
         schedule.answered(interval, SOON);
         schedule
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn later_heartbeats_keep_the_interval_within_the_jitter() {
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         for pause in pauses(schedule, SAFE) {
             assert!((INTERVAL.mul_f64(0.9)..=INTERVAL.mul_f64(1.1)).contains(&pause), "{pause:?}");
         }
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_new_interval_applies_from_the_next_heartbeat() {
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         schedule.answered(INTERVAL * 3, SOON);
         schedule.answered(INTERVAL * 3, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL.mul_f64(2.7)));
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn instances_whose_interval_doubles_do_not_all_skip_the_same_heartbeat() {
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         schedule.answered(INTERVAL * 2, SOON);
         let (early, late): (Vec<_>, Vec<_>) =
             pauses(schedule, SAFE).into_iter().partition(|pause| *pause < INTERVAL.mul_f64(1.5));
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn retries_start_early_and_back_off_up_to_the_interval() {
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         let mut longest = Vec::new();
         for _ in 0..6 {
             schedule.failed(None);
@@ -248,13 +248,13 @@ mod tests {
 
     #[test]
     fn instances_are_spread_again_after_an_outage() {
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         schedule.failed(None);
         schedule.answered(INTERVAL, SOON);
         let after_a_refusal = tenths(&pauses(schedule, SAFE), INTERVAL);
         // A slow answer must spread the heartbeats, too: when an outage ends, all waiting requests
         // are answered at the same moment.
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         schedule.answered(INTERVAL, Duration::from_secs(2));
         for tenths in [after_a_refusal, tenths(&pauses(schedule, SAFE), INTERVAL)] {
             assert!(tenths[1..].iter().all(|count| (80..140).contains(count)), "{tenths:?}");
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn retry_after_is_obeyed_with_jitter() {
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         schedule.failed(Some(Duration::from_secs(2)));
         let pauses = pauses(schedule, SAFE);
         let (soonest, latest) =
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn retry_after_cannot_delay_a_heartbeat_beyond_the_lease() {
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         schedule.failed(Some(Duration::MAX));
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= SAFE / 2));
     }
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn after_a_long_outage_every_instance_returns_within_half_a_ttl() {
         let ttl = INTERVAL * 3;
-        let mut schedule = going(INTERVAL);
+        let mut schedule = running_schedule(INTERVAL);
         for _ in 0..20 {
             schedule.failed(Some(ttl * 2));
             let pauses = pauses(schedule, Duration::ZERO);
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn extreme_intervals_from_a_proxy_are_bounded() {
-        let mut schedule = going(Duration::MAX);
+        let mut schedule = running_schedule(Duration::MAX);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= INTERVAL_MAX * 2));
         schedule.failed(Some(Duration::MAX));
         let hour = Duration::from_secs(60 * 60);

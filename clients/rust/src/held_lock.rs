@@ -110,7 +110,7 @@ async fn wait_for_end(
     session: &str,
     fencing_token: Revision,
 ) -> String {
-    let is_mine = |event: &Event| {
+    let is_own_request = |event: &Event| {
         #[derive(Deserialize)]
         struct LockRequest {
             session: String,
@@ -125,9 +125,11 @@ async fn wait_for_end(
     loop {
         match watch.next().await {
             Ok(Item::InitialStateBegin { .. }) => *listed = false,
-            Ok(Item::Listed(event)) => *listed |= is_mine(&event),
+            Ok(Item::Listed(event)) => *listed |= is_own_request(&event),
             Ok(Item::InitialStateEnd { .. }) if !*listed => return "no longer held".into(),
-            Ok(Item::Changed(event)) if event.action == Action::Delete && is_mine(&event) => {
+            Ok(Item::Changed(event))
+                if event.action == Action::Delete && is_own_request(&event) =>
+            {
                 return event.reason.unwrap_or_default();
             }
             Ok(_) => {}
@@ -223,7 +225,7 @@ mod tests {
 
     use super::*;
 
-    const MINE: &str = r#"{"event":"put","kind":"lock","lock":"lock","id":"db","revision":5,"value":{"session":"4","owner":"","mode":"exclusive","fencing_token":5}}"#;
+    const OWN_REQUEST: &str = r#"{"event":"put","kind":"lock","lock":"lock","id":"db","revision":5,"value":{"session":"4","owner":"","mode":"exclusive","fencing_token":5}}"#;
 
     #[tokio::test]
     async fn locks_and_leaderships_can_be_acquired_in_spawned_tasks() {
@@ -237,21 +239,21 @@ mod tests {
 
     #[test]
     fn a_wait_for_the_loss_can_be_cancelled_within_an_initial_state() {
-        let (tell, told) = mpsc::unbounded();
-        let mut watch = Watch::of(told);
-        let tell = |item| tell.unbounded_send(Ok(item)).expect("the watch is there");
+        let (sender, receiver) = mpsc::unbounded();
+        let mut watch = Watch::of(receiver);
+        let send = |item| sender.unbounded_send(Ok(item)).expect("the watch is there");
         let (revision, line) = (Revision(7), Box::<str>::default());
         let mut listed = false;
         let mut ended = || {
             wait_for_end(&mut watch, &mut listed, "4.9f3c2a81b04d5e6f", Revision(5)).now_or_never()
         };
-        tell(Item::InitialStateBegin { revision, line: line.clone() });
-        tell(Item::Listed(Event::parse(MINE).expect("an event")));
+        send(Item::InitialStateBegin { revision, line: line.clone() });
+        send(Item::Listed(Event::parse(OWN_REQUEST).expect("an event")));
         assert_eq!(ended(), None);
-        tell(Item::InitialStateEnd { revision, line: line.clone() });
+        send(Item::InitialStateEnd { revision, line: line.clone() });
         assert_eq!(ended(), None, "it is there");
-        tell(Item::InitialStateBegin { revision, line: line.clone() });
-        tell(Item::InitialStateEnd { revision, line });
+        send(Item::InitialStateBegin { revision, line: line.clone() });
+        send(Item::InitialStateEnd { revision, line });
         assert_eq!(ended().as_deref(), Some("no longer held"));
     }
 }

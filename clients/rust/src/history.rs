@@ -156,9 +156,9 @@ impl Events {
                 call = call.query(name, value);
             }
         }
-        for (name, words) in [("kind", &request.kinds), ("reason", &request.reasons)] {
-            if !words.is_empty() {
-                call = call.query(name, words.join(","));
+        for (name, values) in [("kind", &request.kinds), ("reason", &request.reasons)] {
+            if !values.is_empty() {
+                call = call.query(name, values.join(","));
             }
         }
         match request.order {

@@ -186,7 +186,7 @@ mod tests {
     #[tokio::test]
     async fn a_lease_is_not_safe_after_a_suspension_longer_than_the_ttl() {
         let incarnation = Incarnation(7);
-        let (_tell, state) = watch::channel(LeaseState::new(incarnation, BootTime::now(), TTL));
+        let (_sender, state) = watch::channel(LeaseState::new(incarnation, BootTime::now(), TTL));
         let mut lease = Lease { state, now: after_suspension };
         assert!(lease.is_safe() && lease.is_safe_in(incarnation));
         let watching = lease.clone();
@@ -208,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_lease_is_safe_only_for_its_own_incarnation() {
-        let (_tell, state) = watch::channel(LeaseState::new(Incarnation(9), BootTime::now(), TTL));
+        let (_sender, state) =
+            watch::channel(LeaseState::new(Incarnation(9), BootTime::now(), TTL));
         let lease = Lease::of(state);
         assert!(lease.is_safe() && lease.is_safe_in(Incarnation(9)));
         assert!(!lease.is_safe_in(Incarnation(7)));

@@ -19,7 +19,7 @@ use crate::{Client, Options};
 /// (a version of the ring). The interval is short because only responses to heartbeats report that
 /// all have done so. It applies for [`TTLS_UNTIL_EVICTED`] TTLs at most: by then a dead worker has
 /// been evicted, and a live worker might never acknowledge.
-const UNSETTLED_EVERY: Duration = Duration::from_millis(200);
+const UNSTABLE_EPOCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum random delay before an evicted instance registers again, so that instances that were
 /// evicted together do not all return at the same time. A shorter heartbeat interval lowers the
@@ -265,13 +265,13 @@ impl HeartbeatTask {
         }
         match (self.unregistered, self.waits_for_stable_epoch()) {
             (true, _) => self.schedule.interval().min(REREGISTRATION_DELAY_MAX).mul_f64(chance),
-            (false, true) => pause.min(UNSETTLED_EVERY),
+            (false, true) => pause.min(UNSTABLE_EPOCH_INTERVAL),
             (false, false) => pause,
         }
     }
 
     /// Returns whether this instance has recently acknowledged an epoch (a version of the ring) and
-    /// still waits for the other workers to acknowledge it. See [`UNSETTLED_EVERY`].
+    /// still waits for the other workers to acknowledge it. See [`UNSTABLE_EPOCH_INTERVAL`].
     fn waits_for_stable_epoch(&self) -> bool {
         self.acked_at.is_some_and(|at| {
             at.elapsed() < self.registered.ttl * TTLS_UNTIL_EVICTED

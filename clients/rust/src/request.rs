@@ -521,7 +521,7 @@ impl<'a> Failover<'a> {
     /// error that covers all attempts.
     async fn failed(&mut self, call: &Call, error: Error) -> Result<(), Error> {
         let endpoints = &self.client.endpoints;
-        let goes_on = call.may_retry_after(&error);
+        let may_retry = call.may_retry_after(&error);
         self.unknown |= error.outcome() == Outcome::Unknown;
         self.failures.record(self.at, &error);
         if matches!(error, Error::NoAnswer { .. }) {
@@ -533,7 +533,7 @@ impl<'a> Failover<'a> {
             endpoints.fail_over_from(self.at);
         }
         let pause = self.backoff.next(error.retry_after());
-        let error = match goes_on {
+        let error = match may_retry {
             true if !self.retry_timeout.is_over(Instant::now() + pause)
                 && !self.failures.are_all_untrusted() =>
             {

@@ -116,8 +116,8 @@ impl RingFollower {
 impl std::fmt::Debug for RingFollower {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let view = self.shared.view.load();
-        let mut shown = f.debug_struct("RingFollower");
-        shown.field("group", &view.group()).field("epoch", &view.epoch()).finish_non_exhaustive()
+        let mut debug = f.debug_struct("RingFollower");
+        debug.field("group", &view.group()).field("epoch", &view.epoch()).finish_non_exhaustive()
     }
 }
 

@@ -129,7 +129,7 @@ mod tests {
         WorkerView { epoch: Revision(9), shards: shards.collect() }
     }
 
-    fn at_work(shards: &[(&str, u64)]) -> AssignmentState {
+    fn working_on(shards: &[(&str, u64)]) -> AssignmentState {
         let mut work = AssignmentState::default();
         shards.iter().for_each(|(name, token)| work.started(&shard_token(name, *token)));
         work
@@ -137,13 +137,13 @@ mod tests {
 
     #[test]
     fn a_new_shard_is_started_and_a_kept_one_left_alone() {
-        let steps = at_work(&[("a/1", 5)]).steps(&view(&[("a/1", 5), ("a/2", 6)]));
+        let steps = working_on(&[("a/1", 5)]).steps(&view(&[("a/1", 5), ("a/2", 6)]));
         assert_eq!(steps, Steps { start: vec![shard_token("a/2", 6)], ..Steps::default() });
     }
 
     #[test]
     fn a_revoked_shard_is_stopped_before_it_is_released() {
-        let mut work = at_work(&[("a/1", 5)]);
+        let mut work = working_on(&[("a/1", 5)]);
         let asked = view(&[("a/1!", 5)]);
         assert_eq!(
             work.steps(&asked),
@@ -159,22 +159,22 @@ mod tests {
 
     #[test]
     fn a_shard_with_a_new_fencing_token_is_stopped_and_started_again() {
-        let mut work = at_work(&[("a/1", 5)]);
-        let anew = view(&[("a/1", 8)]);
+        let mut work = working_on(&[("a/1", 5)]);
+        let reassigned = view(&[("a/1", 8)]);
         assert_eq!(
-            work.steps(&anew),
+            work.steps(&reassigned),
             Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() }
         );
         work.stopped(&shard_token("a/1", 5));
         assert_eq!(
-            work.steps(&anew),
+            work.steps(&reassigned),
             Steps { start: vec![shard_token("a/1", 8)], ..Steps::default() }
         );
     }
 
     #[test]
     fn a_stopping_shard_is_left_alone_and_delays_no_other() {
-        let mut work = at_work(&[("a/1", 5), ("a/2", 6)]);
+        let mut work = working_on(&[("a/1", 5), ("a/2", 6)]);
         work.stopping(&shard_token("a/1", 5));
         let asked = view(&[("a/1!", 5), ("a/2!", 6), ("a/3", 7)]);
         let (stop, start) = (vec![shard_token("a/2", 6)], vec![shard_token("a/3", 7)]);
@@ -184,35 +184,35 @@ mod tests {
             assert_eq!(work.steps(&asked), Steps::default(), "{name} {token}");
         }
         work.stopped(&shard_token("a/1", 5));
-        let called_off = view(&[("a/1", 5), ("a/2", 6)]);
-        assert_eq!(work.steps(&called_off).start, [shard_token("a/1", 5)]);
+        let cancelled = view(&[("a/1", 5), ("a/2", 6)]);
+        assert_eq!(work.steps(&cancelled).start, [shard_token("a/1", 5)]);
     }
 
     #[test]
     fn a_shard_that_is_no_longer_held_is_stopped_but_not_released() {
-        let steps = at_work(&[("a/1", 5)]).steps(&view(&[]));
+        let steps = working_on(&[("a/1", 5)]).steps(&view(&[]));
         assert_eq!(steps, Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() });
     }
 
     #[test]
     fn a_cancelled_revocation_keeps_the_shard_unless_it_was_released() {
-        let mut work = at_work(&[("a/1", 5)]);
+        let mut work = working_on(&[("a/1", 5)]);
         work.stopped(&shard_token("a/1", 5));
-        let called_off = view(&[("a/1", 5)]);
+        let cancelled = view(&[("a/1", 5)]);
         assert_eq!(
-            work.steps(&called_off).start,
+            work.steps(&cancelled).start,
             [shard_token("a/1", 5)],
             "stopped but not released"
         );
         work.release_confirmed([shard_token("a/1", 5)]);
-        assert_eq!(work.steps(&called_off), Steps::default(), "released");
+        assert_eq!(work.steps(&cancelled), Steps::default(), "released");
         work.prune_released(&view(&[("a/1", 9)]));
         assert_eq!(work.steps(&view(&[("a/1", 9)])).start, [shard_token("a/1", 9)]);
     }
 
     #[test]
     fn a_release_of_unknown_outcome_is_retried_and_never_taken_back() {
-        let mut work = at_work(&[]);
+        let mut work = working_on(&[]);
         work.release_sent(&[shard_token("a/1", 5)]);
         for asked in [view(&[("a/1!", 5)]), view(&[("a/1", 5)])] {
             let release = Steps { release: vec![shard_token("a/1", 5)], ..Steps::default() };

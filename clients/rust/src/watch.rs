@@ -300,7 +300,7 @@ impl WatchConnection {
                 let restart_from = problem.restart_from.unwrap_or_default();
                 self.compacted(restart_from, problem.detail, None)
             }
-            Err(error) if self.may_go_on() || !error.is_retryable() => self.failed(error),
+            Err(error) if self.may_retry() || !error.is_retryable() => self.failed(error),
             Err(error) => {
                 self.failures.record(self.at, &error);
                 let reported = || self.failures.most_informative(&self.client.endpoints, error);
@@ -330,7 +330,7 @@ impl WatchConnection {
             .begin_attempt(now, is_alone)
     }
 
-    fn may_go_on(&self) -> bool {
+    fn may_retry(&self) -> bool {
         let over = |retry_timeout: &RetryTimeout| retry_timeout.is_over(Instant::now());
         let is_over =
             self.start_timeout.as_ref().is_some_and(over) || self.failures.are_all_untrusted();

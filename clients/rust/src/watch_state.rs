@@ -315,14 +315,14 @@ mod tests {
     fn an_out_of_order_revision_is_an_error() {
         let mut state = WatchState::new(Some(Revision(4)));
         play(&mut state, vec![change(8, "x", true)]);
-        let said = |state: &mut WatchState| {
+        let error_of = |state: &mut WatchState| {
             let back = state.take(change(7, "y", false), &mut VecDeque::new());
             match back.expect_err("out of order") {
                 Rejected::OutOfOrder(why) => why,
                 Rejected::TooLarge { .. } => unreachable!("it is small"),
             }
         };
-        assert!(said(&mut state).contains("revision 7 after 8"));
-        assert!(said(&mut WatchState::new(None)).contains("before the initial state"));
+        assert!(error_of(&mut state).contains("revision 7 after 8"));
+        assert!(error_of(&mut WatchState::new(None)).contains("before the initial state"));
     }
 }

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cluster_tests::exclusive_work::{LockEntry, LockFiles, now_us};
-use cluster_tests::ledger::Entry;
+use cluster_tests::work_log::Entry;
 use cluster_tests::workers::TTL;
 use roster_client::{Client, HeldLock, LockMode, LockSettings, SessionSettings};
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -23,7 +23,7 @@ const WAIT: Duration = Duration::from_secs(60);
 
 /// Interval between two `Work` lines, which this program logs to simulate work while it holds the
 /// lock.
-const WORKS_EVERY: Duration = Duration::from_millis(10);
+const WORK_INTERVAL: Duration = Duration::from_millis(10);
 const PIECES: usize = 8;
 
 /// Exit code after another holder of the lock was detected.
@@ -48,7 +48,7 @@ async fn main() -> ExitCode {
     loop {
         match client.lock(lock, &settings).await {
             Ok(held) => {
-                if let Err(violation) = state.work_under(held).await {
+                if let Err(violation) = state.work_while_holding(held).await {
                     eprintln!("lock-holder: {violation}");
                     return ExitCode::from(VIOLATION);
                 }
@@ -65,17 +65,17 @@ struct WorkState {
 }
 
 impl WorkState {
-    async fn work_under(&mut self, mut held: HeldLock) -> Result<(), String> {
+    async fn work_while_holding(&mut self, mut held: HeldLock) -> Result<(), String> {
         // The process may have been frozen since it acquired the lock, so check that its session
         // cannot have expired meanwhile.
         if !held.lease().is_safe() {
             return Ok(());
         }
         let (shard, fencing_token) = (self.lock.clone(), held.fencing_token().0);
-        let mine = LockEntry { pid: std::process::id(), fencing_token };
-        self.locks.take(&shard, mine)?;
+        let lock_entry = LockEntry { pid: std::process::id(), fencing_token };
+        self.locks.take(&shard, lock_entry)?;
         self.log_entry(&Entry::Begin { shard: shard.clone(), fencing_token, at_us: now_us() });
-        let mut pieces = interval(WORKS_EVERY);
+        let mut pieces = interval(WORK_INTERVAL);
         for _ in 0..PIECES {
             tokio::select! {
                 biased;
@@ -94,7 +94,7 @@ impl WorkState {
             }
         }
         self.log_entry(&Entry::End { shard: shard.clone(), fencing_token, at_us: now_us() });
-        self.locks.unlock(&shard, mine);
+        self.locks.unlock(&shard, lock_entry);
         if let Err(error) = held.release().await {
             eprintln!("lock-holder: release failed, fencing token {fencing_token}: {error}");
         }

@@ -15,17 +15,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_tests::exclusive_work::{LockEntry, LockFiles, now_us};
-use cluster_tests::ledger::Entry;
+use cluster_tests::work_log::Entry;
 use cluster_tests::workers::TTL;
 use roster_client::{
     Client, Registration, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings,
 };
 use rustix::process::{Signal, set_parent_process_death_signal};
-use tokio::signal::unix::{Signal as Told, SignalKind, signal};
+use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
 /// Interval between two pieces of work on each shard.
-const WORKS_EVERY: Duration = Duration::from_millis(50);
+const WORK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Exit code after another worker was detected on the same shard.
 const VIOLATION: i32 = 3;
@@ -40,7 +40,7 @@ async fn main() -> ExitCode {
         eprintln!("usage: shard-worker NODES SET APP ID ZONE FOLDER LOG");
         return ExitCode::from(2);
     };
-    let told = signal(SignalKind::terminate()).expect("signals");
+    let sigterm = signal(SignalKind::terminate()).expect("signals");
     let log = OpenOptions::new().create(true).append(true).open(log).expect("a log");
     let work = Arc::new(Work {
         locks: LockFiles::in_folder(Path::new(folder)),
@@ -58,18 +58,18 @@ async fn main() -> ExitCode {
         ShardWorkerSettings { set: set.clone(), app: app.clone(), id: id.clone(), registration };
     let client = Client::new(nodes).expect("a client");
     let worker = client.work_on_shards(settings, work.clone()).await.expect("registered");
-    works(&worker, &work, told).await;
+    work_until_terminated(&worker, &work, sigterm).await;
     worker.leave().await.expect("it leaves");
     ExitCode::SUCCESS
 }
 
 /// Works until SIGTERM arrives.
-async fn works(worker: &ShardWorker, work: &Work, mut told: Told) {
-    let mut pieces = interval(WORKS_EVERY);
+async fn work_until_terminated(worker: &ShardWorker, work: &Work, mut sigterm: SignalStream) {
+    let mut pieces = interval(WORK_INTERVAL);
     pieces.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = told.recv() => return,
+            _ = sigterm.recv() => return,
             _ = pieces.tick() => work.work_once(|| worker.is_safe()),
         }
     }
@@ -115,8 +115,8 @@ impl ShardWork for Work {
     fn start(&self, shard: &ShardToken) {
         let ShardToken { shard, fencing_token } = shard;
         let mut state = self.state();
-        let mine = LockEntry { pid: self.pid, fencing_token: fencing_token.0 };
-        if let Err(violation) = self.locks.take(shard, mine) {
+        let lock_entry = LockEntry { pid: self.pid, fencing_token: fencing_token.0 };
+        if let Err(violation) = self.locks.take(shard, lock_entry) {
             eprintln!("shard-worker: {violation}");
             std::process::exit(VIOLATION);
         }

@@ -29,7 +29,7 @@ impl Interest {
 
     pub fn wants(&self, event: &Value) -> bool {
         let among = |set: &BTreeSet<String>, name: &str| {
-            set.is_empty() || event[name].as_str().is_some_and(|word| set.contains(word))
+            set.is_empty() || event[name].as_str().is_some_and(|value| set.contains(value))
         };
         // Locks and elections belong to no app: the filter by app matches their names instead.
         let of = if event["kind"] == "lock" { "id" } else { "app" };
@@ -73,7 +73,7 @@ pub struct Listener {
     interest: Interest,
     run: Option<EventRun>,
     /// Events of the current revision, collected until its last event arrives.
-    half: Vec<Value>,
+    partial: Vec<Value>,
     /// The initial state while it is still being received.
     snapshot: Option<Snapshot>,
     over: bool,
@@ -90,7 +90,7 @@ impl Listener {
             who: who.into(),
             interest,
             run: None,
-            half: Vec::new(),
+            partial: Vec::new(),
             snapshot: None,
             over: false,
             compacted: false,
@@ -134,7 +134,7 @@ impl Listener {
 
     /// Returns true after the node has announced the end of the stream, or that the history is
     /// compacted.
-    pub fn was_told_the_end(&self) -> bool {
+    pub fn is_end_announced(&self) -> bool {
         self.over || self.compacted
     }
 
@@ -146,13 +146,13 @@ impl Listener {
 
     /// Checks that the node has announced the end of the stream, unless the connection broke.
     pub fn ended(&self, end: &End) {
-        let announced = *end != End::Closed || self.was_told_the_end();
+        let announced = *end != End::Closed || self.is_end_announced();
         assert!(announced, "S10: {}: the stream ended unannounced", self.who);
     }
 
     /// Returns all gapless sequences of events that the stream delivered, and all initial states
     /// that it delivered completely.
-    pub fn told(mut self) -> (Vec<EventRun>, Vec<Snapshot>) {
+    pub fn into_observations(mut self) -> (Vec<EventRun>, Vec<Snapshot>) {
         self.runs.extend(self.run);
         (self.runs, self.snapshots)
     }
@@ -202,7 +202,7 @@ impl Listener {
             Line::Lagging(revision) => self.end("lagging", revision),
             Line::Bye(revision) => self.end("bye", revision),
             Line::Compacted { restart_from } => {
-                self.nothing_is_half("compacted");
+                self.assert_no_partial_revision("compacted");
                 self.compacted = true;
                 if let Some(run) = self.run.take() {
                     let EventRun { who, upto, .. } = &run;
@@ -232,21 +232,21 @@ impl Listener {
         let upto = run.upto;
         assert!(revision > upto, "S10: {who}: revision {upto} was complete before {object}");
         assert!(run.interest.wants(&object), "S10: {who}: the filter excludes {object}");
-        if let Some(half) = self.half.first() {
+        if let Some(partial) = self.partial.first() {
             assert_eq!(
-                half["revision"], revision,
-                "S10: {who}: {object} within the revision of {half}"
+                partial["revision"], revision,
+                "S10: {who}: {object} within the revision of {partial}"
             );
         }
-        self.half.push(object);
+        self.partial.push(object);
         if !more {
-            run.revisions.insert(revision, std::mem::take(&mut self.half));
+            run.revisions.insert(revision, std::mem::take(&mut self.partial));
             run.upto = revision;
         }
     }
 
     fn mark(&mut self, what: &str, revision: u64) {
-        self.nothing_is_half(what);
+        self.assert_no_partial_revision(what);
         let who = &self.who;
         let run = self
             .run
@@ -269,8 +269,8 @@ impl Listener {
         }
     }
 
-    fn nothing_is_half(&self, what: &str) {
-        let (who, half) = (&self.who, &self.half);
-        assert!(half.is_empty(), "S10: {who}: {what} within a revision: {half:?}");
+    fn assert_no_partial_revision(&self, what: &str) {
+        let (who, partial) = (&self.who, &self.partial);
+        assert!(partial.is_empty(), "S10: {who}: {what} within a revision: {partial:?}");
     }
 }

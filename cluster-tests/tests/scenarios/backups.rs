@@ -17,7 +17,7 @@ use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Stream};
 use reqwest::Method;
-use roster_client::{Client as Living, LockSettings, Registration, SessionSettings, Status};
+use roster_client::{Client as RosterClient, LockSettings, Registration, SessionSettings, Status};
 use roster_storage::disk::{Backup, SNAPSHOTS_DIR};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -98,8 +98,8 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
         app: "load".into(),
         writers: 2,
         readers: 0,
-        keepers: 1,
-        keepers_ttl: TTL,
+        renewers: 1,
+        renewer_ttl: TTL,
         lockers: 0,
     };
     let load = Load::start(&client, &History::new(), &load, &mut Seed::from_env("backups"));
@@ -183,20 +183,21 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
 async fn clients_go_on_with_a_restored_cluster() {
     let mut cluster = three_nodes().start().await;
     let folder = TempDir::new().expect("a folder");
-    let living = Living::new(&cluster.endpoints(0)).expect("a client");
+    let app_client = RosterClient::new(&cluster.endpoints(0)).expect("a client");
     let registration =
         |ip: &str| Registration { ip: ip.into(), ttl: Some(TTL), ..Registration::default() };
-    let mut stays = living.keep_alive("pay", "a", registration("192.0.2.1")).await.expect("alive");
+    let mut stays =
+        app_client.keep_alive("pay", "a", registration("192.0.2.1")).await.expect("alive");
     let mut replaced =
-        living.keep_alive("pay", "b", registration("192.0.2.2")).await.expect("alive");
+        app_client.keep_alive("pay", "b", registration("192.0.2.2")).await.expect("alive");
     let lock = SessionSettings { name: "holder".into(), ttl: Some(TTL) };
     let lock = LockSettings { session: lock, ..LockSettings::default() };
-    let mut held = living.lock("db", &lock).await.expect("it is free");
+    let mut held = app_client.lock("db", &lock).await.expect("it is free");
     let backup = back_up(&cluster, folder.path()).await;
     // A second process takes over the instance `b` after the backup was made. So the backup has the
     // first process's record, and after the restore the second process has to replace it again.
     let mut successor =
-        living.keep_alive("pay", "b", registration("192.0.2.3")).await.expect("alive");
+        app_client.keep_alive("pay", "b", registration("192.0.2.3")).await.expect("alive");
     replaced.ended().await;
 
     let newest = cluster.converged().await[0].applied;
@@ -218,7 +219,7 @@ async fn clients_go_on_with_a_restored_cluster() {
         assert_eq!(record.json()["ip"], ip);
     }
     timeout(RECOVERS_WITHIN, held.lost()).await.expect("the holder learns that it lost the lock");
-    let next = living.lock("db", &lock).await.expect("it is free");
+    let next = app_client.lock("db", &lock).await.expect("it is free");
     assert!(next.fencing_token() > held.fencing_token());
     hashes_are_equal(&cluster).await;
 }
@@ -367,8 +368,8 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
         let restore = ["--restore", text(&file), "--restore-tokens", keep];
         cluster.start(1, &[&["--certs", text(&own)], &restore[..]].concat());
         cluster.ready().await;
-        let says = cluster.last_log(1).contains("including those revoked since: ops");
-        assert_eq!(says, status == 200);
+        let logged = cluster.last_log(1).contains("including those revoked since: ops");
+        assert_eq!(logged, status == 200);
         cluster.kill(1);
         cluster.start(1, &["--certs", text(&own)]);
         cluster.ready().await;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use cluster_tests::client::{CallError, NodeClient};
-use cluster_tests::history::{History, Sent, departures, wait_for_departures};
+use cluster_tests::history::{History, Sent, logged_removals, wait_for_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
@@ -24,8 +24,8 @@ async fn a_silent_instance_is_evicted_with_its_shard_in_one_revision() {
         app: "pay".into(),
         writers: 0,
         readers: 0,
-        keepers: 3,
-        keepers_ttl: TTL,
+        renewers: 3,
+        renewer_ttl: TTL,
         lockers: 0,
     };
     let others = Load::start(&client, &history, &shape, &mut seed);
@@ -33,31 +33,33 @@ async fn a_silent_instance_is_evicted_with_its_shard_in_one_revision() {
     let at = client.at(followers[0]);
     let mut sent = Sent::now();
     let registered = at.register("pay", "stops", "2s").await.expect("registered");
-    let life = history.registered(&registered, sent);
+    let incarnation = history.registered(&registered, sent);
     for _ in 0..5 {
         sent = Sent::now();
         at.heartbeat("pay", "stops", registered.incarnation).await.expect("renewed");
-        history.beaten(&life, sent);
+        history.renewed(&incarnation, sent);
     }
-    assert_eq!(shows(&client.at(1), "stops").await.expect("read").1, (true, true));
+    assert_eq!(read_presence(&client.at(1), "stops").await.expect("read").1, (true, true));
 
     // No further heartbeats. Each node is polled for the instance and its shard.
     let limit = TTL + Duration::from_secs(1);
     let mut gone_at = Vec::new();
     for node in cluster.ids() {
         let at = client.at(node);
-        until("it is gone", limit.saturating_sub(sent.at.elapsed()), async || {
-            match shows(&at, "stops").await {
-                Ok((_, (true, true))) => Err("it is there".to_owned()),
-                Ok((revision, (false, false))) => {
-                    gone_at.push(revision);
-                    Ok(())
-                }
-                Ok((revision, half)) => panic!(
-                    "only the instance or only its shard is left at revision {revision}: {half:?}"
-                ),
-                Err(failed) => Err(failed.to_string()),
+        until("it is gone", limit.saturating_sub(sent.at.elapsed()), async || match read_presence(
+            &at, "stops",
+        )
+        .await
+        {
+            Ok((_, (true, true))) => Err("it is there".to_owned()),
+            Ok((revision, (false, false))) => {
+                gone_at.push(revision);
+                Ok(())
             }
+            Ok((revision, half)) => panic!(
+                "only the instance or only its shard is left at revision {revision}: {half:?}"
+            ),
+            Err(failed) => Err(failed.to_string()),
         })
         .await;
     }
@@ -66,17 +68,20 @@ async fn a_silent_instance_is_evicted_with_its_shard_in_one_revision() {
 
     others.stop().await;
     cluster.converged().await;
-    let departed = wait_for_departures(&cluster, cluster.ids().len()).await;
-    assert_eq!(departed.len(), cluster.ids().len(), "one line per node: {departed:?}");
-    assert!(departed.iter().all(|d| d.life == life && d.reason == "expired"), "{departed:?}");
-    let removed_at = departed[0].revision;
+    let removals = wait_for_removals(&cluster, cluster.ids().len()).await;
+    assert_eq!(removals.len(), cluster.ids().len(), "one line per node: {removals:?}");
+    assert!(
+        removals.iter().all(|d| d.incarnation == incarnation && d.reason == "expired"),
+        "{removals:?}"
+    );
+    let removed_at = removals[0].revision;
     assert!(gone_at.iter().all(|seen| *seen >= removed_at), "{gone_at:?} before {removed_at}");
     history.check(&cluster).await;
 }
 
 /// Returns a revision, and whether the instance and its shard exist at that revision. Repeats the
 /// two reads until both have the same revision.
-async fn shows(at: &NodeClient<'_>, id: &str) -> Result<(u64, (bool, bool)), CallError> {
+async fn read_presence(at: &NodeClient<'_>, id: &str) -> Result<(u64, (bool, bool)), CallError> {
     loop {
         let (first, instances) = at.list("pay").await?;
         let (second, shards) = at.shards("pay").await?;
@@ -101,9 +106,9 @@ async fn a_deregistered_instance_disappears_with_its_shard_and_is_not_evicted_la
     );
     let left = client.at(followers[0]).delete(&path).await.expect("left");
     for node in cluster.ids() {
-        let (revision, shown) = shows(&client.at(node), "leaves").await.expect("read");
+        let (revision, presence) = read_presence(&client.at(node), "leaves").await.expect("read");
         assert!(revision >= left.revision);
-        assert_eq!(shown, (false, false), "node {node}");
+        assert_eq!(presence, (false, false), "node {node}");
     }
     // Repeating the deregistration has no effect. The instance then registers again, and must not
     // be evicted when the TTL of its first registration runs out.
@@ -112,13 +117,13 @@ async fn a_deregistered_instance_disappears_with_its_shard_and_is_not_evicted_la
     let next = client.at(leader).register("pay", "leaves", "1m").await.expect("registered again");
     assert!(next.incarnation > registered.incarnation);
     let ttl_over = Instant::now() + Duration::from_secs(3);
-    until("the first life's TTL is over", Duration::from_secs(5), async || {
-        let (_, shown) = shows(&client.at(leader), "leaves").await.expect("read");
-        assert_eq!(shown, (true, true), "the new incarnation was evicted");
+    until("the first incarnation's TTL is over", Duration::from_secs(5), async || {
+        let (_, presence) = read_presence(&client.at(leader), "leaves").await.expect("read");
+        assert_eq!(presence, (true, true), "the new incarnation was evicted");
         if Instant::now() > ttl_over { Ok(()) } else { Err("not yet") }
     })
     .await;
-    let departed = departures(&cluster);
-    assert_eq!(departed.len(), cluster.ids().len(), "{departed:?}");
-    assert!(departed.iter().all(|d| d.revision == left.revision), "{departed:?}");
+    let removals = logged_removals(&cluster);
+    assert_eq!(removals.len(), cluster.ids().len(), "{removals:?}");
+    assert!(removals.iter().all(|d| d.revision == left.revision), "{removals:?}");
 }

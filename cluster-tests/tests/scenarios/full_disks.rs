@@ -22,7 +22,7 @@ const MIB: u64 = 1 << 20;
 
 /// Bytes by which the free disk space initially exceeds `--disk-reserve-mib`, the limit below which
 /// a node refuses writes.
-const ROOM: u64 = 64 * MIB;
+const HEADROOM: u64 = 64 * MIB;
 
 /// Locked by a test while it depends on the free space, since the tests share a filesystem.
 static FREE_SPACE: Mutex<()> = Mutex::const_new(());
@@ -30,14 +30,14 @@ static FREE_SPACE: Mutex<()> = Mutex::const_new(());
 /// Returns a filesystem whose free space other processes hardly change: in memory if possible.
 fn quiet_filesystem() -> PathBuf {
     let memory = Path::new("/dev/shm");
-    let usable = memory.is_dir() && free_bytes(memory) > 4 * ROOM;
+    let usable = memory.is_dir() && free_bytes(memory) > 4 * HEADROOM;
     if usable { memory.to_owned() } else { std::env::temp_dir() }
 }
 
 /// Fills the disk until the free space is below `--disk-reserve-mib`, so that nodes refuse writes.
 fn fill(disk: &Path) -> Filler {
     let path = disk.join(format!("roster-filler-{}", std::process::id()));
-    Filler::new(path, ROOM + 8 * MIB).expect("a file of that size")
+    Filler::new(path, HEADROOM + 8 * MIB).expect("a file of that size")
 }
 
 /// Returns the active alarms as seen by a node.
@@ -53,7 +53,7 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
     let disk = quiet_filesystem();
     // Only node 1 refuses writes when free space runs low (`--disk-reserve-mib`). The other nodes
     // accept writes however little space is free, so one of them can take over as the leader.
-    let reserve = (free_bytes(&disk) - ROOM) / MIB;
+    let reserve = (free_bytes(&disk) - HEADROOM) / MIB;
     let cluster = three_nodes()
         .set_at(1, "--disk-reserve-mib", reserve)
         .set_at(2, "--disk-reserve-mib", 0)
@@ -69,16 +69,16 @@ async fn a_node_with_a_nearly_full_disk_refuses_writes_and_recovers_by_itself() 
         app: "pay".into(),
         writers: 1,
         readers: 0,
-        keepers: 3,
-        keepers_ttl: Duration::from_secs(3),
+        renewers: 3,
+        renewer_ttl: Duration::from_secs(3),
         lockers: 0,
     };
     let load = Load::start(&client, &history, &shape, &mut seed);
-    let patient = client.with_timeout(Duration::from_secs(60));
-    let watch = patient.at(1).request(Method::GET, "/v1/watch?app=orders");
-    let watch = patient.at(1).begin(watch).await.expect("it begins");
-    let led = cluster.leader().await;
-    println!("filling the disk of node 1; the leader is node {led}");
+    let long_timeout_client = client.with_timeout(Duration::from_secs(60));
+    let watch = long_timeout_client.at(1).request(Method::GET, "/v1/watch?app=orders");
+    let watch = long_timeout_client.at(1).begin(watch).await.expect("it begins");
+    let leader_id = cluster.leader().await;
+    println!("filling the disk of node 1; the leader is node {leader_id}");
 
     let filler = fill(&disk);
     until("node 1 refuses writes", Duration::from_secs(5), async || {
@@ -165,7 +165,7 @@ async fn heartbeats(client: &Client, app: &str, id: &str) {
 async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_the_full_disks() {
     let _alone = FREE_SPACE.lock().await;
     let disk = quiet_filesystem();
-    let reserve = (free_bytes(&disk) - ROOM) / MIB;
+    let reserve = (free_bytes(&disk) - HEADROOM) / MIB;
     // The nodes' request timeout is longer than the client's. So a request that the nodes leave
     // waiting, instead of refusing it, times out at the client and fails the test.
     let mut cluster = three_nodes()

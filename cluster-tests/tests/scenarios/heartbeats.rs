@@ -66,15 +66,15 @@ async fn every_node_answers_a_batch_alike_in_both_encodings() {
     }
     for wrong in [json!({"sessions": [1]}), json!({"more": []}), json!({"instances": [{"id": ""}]})]
     {
-        let mut told = Vec::new();
+        let mut errors = Vec::new();
         for node in cluster.ids() {
             let failed =
                 heartbeat_json(client.at(node), &wrong).await.expect_err("an invalid batch");
             assert_eq!(failed.status(), Some(400), "{failed:?}");
             assert!(!failed.is_unknown(), "{failed:?}");
-            told.push((failed.code().to_owned(), failed.problem().detail.clone()));
+            errors.push((failed.code().to_owned(), failed.problem().detail.clone()));
         }
-        assert!(told.iter().all(|one| *one == told[0]), "{told:?}");
+        assert!(errors.iter().all(|one| *one == errors[0]), "{errors:?}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use cluster_tests::cluster::READY_WITHIN;
-use cluster_tests::history::{History, departures};
+use cluster_tests::history::{History, logged_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
@@ -23,8 +23,8 @@ async fn killing_the_leader_loses_no_acknowledged_write() {
         app: "pay".into(),
         writers: 3,
         readers: 2,
-        keepers: 10,
-        keepers_ttl: Duration::from_secs(3),
+        renewers: 10,
+        renewer_ttl: Duration::from_secs(3),
         lockers: 0,
     };
     let load = Load::start(&client, &history, &shape, &mut seed);
@@ -40,8 +40,8 @@ async fn killing_the_leader_loses_no_acknowledged_write() {
         cluster.ready().await;
     }
     load.stop().await;
-    let departed = departures(&cluster);
-    assert!(departed.is_empty(), "all had heartbeats or a long TTL: {departed:?}");
+    let removals = logged_removals(&cluster);
+    assert!(removals.is_empty(), "all had heartbeats or a long TTL: {removals:?}");
     history.check(&cluster).await;
     println!("all {} acknowledged registrations are kept", history.acknowledged());
 }
@@ -110,8 +110,8 @@ async fn a_disk_too_slow_for_elections_is_logged() {
     let mut cluster = three_nodes().slow_syncs(Duration::from_millis(250)).prepare();
     cluster.start_all();
     until("the log says why there is no leader", READY_WITHIN, async || {
-        let told = cluster.last_log(1).contains("raise --election-timeout on all nodes");
-        if told { Ok(()) } else { Err("not yet".to_owned()) }
+        let logged = cluster.last_log(1).contains("raise --election-timeout on all nodes");
+        if logged { Ok(()) } else { Err("not yet".to_owned()) }
     })
     .await;
 }

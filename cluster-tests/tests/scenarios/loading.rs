@@ -28,43 +28,43 @@ async fn a_loading_node_accepts_heartbeats_and_refuses_other_requests() {
     let client = cluster.client();
     let (leader, others) = cluster.leader_and_followers().await;
     register_many(&client.at(leader)).await;
-    let (at_large, loads) = (client.at(leader), others[0]);
+    let (at_leader, loads) = (client.at(leader), others[0]);
     until("the node has a recent snapshot", READY_WITHIN, async || {
         let index = newest_snapshot(&cluster.data_dir(loads).join("snapshots"));
-        let applied = at_large.node().await.map_err(|e| e.to_string())?.applied;
+        let applied = at_leader.node().await.map_err(|e| e.to_string())?.applied;
         let lag = applied - index.unwrap_or_default();
         if lag < 25 { Ok(()) } else { Err(format!("{lag} entries behind")) }
     })
     .await;
-    let one = at_large.register("pay", "one", TTL).await.expect("registered");
-    let session = at_large.post_once("/v1/sessions", "s", &json!({"ttl": TTL})).await;
+    let one = at_leader.register("pay", "one", TTL).await.expect("registered");
+    let session = at_leader.post_once("/v1/sessions", "s", &json!({"ttl": TTL})).await;
     let session = session.expect("opened").json()["session"].as_str().expect("an id").to_owned();
 
     let at = client.at(loads);
     let heartbeat = format!("/v1/sessions/{session}/heartbeat");
     let mut taken = 0;
     for _ in 0..STARTS_MAX {
-        let before_it_loads = last_heard(&at_large).await;
+        let before_it_loads = last_heard(&at_leader).await;
         cluster.kill(loads);
         cluster.start(loads, &[]);
         until("the node is ready", READY_WITHIN, async || {
             let Some(before) = loading_step(&at).await else {
                 return at.ready().await.map_err(|e| e.to_string());
             };
-            let beaten = [
+            let responses = [
                 at.heartbeat("pay", "one", one.incarnation).await,
                 at.put(&heartbeat, &json!({})).await,
                 at.post_once("/v1/heartbeats", "", &json!({"sessions": [session]})).await,
             ];
             let listed = at.get("/v1/apps/pay/instances?limit=1").await;
             let Some(after) = loading_step(&at).await else { return Err(before) };
-            for beaten in &beaten {
-                assert!(beaten.is_ok(), "between {before:?} and {after:?}: {beaten:?}");
+            for response in &responses {
+                assert!(response.is_ok(), "between {before:?} and {after:?}: {response:?}");
             }
-            let renewed = beaten.last().and_then(|many| many.as_ref().ok()).map(Answer::json);
+            let renewed = responses.last().and_then(|many| many.as_ref().ok()).map(Answer::json);
             assert_eq!(renewed.expect("an answer")["renewed"], 1);
             // Timestamps of the same format sort as text.
-            let heard = last_heard(&at_large).await;
+            let heard = last_heard(&at_leader).await;
             assert!(
                 heard > before_it_loads,
                 "S4: acknowledged, but the leader did not receive it: {heard}"

@@ -82,7 +82,7 @@ async fn cluster_events_are_logged_with_term_and_index() {
     cluster.stop(leader).await;
     let next = cluster.leader().await;
     // Poll the log, because a node may answer as the leader before it has logged its election.
-    let told = async |node: u64, message: &str| {
+    let wait_for_line = async |node: u64, message: &str| {
         until(&format!("node {node} logs: {message}"), READY_WITHIN, async || {
             let lines = lines(&cluster, node);
             let found = lines.iter().rev().find(|line| line["message"] == message).cloned();
@@ -98,13 +98,14 @@ async fn cluster_events_are_logged_with_term_and_index() {
         (next, "this node is now the leader and accepts heartbeats"),
         (next, "state loaded, Raft started"),
     ] {
-        let line = told(node, message).await;
+        let line = wait_for_line(node, message).await;
         assert!(line["term"].is_u64() && line["applied"].is_u64(), "{line}");
     }
-    assert_eq!(told(next, "leader elected").await["leader"], next);
+    assert_eq!(wait_for_line(next, "leader elected").await["leader"], next);
     assert_eq!(
-        told(next, "a node does not answer the leader; check whether it is running").await["node"],
+        wait_for_line(next, "a node does not answer the leader; check whether it is running").await
+            ["node"],
         leader
     );
-    assert!(told(leader, "stopped").await["applied"].as_u64() > Some(0));
+    assert!(wait_for_line(leader, "stopped").await["applied"].as_u64() > Some(0));
 }

@@ -80,8 +80,8 @@ async fn metrics_follow_the_naming_conventions() {
         "the nodes have different metrics"
     );
     let known = of_leader.sample_names();
-    let strange = of_leader.samples.iter().find(|sample| !known.contains(&sample.name));
-    assert!(strange.is_none(), "{strange:?}");
+    let unexpected = of_leader.samples.iter().find(|sample| !known.contains(&sample.name));
+    assert!(unexpected.is_none(), "{unexpected:?}");
 
     let form = async |accept: &str| {
         let at = client.at(leader);

@@ -56,8 +56,8 @@ async fn a_lone_leader_reports_a_leader_again_once_another_node_is_back() {
     let at = client.at(leader);
     until("the alarm is over", WITHIN, async || {
         let view = at.get("/v1/cluster").await.map_err(|e| e.to_string())?.json();
-        let well = view["leader"].is_string() && view["alarms"] == json!([]);
-        if well { Ok(()) } else { Err(format!("{} {}", view["leader"], view["alarms"])) }
+        let healthy = view["leader"].is_string() && view["alarms"] == json!([]);
+        if healthy { Ok(()) } else { Err(format!("{} {}", view["leader"], view["alarms"])) }
     })
     .await;
     at.register("pay", "b", "1m").await.expect("registered");
@@ -81,8 +81,8 @@ async fn wait_for_no_leader(cluster: &Cluster, alone: u64, role: &str) {
         assert!(detail.contains("reaches only 1 of 3 nodes"), "{detail}");
         let metrics = Metrics::of(&at).await.map_err(|e| e.to_string())?;
         let flags = ["roster_raft_is_leader", "roster_raft_has_leader"];
-        let told = flags.map(|flag| metrics.value(flag, &[]));
-        if told == [0.0, 0.0] { Ok(()) } else { Err(format!("{flags:?} = {told:?}")) }
+        let values = flags.map(|flag| metrics.value(flag, &[]));
+        if values == [0.0, 0.0] { Ok(()) } else { Err(format!("{flags:?} = {values:?}")) }
     })
     .await;
 }

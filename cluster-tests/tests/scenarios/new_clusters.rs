@@ -11,8 +11,8 @@ use cluster_tests::locks::session_number;
 use cluster_tests::watch::{Form, Stream};
 use reqwest::Method;
 use roster_client::{
-    Client as Living, Incarnation, Item, LockSettings, Registration, Revision, SessionSettings,
-    Status, Watch, WatchRequest,
+    Client as RosterClient, Incarnation, Item, LockSettings, Registration, Revision,
+    SessionSettings, Status, Watch, WatchRequest,
 };
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -30,7 +30,7 @@ const RECOVERS_WITHIN: Duration = Duration::from_secs(30);
 const TTL: Duration = Duration::from_secs(3);
 
 /// Empties the disks of all nodes and starts them again.
-async fn begins_anew(cluster: &mut Cluster) {
+async fn wipe_and_restart(cluster: &mut Cluster) {
     cluster.kill_all();
     for id in cluster.ids() {
         cluster.wipe(id);
@@ -90,7 +90,7 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
     let page = client.at(1).get("/v1/instances?limit=1").await.expect("listed");
     let cursor = page.json()["next_cursor"].as_str().expect("more pages").to_owned();
 
-    begins_anew(&mut cluster).await;
+    wipe_and_restart(&mut cluster).await;
     // This reuses the idempotency key from the earlier cluster, and must nevertheless open a new
     // session.
     let new = Numbers::of(&client.at(2)).await;
@@ -136,26 +136,26 @@ async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     register_many(&client).await;
-    let living = Living::new(&cluster.endpoints(0)).expect("a client");
+    let app_client = RosterClient::new(&cluster.endpoints(0)).expect("a client");
     let registration =
         Registration { ip: "192.0.2.1".into(), ttl: Some(TTL), ..Registration::default() };
-    let mut alive = living.keep_alive("pay", "a", registration).await.expect("registered");
+    let mut alive = app_client.keep_alive("pay", "a", registration).await.expect("registered");
     let Status::Alive(registered) = alive.status() else { panic!("{:?}", alive.status()) };
     client.at(1).put("/v1/apps/pay/ring", &json!({})).await.expect("switched on");
-    let mut ring = living.follow_ring("pay").await.expect("it has a ring");
+    let mut ring = app_client.follow_ring("pay").await.expect("it has a ring");
     let epoch = ring.view().epoch();
-    let mut watch = living.watch(WatchRequest {
+    let mut watch = app_client.watch(WatchRequest {
         apps: vec!["pay".into()],
         kinds: vec!["instance".into()],
         restart: true,
         ..WatchRequest::default()
     });
-    sees(&mut watch, registered.incarnation).await;
+    wait_for_incarnation(&mut watch, registered.incarnation).await;
     let session = SessionSettings { name: "holder".into(), ttl: Some(TTL) };
     let exclusive = LockSettings { session, ..LockSettings::default() };
-    let mut held = living.lock("db", &exclusive).await.expect("it is free");
+    let mut held = app_client.lock("db", &exclusive).await.expect("it is free");
 
-    begins_anew(&mut cluster).await;
+    wipe_and_restart(&mut cluster).await;
     let before = registered.incarnation;
     let again = timeout(RECOVERS_WITHIN, async {
         loop {
@@ -168,14 +168,14 @@ async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
     });
     let again = again.await.expect("the instance registers again");
     assert!(again.incarnation > before, "{before:?}, then {again:?}");
-    sees(&mut watch, again.incarnation).await;
+    wait_for_incarnation(&mut watch, again.incarnation).await;
 
     client.at(1).put("/v1/apps/pay/ring", &json!({})).await.expect("switched on");
     let newer = timeout(RECOVERS_WITHIN, ring.changed()).await.expect("the ring is followed");
     assert!(newer.epoch() > epoch, "{epoch}, then {}", newer.epoch());
 
     timeout(RECOVERS_WITHIN, held.lost()).await.expect("the holder learns that it lost the lock");
-    let next = living.lock("db", &exclusive).await.expect("it is free");
+    let next = app_client.lock("db", &exclusive).await.expect("it is free");
     let tokens: [Revision; 2] = [held.fencing_token(), next.fencing_token()];
     assert!(tokens[0] < tokens[1], "{tokens:?}");
 }
@@ -197,13 +197,13 @@ async fn the_command_that_watches_goes_on_with_the_new_cluster() {
         while !lines.next_line().await.expect("a text").expect("it goes on").contains(text) {}
     };
     timeout(RECOVERS_WITHIN, prints("# changes after")).await.expect("the initial state");
-    begins_anew(&mut cluster).await;
+    wipe_and_restart(&mut cluster).await;
     client.at(1).register("pay", "new", "1m").await.expect("registered");
     timeout(RECOVERS_WITHIN, prints("pay/new")).await.expect("the new instance");
 }
 
 /// Reads a watch until it shows this incarnation.
-async fn sees(watch: &mut Watch, incarnation: Incarnation) {
+async fn wait_for_incarnation(watch: &mut Watch, incarnation: Incarnation) {
     let seen = async {
         loop {
             match watch.next().await.expect("the watch goes on") {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster_tests::client::Client;
-use cluster_tests::history::{History, Incarnation, Sent, departures};
+use cluster_tests::history::{History, Incarnation, Sent, logged_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::{holds_throughout, until};
@@ -53,12 +53,12 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
         app: "pay".into(),
         writers: 1,
         readers: 1,
-        keepers: 8,
-        keepers_ttl: TTL,
+        renewers: 8,
+        renewer_ttl: TTL,
         lockers: 0,
     };
     let load = Load::start(&client, &history, &shape, &mut seed);
-    until("all keepers send heartbeats", Duration::from_secs(10), async || {
+    until("all renewers send heartbeats", Duration::from_secs(10), async || {
         if load.heartbeats() >= 40 { Ok(()) } else { Err(load.heartbeats()) }
     })
     .await;
@@ -76,17 +76,17 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     let leader = cluster.leader_except(&[paused]).await;
     assert!(others.contains(&leader));
     holds_throughout("the other nodes keep all instances", TTL * 2, async || {
-        for life in &late {
-            if !heartbeat(client.clone(), history.clone(), leader, life.clone()).await {
-                return Err(format!("{life:?} is not renewed"));
+        for incarnation in &late {
+            if !heartbeat(client.clone(), history.clone(), leader, incarnation.clone()).await {
+                return Err(format!("{incarnation:?} is not renewed"));
             }
         }
         let (_, listed) = client.at(leader).list("pay").await.map_err(|e| e.to_string())?;
-        let keepers = listed.iter().filter(|instance| instance.id.starts_with('k')).count();
-        if keepers == shape.keepers {
+        let renewers = listed.iter().filter(|instance| instance.id.starts_with('k')).count();
+        if renewers == shape.renewers {
             Ok(())
         } else {
-            Err(format!("only {keepers} keepers are listed"))
+            Err(format!("only {renewers} renewers are listed"))
         }
     })
     .await;
@@ -99,8 +99,8 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     }
     none_is_answered(&mut reads, Duration::from_millis(800)).await;
     let mut heartbeats = JoinSet::new();
-    for life in late.clone() {
-        heartbeats.spawn(heartbeat(client.clone(), history.clone(), paused, life));
+    for incarnation in late.clone() {
+        heartbeats.spawn(heartbeat(client.clone(), history.clone(), paused, incarnation));
     }
     none_is_answered(&mut heartbeats, Duration::from_millis(200)).await;
     cluster.resume_node(paused);
@@ -128,13 +128,14 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     })
     .await;
     holds_throughout("the resumed leader evicts no live instance", TTL, async || {
-        let departed = departures(&cluster);
-        let others = departed.iter().filter(|departure| !late.contains(&departure.life)).count();
-        if others == 0 { Ok(()) } else { Err(format!("{departed:?}")) }
+        let removed = logged_removals(&cluster);
+        let others = removed.iter().filter(|removal| !late.contains(&removal.incarnation)).count();
+        if others == 0 { Ok(()) } else { Err(format!("{removed:?}")) }
     })
     .await;
     until("the late instances are evicted", Duration::from_secs(30), async || {
-        let gone = departures(&cluster).iter().filter(|d| late.contains(&d.life)).count();
+        let gone =
+            logged_removals(&cluster).iter().filter(|d| late.contains(&d.incarnation)).count();
         if gone == late.len() * cluster.ids().len() { Ok(()) } else { Err(gone) }
     })
     .await;
@@ -143,13 +144,14 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
 }
 
 /// Sends one heartbeat to a node; returns whether it was acknowledged.
-async fn heartbeat(client: Client, history: History, node: u64, life: Incarnation) -> bool {
+async fn heartbeat(client: Client, history: History, node: u64, incarnation: Incarnation) -> bool {
     let sent = Sent::now();
-    let said = client.at(node).heartbeat(&life.app, &life.id, life.incarnation).await;
-    if said.is_ok() {
-        history.beaten(&life, sent);
+    let response =
+        client.at(node).heartbeat(&incarnation.app, &incarnation.id, incarnation.incarnation).await;
+    if response.is_ok() {
+        history.renewed(&incarnation, sent);
     }
-    said.is_ok()
+    response.is_ok()
 }
 
 /// Lists the instances at a node (a linearizable read); returns `None` if the node refuses.

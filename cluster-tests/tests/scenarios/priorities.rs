@@ -46,28 +46,28 @@ const WITHIN: Duration = Duration::from_secs(240);
 
 /// Tasks that repeat their work until they are stopped.
 #[derive(Default)]
-struct Crowd {
+struct LoadTasks {
     tasks: JoinSet<()>,
     answered: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
-impl Crowd {
+impl LoadTasks {
     /// Starts `count` tasks that repeat `work`.
     fn of<W: Future<Output = bool> + Send + 'static>(
         count: usize,
         work: impl Fn(usize) -> W + Clone + Send + 'static,
     ) -> Self {
-        let mut crowd = Self::default();
+        let mut load = Self::default();
         for number in 0..count {
-            let (work, answered, stop) = (work.clone(), crowd.answered.clone(), crowd.stop.clone());
-            crowd.tasks.spawn(async move {
+            let (work, answered, stop) = (work.clone(), load.answered.clone(), load.stop.clone());
+            load.tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     answered.fetch_add(work(number).await.into(), Ordering::Relaxed);
                 }
             });
         }
-        crowd
+        load
     }
 
     fn answered(&self) -> u64 {
@@ -103,8 +103,8 @@ async fn register(client: &Client, app: &str, ids: impl Iterator<Item = usize>, 
 
 /// Returns true if the request succeeded. Pauses and returns false if the node was overloaded or
 /// did not answer in time, which can happen on a busy machine. Any other error fails the test.
-async fn asked(said: CallResult) -> bool {
-    match said {
+async fn succeeded(result: CallResult) -> bool {
+    match result {
         Ok(_) => true,
         Err(failed) => {
             assert!(["overloaded", "no-answer"].contains(&failed.code()), "{failed}");
@@ -114,36 +114,36 @@ async fn asked(said: CallResult) -> bool {
     }
 }
 
-fn searchers(client: &Client) -> Crowd {
+fn searchers(client: &Client) -> LoadTasks {
     let client = client.clone();
-    Crowd::of(SEARCHERS, move |number| {
+    LoadTasks::of(SEARCHERS, move |number| {
         let client = client.clone();
         async move {
             // Neither the text nor the expression matches any instance, so each search scans all of
             // them.
             let what = ["q=nowhere", "filter=hostname.endsWith(%22-none%22)"][number % 2];
             let at = client.at(node_of(&client, number));
-            asked(at.get(&format!("/v1/instances?limit=10000&{what}")).await).await
+            succeeded(at.get(&format!("/v1/instances?limit=10000&{what}")).await).await
         }
     })
 }
 
-fn readers(client: &Client) -> Crowd {
+fn readers(client: &Client) -> LoadTasks {
     let client = client.clone();
-    Crowd::of(READERS, move |number| {
+    LoadTasks::of(READERS, move |number| {
         let client = client.clone();
         async move {
             let app = format!("crowd-{}", number % (INSTANCES / IN_ONE_BATCH));
             let at = client.at(node_of(&client, number));
-            asked(at.get(&format!("/v1/apps/{app}/instances?limit=10000")).await).await
+            succeeded(at.get(&format!("/v1/apps/{app}/instances?limit=10000")).await).await
         }
     })
 }
 
 /// Updates instances that all watchers watch.
-fn churn(client: &Client) -> Crowd {
+fn churn(client: &Client) -> LoadTasks {
     let client = client.clone();
-    Crowd::of(2, move |number| {
+    LoadTasks::of(2, move |number| {
         let client = client.clone();
         async move {
             let at = client.at(node_of(&client, number));
@@ -173,24 +173,25 @@ async fn watchers(client: &Client) -> JoinSet<()> {
 }
 
 /// Sends single and batched heartbeats; a failed one fails the test.
-fn heartbeats(client: &Client) -> Crowd {
+fn heartbeats(client: &Client) -> LoadTasks {
     let client = client.clone();
-    Crowd::of(SINGLE + 1, move |number| {
+    LoadTasks::of(SINGLE + 1, move |number| {
         let client = client.clone();
         async move {
             let at = client.at(node_of(&client, number));
             if number < SINGLE {
                 let path = format!("/v1/apps/beating/instances/i{number}/heartbeat");
-                let beaten = at.send(at.request(reqwest::Method::PUT, &path)).await;
-                beaten.unwrap_or_else(|failed| panic!("a heartbeat failed: {failed}"));
+                let response = at.send(at.request(reqwest::Method::PUT, &path)).await;
+                response.unwrap_or_else(|failed| panic!("a heartbeat failed: {failed}"));
             } else {
                 let instances: Vec<Value> = (SINGLE..SINGLE + TOGETHER)
                     .map(|id| json!({"app": "beating", "id": format!("i{id}")}))
                     .collect();
                 let heartbeats = at.request(reqwest::Method::POST, "/v1/heartbeats");
-                let beaten = at.send(heartbeats.json(&json!({"instances": instances}))).await;
-                let beaten = beaten.unwrap_or_else(|failed| panic!("a heartbeat failed: {failed}"));
-                assert_eq!(beaten.json()["failed"], json!([]));
+                let response = at.send(heartbeats.json(&json!({"instances": instances}))).await;
+                let response =
+                    response.unwrap_or_else(|failed| panic!("a heartbeat failed: {failed}"));
+                assert_eq!(response.json()["failed"], json!([]));
             }
             sleep(HEARTBEAT_EVERY).await;
             true
@@ -214,7 +215,7 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     let leader = cluster.leader().await;
     let before = client.at(leader).node().await.expect("it answers");
 
-    let beating = heartbeats(&client);
+    let heartbeat_load = heartbeats(&client);
     let others = [readers(&client), churn(&client)];
     let searching = searchers(&client);
     until("enough searches were answered", WITHIN, async || {
@@ -222,18 +223,18 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
         if answered >= SEARCHES { Ok(()) } else { Err(format!("{answered} searches")) }
     })
     .await;
-    let heartbeats = beating.answered();
+    let heartbeats = heartbeat_load.answered();
     assert!(heartbeats > SINGLE as u64, "only {heartbeats} heartbeats were sent during the test");
     drop(watching);
     searching.stop().await;
-    for crowd in others {
-        crowd.stop().await;
+    for load in others {
+        load.stop().await;
     }
 
     let after = client.at(leader).node().await.expect("it answers");
     assert_eq!((after.term, after.leader), (before.term, before.leader), "the leader changed");
     let (_, alive) = client.at(leader).list("beating").await.expect("it is listed");
-    beating.stop().await;
+    heartbeat_load.stop().await;
     assert_eq!(alive.len(), SINGLE + TOGETHER);
     let kept = alive.iter().all(|instance| instance.incarnation <= before.applied);
     assert!(kept, "an instance was evicted and registered again");

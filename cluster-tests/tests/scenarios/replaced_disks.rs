@@ -139,7 +139,7 @@ async fn a_node_with_a_new_disk_catches_up_from_a_snapshot_and_votes_again() {
 /// The leader loses its disk while one follower is down. The remaining follower still considers the
 /// wiped node the leader, so there is no leader that could add the new disk.
 #[tokio::test]
-async fn a_node_with_a_new_disk_waits_for_a_leader_and_says_so_once() {
+async fn a_node_with_a_new_disk_waits_for_a_leader_and_logs_it_once() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -164,7 +164,7 @@ async fn a_node_with_a_new_disk_waits_for_a_leader_and_says_so_once() {
 }
 
 #[tokio::test]
-async fn a_node_with_a_new_disk_says_that_the_leader_lacks_a_majority() {
+async fn a_node_with_a_new_disk_reports_that_the_leader_lacks_a_majority() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;

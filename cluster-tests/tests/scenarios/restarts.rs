@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use cluster_tests::client::{CallError, Client, Registered};
-use cluster_tests::history::{History, Sent, wait_for_departures};
+use cluster_tests::history::{History, Sent, wait_for_removals};
 use cluster_tests::wait::{holds_throughout, until};
 use futures::future::join_all;
 use tokio::task::JoinSet;
@@ -63,14 +63,17 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
     })
     .await;
     cluster.converged().await;
-    let departed = wait_for_departures(&cluster, silent.len() * 3).await;
-    assert_eq!(departed.len(), silent.len() * 3, "S6: {departed:?}");
-    for departure in &departed {
+    let removed = wait_for_removals(&cluster, silent.len() * 3).await;
+    assert_eq!(removed.len(), silent.len() * 3, "S6: {removed:?}");
+    for removal in &removed {
         // TTLs start again when the new leader is elected. The nodes become ready shortly after the
         // election, so `ready_at` is a little late, which `slack` allows for.
-        let lived = departure.at.duration_since(ready_at).unwrap_or_default();
+        let survived_for = removal.at.duration_since(ready_at).unwrap_or_default();
         let slack = Duration::from_millis(200);
-        assert!(lived + slack >= TTL, "S4: {departure:?} only {lived:?} after the restart");
+        assert!(
+            survived_for + slack >= TTL,
+            "S4: {removal:?} only {survived_for:?} after the restart"
+        );
     }
     let (_, listed) = client.at(1).list("pay").await.expect("listed");
     assert_eq!(listed.len(), live.len() + 1);
@@ -80,15 +83,15 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
 async fn heartbeat_all(client: &Client, history: &History, instances: &[Registered]) {
     for (i, one) in instances.iter().enumerate() {
         let node = 1 + i as u64 % 3;
-        let life = cluster_tests::history::Incarnation {
+        let incarnation = cluster_tests::history::Incarnation {
             app: one.app.clone(),
             id: one.id.clone(),
             incarnation: one.incarnation,
         };
         let sent = Sent::now();
-        let beaten = client.at(node).heartbeat(&one.app, &one.id, one.incarnation).await;
-        beaten.unwrap_or_else(|e| panic!("{life:?} at node {node}: {e}"));
-        history.beaten(&life, sent);
+        let response = client.at(node).heartbeat(&one.app, &one.id, one.incarnation).await;
+        response.unwrap_or_else(|e| panic!("{incarnation:?} at node {node}: {e}"));
+        history.renewed(&incarnation, sent);
     }
 }
 

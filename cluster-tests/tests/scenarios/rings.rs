@@ -2,8 +2,8 @@
 //! and no two instances work on one key.
 
 mod busy;
+mod handover;
 mod polling;
-mod settling;
 
 use cluster_tests::client::{Client, NodeClient};
 use cluster_tests::cluster::READY_WITHIN;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Enables the ring of an app; returns its epoch.
-async fn switch_on(at: &NodeClient<'_>, app: &str) -> u64 {
+async fn enable_ring(at: &NodeClient<'_>, app: &str) -> u64 {
     let ring = at.put(&format!("/v1/apps/{app}/ring"), &json!({})).await.expect("switched on");
     epoch_of(&ring.json())
 }

@@ -90,8 +90,14 @@ fn heartbeats_over_new_connections(cluster: &Cluster, stop: Arc<AtomicBool>) -> 
 
 fn load(client: &Client, history: &History, app: &str) -> Load {
     let ttl = Duration::from_secs(10);
-    let shape =
-        Shape { app: app.into(), writers: 1, readers: 1, keepers: 2, keepers_ttl: ttl, lockers: 0 };
+    let shape = Shape {
+        app: app.into(),
+        writers: 1,
+        readers: 1,
+        renewers: 2,
+        renewer_ttl: ttl,
+        lockers: 0,
+    };
     Load::start(client, history, &shape, &mut Seed::from_env("secured"))
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster_tests::client::{Client, NodeClient};
 use cluster_tests::cluster::{Cluster, Plan};
-use cluster_tests::history::departures;
+use cluster_tests::history::logged_removals;
 use cluster_tests::wait::{holds_throughout, until};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ use crate::three_nodes;
 
 const TTL: Duration = Duration::from_secs(2);
 
-/// Heartbeat interval of the instances of a [`Crowd`].
+/// Heartbeat interval of the instances of a [`InstanceGroup`].
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(400);
 
 /// Time limit until effects of self-preservation are visible, on a busy machine.
@@ -40,13 +40,13 @@ fn with_eviction_time(evict_within: &str) -> Plan {
 
 /// A group of instances whose heartbeats go through one node in one batch. The instances in
 /// `silent` are left out of the batch.
-struct Crowd {
+struct InstanceGroup {
     ids: Vec<String>,
     silent: Arc<Mutex<BTreeSet<String>>>,
     task: JoinHandle<()>,
 }
 
-impl Crowd {
+impl InstanceGroup {
     async fn start(client: &Client, via: u64, app: &str, name: &str, count: usize) -> Self {
         let ids: Vec<_> = (0..count).map(|n| format!("{name}-{n}")).collect();
         let ttl = format!("{}ms", TTL.as_millis());
@@ -80,7 +80,7 @@ impl Crowd {
     }
 }
 
-impl Drop for Crowd {
+impl Drop for InstanceGroup {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -95,14 +95,14 @@ async fn heartbeat(
 ) {
     let client = client.with_timeout(Duration::from_secs(1));
     loop {
-        let beating: Vec<_> = {
+        let heartbeats: Vec<_> = {
             let silent = silent.lock().expect("a lock");
             let heartbeats = ids.iter().filter(|id| !silent.contains(*id));
             heartbeats.map(|id| json!({"app": app, "id": id})).collect()
         };
         let request = client.at(via).request(Method::POST, "/v1/heartbeats");
         // Failures are ignored: the TTL leaves time for several attempts.
-        drop(client.at(via).send(request.json(&json!({"instances": beating}))).await);
+        drop(client.at(via).send(request.json(&json!({"instances": heartbeats}))).await);
         sleep(HEARTBEAT_EVERY).await;
     }
 }
@@ -177,14 +177,15 @@ async fn wait_for_end(at: &NodeClient<'_>, reason: &str) {
 
 /// Checks that `count` instances of the app were removed, each at one revision on all nodes.
 fn check_removed_once(cluster: &Cluster, app: &str, count: usize) {
-    let mut went: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for departure in departures(cluster).into_iter().filter(|d| d.life.app == app) {
-        went.entry(departure.life.id.clone())
+    let mut removals: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for removal in logged_removals(cluster).into_iter().filter(|d| d.incarnation.app == app) {
+        removals
+            .entry(removal.incarnation.id.clone())
             .or_default()
-            .push((departure.node, departure.revision));
+            .push((removal.node, removal.revision));
     }
-    assert_eq!(went.len(), count, "{went:?}");
-    for (id, seen) in went {
+    assert_eq!(removals.len(), count, "{removals:?}");
+    for (id, seen) in removals {
         let nodes: BTreeSet<_> = seen.iter().map(|(node, _)| node).collect();
         let revisions: BTreeSet<_> = seen.iter().map(|(_, revision)| revision).collect();
         assert_eq!(
@@ -200,8 +201,8 @@ async fn a_mass_loss_marks_instances_suspect_and_all_can_recover() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let pay = Crowd::start(&client, followers[0], "pay", "p", 40).await;
-    let other = Crowd::start(&client, followers[1], "other", "o", 200).await;
+    let pay = InstanceGroup::start(&client, followers[0], "pay", "p", 40).await;
+    let other = InstanceGroup::start(&client, followers[1], "other", "o", 200).await;
     let at = client.at(leader);
     pay.stop(35);
     wait_for(&at, "pay", 5, 35).await;
@@ -227,8 +228,8 @@ async fn self_preservation_evicts_slowly_and_ends_by_itself() {
     let cluster = with_eviction_time("20s").start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let pay = Crowd::start(&client, followers[0], "pay", "p", 40).await;
-    let _other = Crowd::start(&client, followers[0], "other", "o", 200).await;
+    let pay = InstanceGroup::start(&client, followers[0], "pay", "p", 40).await;
+    let _other = InstanceGroup::start(&client, followers[0], "other", "o", 200).await;
     let at = client.at(leader);
     pay.stop(40);
     wait_for_preserved_scopes(&at, &["app pay"]).await;
@@ -252,8 +253,8 @@ async fn overrides_suspend_a_small_eviction_and_allow_a_large_one() {
     let cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let pay = Crowd::start(&client, leader, "pay", "p", 40).await;
-    let _other = Crowd::start(&client, leader, "other", "o", 200).await;
+    let pay = InstanceGroup::start(&client, leader, "pay", "p", 40).await;
+    let _other = InstanceGroup::start(&client, leader, "other", "o", 200).await;
     let at = client.at(followers[0]);
     set_override(&at, "pay", "suspend").await;
     pay.stop(3);
@@ -280,9 +281,9 @@ async fn instances_behind_an_unreachable_node_are_not_evicted() {
     // The 20 `far` instances send their heartbeats through the node that will be paused. They are
     // too small a part of the app to start self-preservation for the app, so only self-preservation
     // for that node can protect them.
-    let _near = Crowd::start(&client, leader, "pay", "near", 100).await;
-    let _far = Crowd::start(&client, followers[0], "pay", "far", 20).await;
-    let single = Crowd::start(&client, followers[1], "pay", "single", 1).await;
+    let _near = InstanceGroup::start(&client, leader, "pay", "near", 100).await;
+    let _far = InstanceGroup::start(&client, followers[0], "pay", "far", 20).await;
+    let single = InstanceGroup::start(&client, followers[1], "pay", "single", 1).await;
     let at = client.at(leader);
     wait_for(&at, "pay", 121, 0).await;
     cluster.pause(followers[0]);
@@ -307,8 +308,8 @@ async fn self_preservation_survives_a_leader_change() {
     let mut cluster = with_eviction_time(NO_EVICTIONS).start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let pay = Crowd::start(&client, followers[0], "pay", "p", 40).await;
-    let _other = Crowd::start(&client, followers[0], "other", "o", 200).await;
+    let pay = InstanceGroup::start(&client, followers[0], "pay", "p", 40).await;
+    let _other = InstanceGroup::start(&client, followers[0], "other", "o", 200).await;
     pay.stop(35);
     wait_for(&client.at(leader), "pay", 5, 35).await;
     cluster.kill(leader);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cluster_tests::client::Client;
 use cluster_tests::cluster::Cluster;
-use cluster_tests::history::wait_for_departures;
+use cluster_tests::history::wait_for_removals;
 use cluster_tests::wait::{holds_throughout, until};
 use reqwest::Method;
 use serde_json::Value;
@@ -86,7 +86,7 @@ async fn machines(client: &Client, node: u64) -> Vec<(String, String, u64, bool)
     assert_eq!((&answer["success"], &answer["code"]), (&Value::Bool(true), &Value::from(0)));
     let apps = answer["data"].as_array().expect("apps");
     let of_app = |app: &Value| app["machines"].as_array().expect("machines").clone();
-    let shown = |machine: &Value| {
+    let summarize = |machine: &Value| {
         (
             machine["app"].as_str().expect("app").to_owned(),
             machine["ip"].as_str().expect("ip").to_owned(),
@@ -94,7 +94,7 @@ async fn machines(client: &Client, node: u64) -> Vec<(String, String, u64, bool)
             machine["healthy"].as_bool().expect("healthy"),
         )
     };
-    apps.iter().flat_map(of_app).map(|machine| shown(&machine)).collect()
+    apps.iter().flat_map(of_app).map(|machine| summarize(&machine)).collect()
 }
 
 const TTL: Duration = Duration::from_secs(2);
@@ -130,9 +130,9 @@ async fn a_sentinel_machine_appears_on_all_nodes_and_is_evicted_when_its_heartbe
         .collect();
     expected.sort();
     for node in cluster.ids() {
-        let mut shown = machines(&client, node).await;
-        shown.sort();
-        assert_eq!(shown, expected, "node {node}");
+        let mut listed = machines(&client, node).await;
+        listed.sort();
+        assert_eq!(listed, expected, "node {node}");
     }
     let (_, shards) = client.at(1).shards("gateway").await.expect("shards");
     assert_eq!(shards.len(), 3);
@@ -141,8 +141,8 @@ async fn a_sentinel_machine_appears_on_all_nodes_and_is_evicted_when_its_heartbe
     let before = client.at(1).node().await.expect("status").applied;
     holds_throughout("heartbeats keep all machines registered", TTL + TTL / 2, async || {
         heartbeat_everywhere(&cluster).await;
-        let shown = machines(&client, 2).await;
-        if shown.len() == expected.len() { Ok(()) } else { Err(format!("{shown:?}")) }
+        let listed = machines(&client, 2).await;
+        if listed.len() == expected.len() { Ok(()) } else { Err(format!("{listed:?}")) }
     })
     .await;
     let after = client.at(1).node().await.expect("status").applied;
@@ -151,8 +151,8 @@ async fn a_sentinel_machine_appears_on_all_nodes_and_is_evicted_when_its_heartbe
     // All heartbeats stop.
     for node in cluster.ids() {
         until("all machines are evicted", TTL + Duration::from_secs(1), async || {
-            let shown = machines(&client, node).await;
-            if shown.is_empty() { Ok(()) } else { Err(format!("{shown:?}")) }
+            let listed = machines(&client, node).await;
+            if listed.is_empty() { Ok(()) } else { Err(format!("{listed:?}")) }
         })
         .await;
     }
@@ -161,8 +161,8 @@ async fn a_sentinel_machine_appears_on_all_nodes_and_is_evicted_when_its_heartbe
         assert!(shards.is_empty(), "node {node}: {shards:?}");
     }
     cluster.converged().await;
-    let departed = wait_for_departures(&cluster, expected.len() * 3).await;
-    assert_eq!(departed.len(), expected.len() * 3, "once per node: {departed:?}");
+    let removals = wait_for_removals(&cluster, expected.len() * 3).await;
+    assert_eq!(removals.len(), expected.len() * 3, "once per node: {removals:?}");
 
     // The next heartbeat registers the machine again.
     assert_eq!(send(cluster.api(2), &netty_http("gateway", 8720)).await, ACCEPTED);
@@ -180,7 +180,7 @@ fn container(hostname: &str) -> String {
 }
 
 /// Sends a heartbeat of each container, to one node after the other.
-async fn containers_beat(cluster: &Cluster, hostnames: &[&str]) {
+async fn send_container_heartbeats(cluster: &Cluster, hostnames: &[&str]) {
     for (hostname, node) in hostnames.iter().zip(cluster.ids().into_iter().cycle()) {
         assert_eq!(send(cluster.api(node), &container(hostname)).await, ACCEPTED, "{hostname}");
     }
@@ -203,11 +203,11 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
     // All machines report the same address, and so have the same instance id. They overwrite each
     // other's record until the leader notices the conflict, which takes a second heartbeat from one
     // of them.
-    containers_beat(&cluster, &hostnames).await;
-    containers_beat(&cluster, &hostnames).await;
+    send_container_heartbeats(&cluster, &hostnames).await;
+    send_container_heartbeats(&cluster, &hostnames).await;
     let before = client.at(1).node().await.expect("status").applied;
     for _ in 0..5 {
-        containers_beat(&cluster, &hostnames).await;
+        send_container_heartbeats(&cluster, &hostnames).await;
     }
     let after = client.at(1).node().await.expect("status").applied;
     assert_eq!(before, after, "heartbeats wrote log entries");
@@ -222,7 +222,7 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
     // Once only one machine still sends heartbeats, the instance has to show that machine's
     // hostname, and the alarm about the shared instance id has to end.
     until("one machine is left", ttl * 3, async || {
-        containers_beat(&cluster, &hostnames[2..3]).await;
+        send_container_heartbeats(&cluster, &hostnames[2..3]).await;
         let record = client.at(1).get("/v1/apps/pay/instances/172.17.0.2:8719").await;
         let hostname = record.map_err(|e| e.to_string())?.json()["hostname"].clone();
         let shared = shared_ids(&client, 2).await;
@@ -260,7 +260,7 @@ async fn last_heartbeat(client: &Client, node: u64) -> Result<(u64, bool), Strin
 }
 
 #[tokio::test]
-async fn heartbeats_by_others_keep_a_machine_registered_and_are_told_apart_by_every_leader() {
+async fn heartbeats_by_others_keep_a_machine_registered_and_are_distinguished_by_every_leader() {
     let mut cluster = three_nodes().set("--sentinel-ttl", "2s").start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -321,9 +321,9 @@ async fn a_machine_with_rare_heartbeats_gets_a_longer_ttl() {
     let interval = TTL + Duration::from_secs(1);
     let cluster = three_nodes().set("--sentinel-ttl", "2s").start().await;
     let client = cluster.client();
-    let mut beats = tokio::time::interval(interval);
+    let mut ticker = tokio::time::interval(interval);
     for registration in 1..=3 {
-        beats.tick().await;
+        ticker.tick().await;
         assert!(client.at(2).get(MACHINE).await.is_err(), "it lives before {registration}");
         assert_eq!(send(cluster.api(1), &netty_http("gateway", 8719)).await, ACCEPTED);
     }

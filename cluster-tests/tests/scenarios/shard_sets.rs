@@ -1,8 +1,8 @@
 //! Shard sets: every shard has exactly one worker.
 
+mod failures;
 mod handoff;
 mod mass;
-mod story;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -105,8 +105,8 @@ async fn a_sender_that_stops_in_the_middle_times_out() {
 fn send_snapshot(cluster: &Cluster, expect: &str, body: &[u8]) -> TcpStream {
     let identity = fs::read(cluster.data_dir(1).join("identity.json")).expect("it has one");
     let identity: Value = serde_json::from_slice(&identity).expect("it is whole");
-    let word = |value: &Value| value.as_str().expect("a text").to_owned();
-    let (id, disk) = (word(&identity["cluster"]["id"]), word(&identity["disk_id"]));
+    let string_of = |value: &Value| value.as_str().expect("a text").to_owned();
+    let (id, disk) = (string_of(&identity["cluster"]["id"]), string_of(&identity["disk_id"]));
     let peer: SocketAddr = cluster.list()[2..].parse().expect("an address");
     let mut stream = TcpStream::connect(peer).expect("it takes connections");
     stream.set_read_timeout(Some(READY_WITHIN)).expect("set");

@@ -57,11 +57,11 @@ struct Soak {
     one_of: usize,
     /// One in this many of the silent instances registers again after its eviction.
     back_one_of: usize,
-    /// One in this many instances belongs to the crowd. The crowd is an app, most of whose
+    /// One in this many instances belongs to [`MASS_LOSS_APP`], most of whose
     /// instances fall silent at the same moment.
-    crowd_one_of: usize,
-    /// Time from the start until the instances of the crowd app fall silent together.
-    crowd_after: Duration,
+    mass_loss_one_of: usize,
+    /// Time from the start until the instances of [`MASS_LOSS_APP`] fall silent together.
+    mass_loss_after: Duration,
     self_preservation_window: Duration,
     /// Value of `--self-preservation-evict-within`.
     self_preservation_evict_within: Duration,
@@ -69,8 +69,8 @@ struct Soak {
 
 impl Soak {
     /// Returns the settings of the short version. The first leader is killed while most instances
-    /// of the app [`CROWD`] are silent, the second while they are being evicted. More than a TTL
-    /// remains after the last kill, because each new leader gives every session a full TTL.
+    /// of the app [`MASS_LOSS_APP`] are silent, the second while they are being evicted. More than
+    /// a TTL remains after the last kill, because each new leader gives every session a full TTL.
     fn short() -> Self {
         Self {
             binary: env!("CARGO_BIN_EXE_roster-under-test").into(),
@@ -82,8 +82,8 @@ impl Soak {
             kill_every: Duration::from_secs(6),
             one_of: 20,
             back_one_of: 4,
-            crowd_one_of: 12,
-            crowd_after: Duration::from_secs(3),
+            mass_loss_one_of: 12,
+            mass_loss_after: Duration::from_secs(3),
             self_preservation_window: Duration::from_secs(2),
             self_preservation_evict_within: Duration::from_secs(6),
         }
@@ -101,8 +101,8 @@ impl Soak {
             kill_every: given("ROSTER_SOAK_KILL_EVERY", Span(Duration::from_secs(40))).0,
             one_of: 10,
             back_one_of: 4,
-            crowd_one_of: 12,
-            crowd_after: Duration::from_secs(225),
+            mass_loss_one_of: 12,
+            mass_loss_after: Duration::from_secs(225),
             self_preservation_window: Duration::from_secs(30),
             self_preservation_evict_within: Duration::from_secs(60),
         }
@@ -116,16 +116,16 @@ impl Soak {
     }
 
     /// Returns the time limit for the last evictions. It is generous, because each leader change
-    /// delays the slow mass eviction in the app [`CROWD`], and the machine may be busy.
+    /// delays the slow mass eviction in the app [`MASS_LOSS_APP`], and the machine may be busy.
     fn gone_within(&self) -> Duration {
         self.ttl * 4 + self.self_preservation_evict_within * 2 + Duration::from_secs(60)
     }
 
-    /// Returns the instances to register, beginning with those of the app [`CROWD`].
+    /// Returns the instances to register, beginning with those of the app [`MASS_LOSS_APP`].
     fn new_instances(&self) -> Vec<NewInstance> {
-        let crowd = self.sessions / self.crowd_one_of;
-        let app_of = |number: usize| match number.checked_sub(crowd) {
-            None => CROWD.to_owned(),
+        let mass_loss = self.sessions / self.mass_loss_one_of;
+        let app_of = |number: usize| match number.checked_sub(mass_loss) {
+            None => MASS_LOSS_APP.to_owned(),
             Some(number) => format!("app-{}", number / self.app_size),
         };
         (0..self.sessions)
@@ -152,19 +152,19 @@ fn given<T: FromStr>(variable: &str, usual: T) -> T {
     }
 }
 
-/// The crowd: an app that loses most of its instances at the same moment, which starts
+/// An app that loses most of its instances at the same moment, which starts
 /// self-preservation.
-const CROWD: &str = "crowd";
+const MASS_LOSS_APP: &str = "crowd";
 
-/// One in this many instances of the app [`CROWD`] keeps sending heartbeats.
-const CROWD_BUT_ONE_OF: usize = 5;
+/// One in this many instances of the app [`MASS_LOSS_APP`] keeps sending heartbeats.
+const SURVIVORS_ONE_OF: usize = 5;
 
 /// Interval at which [`Reregistrations`] looks for newly evicted instances, to register some of
 /// them again.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of missing instances named in a failure message.
-const SHOWN: usize = 5;
+const MAX_REPORTED: usize = 5;
 
 /// Time limit for a page of the list, on a busy machine.
 const LISTED_WITHIN: Duration = Duration::from_secs(60);
@@ -215,12 +215,12 @@ async fn soak(soak: &Soak, mut seed: Seed) {
         soak_report.check_list(node, &list_all(&client.at(node)).await.1);
     }
     assert_eq!(population.lost(), [""; 0], "evicted despite heartbeats");
-    soak_report.tell(soak, kills, population.acknowledged());
+    soak_report.print(soak, kills, population.acknowledged());
     population.stop().await;
 }
 
-/// Stops the heartbeats of some instances at random times, and those of most instances of [`CROWD`]
-/// at the same moment.
+/// Stops the heartbeats of some instances at random times, and those of most instances of
+/// [`MASS_LOSS_APP`] at the same moment.
 fn stop_some_heartbeats(
     soak: &Soak,
     population: &Population,
@@ -228,12 +228,12 @@ fn stop_some_heartbeats(
     seed: &mut Seed,
 ) -> JoinHandle<()> {
     let members = population.members();
-    let (crowd, others): (Vec<_>, Vec<_>) =
-        members.into_iter().partition(|member| member.life.app == CROWD);
+    let (mass_loss, others): (Vec<_>, Vec<_>) =
+        members.into_iter().partition(|member| member.incarnation.app == MASS_LOSS_APP);
     let mut stops: Vec<(Duration, Arc<Member>)> = Vec::new();
-    for member in crowd {
-        if seed.below(CROWD_BUT_ONE_OF) > 0 {
-            stops.push((soak.crowd_after, member));
+    for member in mass_loss {
+        if seed.below(SURVIVORS_ONE_OF) > 0 {
+            stops.push((soak.mass_loss_after, member));
         }
     }
     for member in others {
@@ -269,17 +269,17 @@ impl Reregistrations {
         let (population, eviction_watches) = (population.clone(), eviction_watches.clone());
         let (one_of, mut seed, stop) = (soak.back_one_of, seed.split(), enough.clone());
         let task = tokio::spawn(async move {
-            let mut looked_at = 0;
+            let mut processed = 0;
             while !stop.load(Ordering::Relaxed) {
                 let gone =
-                    eviction_watches[0].observed(|observed| observed.order[looked_at..].to_vec());
-                looked_at += gone.len();
-                for life in gone {
-                    if life.app != CROWD && seed.below(one_of) == 0 {
-                        population.register_again(&life, &mut seed).await;
+                    eviction_watches[0].observed(|observed| observed.order[processed..].to_vec());
+                processed += gone.len();
+                for incarnation in gone {
+                    if incarnation.app != MASS_LOSS_APP && seed.below(one_of) == 0 {
+                        population.register_again(&incarnation, &mut seed).await;
                     }
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         });
         Self { enough, task }
@@ -390,10 +390,11 @@ async fn list_all(at: &NodeClient<'_>) -> (u64, Vec<Listed>) {
 
 /// Result of comparing all evictions with the heartbeats of the instances.
 struct SoakReport<'a> {
-    beating: BTreeSet<&'a Incarnation>,
+    alive: BTreeSet<&'a Incarnation>,
     removals: BTreeMap<&'a Incarnation, Removal>,
     /// Delays from the end of an instance's TTL until a watch reported its eviction, one per
-    /// instance and node. Excludes the app [`CROWD`], whose evictions are slowed down on purpose.
+    /// instance and node. Excludes the app [`MASS_LOSS_APP`], whose evictions are slowed down on
+    /// purpose.
     lateness: Vec<Duration>,
     streams: usize,
     suspicions: usize,
@@ -404,26 +405,26 @@ impl<'a> SoakReport<'a> {
     /// and with the reason `expired`. Checks that all nodes report the same evictions.
     fn of(members: &'a [Arc<Member>], lost: &[String], eviction_watches: &[EvictionWatch]) -> Self {
         let mut soak_report = Self {
-            beating: members.iter().filter(|m| !m.is_silent()).map(|m| &m.life).collect(),
+            alive: members.iter().filter(|m| !m.is_silent()).map(|m| &m.incarnation).collect(),
             removals: BTreeMap::new(),
             lateness: Vec::new(),
             streams: 0,
             suspicions: 0,
         };
-        let by_life: BTreeMap<_, _> = members.iter().map(|m| (&m.life, m)).collect();
+        let by_incarnation: BTreeMap<_, _> = members.iter().map(|m| (&m.incarnation, m)).collect();
         for eviction_watch in eviction_watches {
             let observed = eviction_watch.observed(Clone::clone);
             let node = eviction_watch.node;
             assert_eq!(observed.duplicates, [""; 0], "S6: node {node} repeated evictions");
-            for (life, removal) in observed.removals {
-                let member = by_life.get(&life);
-                let member =
-                    member.unwrap_or_else(|| panic!("unknown instance {life:?}: {removal:?}"));
+            for (incarnation, removal) in observed.removals {
+                let member = by_incarnation.get(&incarnation);
+                let member = member
+                    .unwrap_or_else(|| panic!("unknown instance {incarnation:?}: {removal:?}"));
                 soak_report.removed(node, member, removal);
             }
             assert_eq!(
                 soak_report.removals.len(),
-                members.len() - soak_report.beating.len(),
+                members.len() - soak_report.alive.len(),
                 "node {node} did not report all evictions; lost: {lost:?}"
             );
             soak_report.streams += observed.streams;
@@ -434,41 +435,41 @@ impl<'a> SoakReport<'a> {
     }
 
     fn removed(&mut self, node: u64, member: &'a Member, removal: Removal) {
-        let (life, ttl) = (&member.life, member.ttl);
+        let (incarnation, ttl) = (&member.incarnation, member.ttl);
         // `silence` can be compared with the TTL without a tolerance, because it errs on the long
         // side: it begins before the leader received the heartbeat, and ends after the eviction
         // happened.
         let silence = removal.seen.saturating_duration_since(member.last_heard());
         assert!(
             member.is_silent(),
-            "S4: {life:?} was evicted despite heartbeats: {removal:?} at node {node}, {silence:?} after its last acknowledged heartbeat; its TTL is {ttl:?}"
+            "S4: {incarnation:?} was evicted despite heartbeats: {removal:?} at node {node}, {silence:?} after its last acknowledged heartbeat; its TTL is {ttl:?}"
         );
-        assert!(silence >= ttl, "S4: {life:?} was evicted after {silence:?}: {removal:?}");
-        assert_eq!(removal.reason, "expired", "{life:?} at node {node}");
-        if life.app != CROWD {
+        assert!(silence >= ttl, "S4: {incarnation:?} was evicted after {silence:?}: {removal:?}");
+        assert_eq!(removal.reason, "expired", "{incarnation:?} at node {node}");
+        if incarnation.app != MASS_LOSS_APP {
             self.lateness.push(silence - ttl);
         }
         let revision = removal.revision;
-        let first = self.removals.entry(life).or_insert(removal);
-        assert_eq!(first.revision, revision, "S6: {life:?} was evicted at two revisions");
+        let first = self.removals.entry(incarnation).or_insert(removal);
+        assert_eq!(first.revision, revision, "S6: {incarnation:?} was evicted at two revisions");
     }
 
     fn check_list(&self, node: u64, listed: &[Listed]) {
-        let life = |l: &Listed| Incarnation {
+        let incarnation = |l: &Listed| Incarnation {
             app: l.app.clone(),
             id: l.id.clone(),
             incarnation: l.incarnation,
         };
-        let lives: Vec<_> = listed.iter().map(life).collect();
-        let there: BTreeSet<_> = lives.iter().collect();
-        let missing: Vec<_> = self.beating.difference(&there).take(SHOWN).collect();
-        let too_many: Vec<_> = there.difference(&self.beating).take(SHOWN).collect();
+        let incarnations: Vec<_> = listed.iter().map(incarnation).collect();
+        let distinct: BTreeSet<_> = incarnations.iter().collect();
+        let missing: Vec<_> = self.alive.difference(&distinct).take(MAX_REPORTED).collect();
+        let too_many: Vec<_> = distinct.difference(&self.alive).take(MAX_REPORTED).collect();
         assert!(missing.is_empty(), "S4: node {node} does not list live instances: {missing:?}, …");
         assert!(too_many.is_empty(), "S6: node {node} lists evicted instances: {too_many:?}, …");
-        assert_eq!(listed.len(), there.len(), "node {node} lists an instance more than once");
+        assert_eq!(listed.len(), distinct.len(), "node {node} lists an instance more than once");
     }
 
-    fn tell(&self, soak: &Soak, kills: u32, acknowledged: u64) {
+    fn print(&self, soak: &Soak, kills: u32, acknowledged: u64) {
         let late = |part: usize| self.lateness[(self.lateness.len() - 1) * part / 100];
         println!(
             "soak: {} sessions, {:?}, TTL {:?}; {kills} leaders killed, {acknowledged} heartbeats \
@@ -480,7 +481,7 @@ impl<'a> SoakReport<'a> {
             soak.ttl,
             self.removals.len(),
             self.suspicions,
-            self.beating.len(),
+            self.alive.len(),
             self.streams,
             late(50),
             late(99),

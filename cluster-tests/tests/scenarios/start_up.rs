@@ -238,12 +238,12 @@ async fn a_node_with_a_damaged_snapshot_names_it_and_does_not_start() {
         does_not_start(&mut cluster, &newest, "is damaged").await;
         flip_a_bit(&newest, offset);
     }
-    let aside = newest.with_extension("aside");
-    fs::rename(&newest, &aside).expect("it is moved");
+    let moved_path = newest.with_extension("aside");
+    fs::rename(&newest, &moved_path).expect("it is moved");
     // The node can tell that a snapshot is missing, but not its file name. So the error names the
     // folder.
     does_not_start(&mut cluster, &snapshots, "is missing").await;
-    fs::rename(&aside, &newest).expect("it is moved back");
+    fs::rename(&moved_path, &newest).expect("it is moved back");
     starts_with_everything(&mut cluster).await;
 }
 
@@ -262,13 +262,13 @@ async fn a_node_with_a_damaged_log_names_it_and_does_not_start() {
     }
     // If its log is missing, the node must not start as a new one.
     let log = cluster.data_dir(1).join("log");
-    let aside = cluster.data_dir(1).join("aside");
-    fs::rename(&log, &aside).expect("it is moved");
+    let moved_path = cluster.data_dir(1).join("aside");
+    fs::rename(&log, &moved_path).expect("it is moved");
     does_not_start(&mut cluster, &log, "is missing").await;
     if log.exists() {
         fs::remove_dir_all(&log).expect("it goes");
     }
-    fs::rename(&aside, &log).expect("it is moved back");
+    fs::rename(&moved_path, &log).expect("it is moved back");
     starts_with_everything(&mut cluster).await;
 }
 
@@ -280,7 +280,7 @@ async fn starts_with_everything(cluster: &mut Cluster) {
 }
 
 #[tokio::test]
-async fn api_requests_to_the_peer_port_are_told_the_api_address() {
+async fn api_requests_to_the_peer_port_get_the_api_address() {
     let cluster = three_nodes().start().await;
     let list = cluster.list();
     let (_, peer) = list.split(',').next().and_then(|entry| entry.split_once('=')).expect("a node");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use cluster_tests::client::Client;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::fleet::{Fleet, SLOT, ttl_scale};
-use cluster_tests::history::{History, Sent, departures};
+use cluster_tests::history::{History, Sent, logged_removals};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::{holds_throughout, until};
 use tokio::task::JoinSet;
@@ -124,18 +124,23 @@ async fn scaled_ttls_are_respected_across_a_leader_change() {
     let mut cluster = plan.start().await;
     let client = cluster.client();
     let history = History::new();
-    let calm = silent(&client, &history, "calm").await;
-    assert_eq!(calm, SILENT_TTL, "TTLs are not scaled without load");
+    let idle_ttl = silent(&client, &history, "calm").await;
+    assert_eq!(idle_ttl, SILENT_TTL, "TTLs are not scaled without load");
 
     let asked = humantime::parse_duration(BUSY_TTL).expect("a TTL");
     let mut fleet = Fleet::start(&client, BUSY_SESSIONS, BUSY_TTL, &mut seed).await;
-    until("the advertised TTL grows", Duration::from_secs(60), async || match fleet.told() {
-        Some(told) if told.ttl > asked => {
-            let third = told.ttl / 3;
-            assert_eq!(told.heartbeat_interval, third, "the interval is scaled with the TTL");
-            Ok(())
+    until("the advertised TTL grows", Duration::from_secs(60), async || {
+        match fleet.lease_terms() {
+            Some(advertised) if advertised.ttl > asked => {
+                let third = advertised.ttl / 3;
+                assert_eq!(
+                    advertised.heartbeat_interval, third,
+                    "the interval is scaled with the TTL"
+                );
+                Ok(())
+            }
+            advertised => Err(format!("{advertised:?}")),
         }
-        told => Err(format!("{told:?}")),
     })
     .await;
     let before = silent(&client, &history, "before").await;
@@ -167,7 +172,7 @@ async fn scaled_ttls_are_respected_across_a_leader_change() {
     until("the advertised TTL is back to normal", Duration::from_secs(60), async || {
         match ttl_scale_at(&client, leader).await {
             (100, held) => Ok(held),
-            told => Err(format!("{told:?}")),
+            scale => Err(format!("{scale:?}")),
         }
     })
     .await;
@@ -203,8 +208,8 @@ async fn ttl_scale_at(client: &Client, node: u64) -> (u64, u64) {
 
 async fn wait_for_evictions(cluster: &Cluster, apps: &[&str]) {
     until("all silent instances are evicted", Duration::from_secs(120), async || {
-        let departures = departures(cluster);
-        let is_not_evicted = |app: &&&str| !departures.iter().any(|d| d.life.app == **app);
+        let removals = logged_removals(cluster);
+        let is_not_evicted = |app: &&&str| !removals.iter().any(|d| d.incarnation.app == **app);
         match apps.iter().find(is_not_evicted) {
             None => Ok(()),
             Some(app) => Err(format!("{app} is left")),

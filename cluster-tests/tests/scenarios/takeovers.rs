@@ -7,7 +7,7 @@ use std::time::Duration;
 use cluster_tests::client::instance;
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::exclusive_work::LockFiles;
-use cluster_tests::history::departures;
+use cluster_tests::history::logged_removals;
 use cluster_tests::sets::{put_set, shards};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::workers::{TTL, WorkerSettings};
@@ -27,26 +27,26 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
     let first = client.at(followers[0]).register("pay", "a", "1m").await.expect("registered");
     let taken = client.at(followers[1]).put(&format!("{path}?takeover=true"), &record(2)).await;
     let second = taken.expect("taken over").json();
-    let second_life = second["incarnation"].as_u64().expect("an incarnation");
-    assert!(second_life > first.incarnation);
+    let second_incarnation = second["incarnation"].as_u64().expect("an incarnation");
+    assert!(second_incarnation > first.incarnation);
     for node in cluster.ids() {
         let (_, listed) = client.at(node).list("pay").await.expect("listed");
         assert_eq!(listed.len(), 1);
-        assert_eq!((listed[0].incarnation, listed[0].port), (second_life, 2), "node {node}");
+        assert_eq!((listed[0].incarnation, listed[0].port), (second_incarnation, 2), "node {node}");
         let (_, shards) = client.at(node).shards("pay").await.expect("shards");
         assert_eq!(shards.len(), 1);
-        assert_eq!(shards[0].revision, second_life);
+        assert_eq!(shards[0].revision, second_incarnation);
         let old = client.at(node).heartbeat("pay", "a", first.incarnation).await;
         let old = old.expect_err("the old incarnation is refused");
         assert_eq!((old.status(), old.code()), (Some(409), "stale-incarnation"));
         assert_eq!(
             old.problem().body["incarnation"],
-            second_life,
+            second_incarnation,
             "the error names the current incarnation"
         );
         client
             .at(node)
-            .heartbeat("pay", "a", second_life)
+            .heartbeat("pay", "a", second_incarnation)
             .await
             .expect("the new incarnation is alive");
     }
@@ -59,15 +59,15 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
     let session = session.expect("opened").json()["session"].clone();
     let record = json!({"ip": "192.0.2.1", "port": 3, "session": session});
     let third = client.at(followers[0]).put(&path, &record).await.expect("taken over").json();
-    assert!(third["incarnation"].as_u64() > Some(second_life));
-    let old = client.at(followers[1]).heartbeat("pay", "a", second_life).await;
+    assert!(third["incarnation"].as_u64() > Some(second_incarnation));
+    let old = client.at(followers[1]).heartbeat("pay", "a", second_incarnation).await;
     assert_eq!(old.expect_err("the old incarnation is refused").code(), "stale-incarnation");
 
     let expected = 2 * cluster.ids().len();
     until("each replaced incarnation is logged once", Duration::from_secs(5), async || {
-        let departed = departures(&cluster);
-        let replaced = departed.iter().filter(|d| d.reason == "replaced").count();
-        if replaced == expected { Ok(()) } else { Err(format!("{departed:?}")) }
+        let removals = logged_removals(&cluster);
+        let replaced = removals.iter().filter(|d| d.reason == "replaced").count();
+        if replaced == expected { Ok(()) } else { Err(format!("{removals:?}")) }
     })
     .await;
 }

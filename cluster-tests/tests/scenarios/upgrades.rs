@@ -29,8 +29,8 @@ async fn nodes_are_upgraded_and_downgraded_one_by_one_without_a_failed_call() {
         app: "pay".into(),
         writers: 2,
         readers: 2,
-        keepers: 10,
-        keepers_ttl: Duration::from_secs(3),
+        renewers: 10,
+        renewer_ttl: Duration::from_secs(3),
         lockers: 2,
     };
     let seed = &mut Seed::from_env("upgrades");

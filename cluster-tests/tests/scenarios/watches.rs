@@ -2,9 +2,9 @@
 //! node.
 
 mod compaction;
-mod crowds;
 mod damaged_history;
 mod falling_behind;
+mod limits;
 mod long_polls;
 mod resuming;
 mod slow_readers;
@@ -16,21 +16,21 @@ use std::time::Duration;
 use cluster_tests::client::{Client, instance};
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
-use cluster_tests::watch::{Chronicle, Form, Interest, Line, Listener, Stream};
+use cluster_tests::watch::{Form, Interest, Line, Listener, Stream, WatchHistory};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Time limit for the next line of a stream, on a busy machine.
-const COMES_WITHIN: Duration = Duration::from_secs(20);
+const LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the next line; panics if none arrives.
 async fn next(stream: &mut Stream) -> Line {
-    match stream.next_within(COMES_WITHIN).await {
+    match stream.next_within(LINE_TIMEOUT).await {
         Some(Ok(line)) => line,
         Some(Err(end)) => panic!("the stream ended: {end:?}"),
-        None => panic!("no line came within {COMES_WITHIN:?}"),
+        None => panic!("no line came within {LINE_TIMEOUT:?}"),
     }
 }
 
@@ -52,10 +52,10 @@ async fn listen_up_to(stream: &mut Stream, listener: &mut Listener, revision: u6
         }
         true
     };
-    match timeout(COMES_WITHIN, listening).await {
+    match timeout(LINE_TIMEOUT, listening).await {
         Ok(complete) => complete,
         Err(_) => {
-            panic!("no complete revision after {:?} within {COMES_WITHIN:?}", listener.upto())
+            panic!("no complete revision after {:?} within {LINE_TIMEOUT:?}", listener.upto())
         }
     }
 }
@@ -64,7 +64,7 @@ async fn listen_up_to(stream: &mut Stream, listener: &mut Listener, revision: u6
 /// only very few recent changes in memory (a tiny watch cache) call this before they write more.
 /// Otherwise, on a busy disk, the node could drop a change from memory before it is in the history.
 async fn written_to_history(client: &Client, node: u64, revision: u64) {
-    until("the history has the revision", COMES_WITHIN, async || {
+    until("the history has the revision", LINE_TIMEOUT, async || {
         let metrics = Metrics::of(&client.at(node)).await.map_err(|e| e.to_string())?;
         let written = metrics.sum("roster_history_revision", &[]).unwrap_or_default();
         if written >= revision as f64 { Ok(()) } else { Err(format!("{written}, not {revision}")) }
@@ -74,10 +74,10 @@ async fn written_to_history(client: &Client, node: u64, revision: u64) {
 
 /// Starts a client that watches everything and records it; returns once the initial state is
 /// complete.
-pub async fn reference(client: &Client, node: u64, chronicle: &Chronicle) -> Reference {
+pub async fn reference(client: &Client, node: u64, watch_history: &WatchHistory) -> Reference {
     let (stream, listener) = watch_from_snapshot(client, node).await;
     let upto = watch::Sender::new(u64::MAX);
-    let task = tokio::spawn(read_all(stream, listener, chronicle.clone(), upto.subscribe()));
+    let task = tokio::spawn(read_all(stream, listener, watch_history.clone(), upto.subscribe()));
     Reference { upto, task }
 }
 
@@ -99,7 +99,7 @@ impl Reference {
 async fn read_all(
     mut stream: Stream,
     mut listener: Listener,
-    chronicle: Chronicle,
+    watch_history: WatchHistory,
     mut upto: watch::Receiver<u64>,
 ) {
     loop {
@@ -109,7 +109,7 @@ async fn read_all(
                 changed.expect("its test goes on");
                 let upto = *upto.borrow();
                 assert!(listen_up_to(&mut stream, &mut listener, upto).await, "it ended early");
-                return chronicle.told(listener);
+                return watch_history.record(listener);
             }
         }
     }
@@ -139,7 +139,7 @@ async fn resume_from_each_revision(
     client: &Client,
     node: u64,
     revisions: RangeInclusive<u64>,
-    chronicle: &Chronicle,
+    watch_history: &WatchHistory,
 ) -> usize {
     let last = *revisions.end();
     let mut refused = 0;
@@ -155,7 +155,7 @@ async fn resume_from_each_revision(
                     );
                     refused += 1;
                 }
-                chronicle.told(listener);
+                watch_history.record(listener);
             }
             Err(failed) => {
                 assert_eq!((failed.status(), failed.code()), (Some(410), "compacted"), "{failed}");
@@ -198,5 +198,5 @@ async fn deregister(client: &Client, node: u64, app: &str, id: &str) -> u64 {
 
 /// Returns true if the line is the `put` of this instance.
 fn is_put_of(line: &Line, id: &str) -> bool {
-    matches!(line, Line::Event(e) if e.word("event") == "put" && e.word("kind") == "instance" && e.word("id") == id)
+    matches!(line, Line::Event(e) if e.str_field("event") == "put" && e.str_field("kind") == "instance" && e.str_field("id") == id)
 }

@@ -10,14 +10,14 @@ use cluster_tests::wait::{holds_throughout, until};
 use crate::{three_nodes, wait_until_voter};
 
 /// Waits until the reason why a node is not ready contains all of these words.
-async fn wait_for_reason(client: &Client, node: u64, words: &[&str]) {
+async fn wait_for_reason(client: &Client, node: u64, phrases: &[&str]) {
     until("the node reports why it is not ready", READY_WITHIN, async || {
         match client.at(node).ready().await {
             Ok(()) => Err("it is ready".to_owned()),
             Err(e) => {
                 let detail = &e.problem().detail;
-                let missing = words.iter().find(|word| !detail.contains(**word));
-                missing.map_or(Ok(()), |word| Err(format!("{word:?} is not in: {detail}")))
+                let missing = phrases.iter().find(|phrase| !detail.contains(**phrase));
+                missing.map_or(Ok(()), |phrase| Err(format!("{phrase:?} is not in: {detail}")))
             }
         }
     })
@@ -70,8 +70,8 @@ async fn a_node_with_the_data_of_another_cluster_does_not_vote_and_reports_why()
     for node in [1, 3] {
         client.at(node).register("pay", "i1", "1m").await.expect("the node accepts writes");
         client.at(node).ready().await.expect("it is ready");
-        let said = warnings(&cluster, node, "node 2 at");
-        assert!(said <= 1, "node {node} logged it {said} times");
+        let warning_count = warnings(&cluster, node, "node 2 at");
+        assert!(warning_count <= 1, "node {node} logged it {warning_count} times");
     }
     assert!(warnings(&cluster, 2, "refuses node 1") <= 1);
     assert!(warnings(&cluster, 2, "refuses node") >= 1);
@@ -119,9 +119,9 @@ async fn a_running_node_cannot_be_replaced() {
     );
     let before = cluster.client().at(1).get("/v1/cluster").await.expect("answered").json();
     stranger.start_with_setting(2, "--cluster", &list);
-    let strange = stranger.client();
+    let foreign_client = stranger.client();
     wait_for_reason(
-        &strange,
+        &foreign_client,
         2,
         &["the leader, cannot add this node", "node 2 is running at", "stop it first"],
     )
@@ -136,7 +136,7 @@ async fn a_running_node_cannot_be_replaced() {
     let peer = entry(&stranger.list(), 2);
     cluster.kill(2);
     wait_until_voter(&cluster.client(), 1, 2).await;
-    until("the new node is ready", READY_WITHIN, async || strange.at(2).ready().await).await;
+    until("the new node is ready", READY_WITHIN, async || foreign_client.at(2).ready().await).await;
     let after = cluster.client().at(1).get("/v1/cluster").await.expect("answered").json();
     assert_eq!(format!("2={}", after["nodes"][1]["peer"].as_str().expect("an address")), peer);
 }

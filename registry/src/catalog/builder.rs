@@ -72,7 +72,7 @@ impl CatalogBuilder {
         if let Some(level) = newer {
             return Err(Inconsistent(newer_level(level).to_string()));
         }
-        if !hashed.records.into_iter().all(|record| self.place(record)) {
+        if !hashed.records.into_iter().all(|record| self.insert_record(record)) {
             let why = "a record is repeated, out of order, or refers to a missing one";
             return Err(Inconsistent(why.into()));
         }
@@ -81,9 +81,9 @@ impl CatalogBuilder {
     }
 
     /// Adds a record. Returns false if it is repeated, out of order, or refers to a missing record.
-    fn place(&mut self, record: Record) -> bool {
+    fn insert_record(&mut self, record: Record) -> bool {
         if !matches!(record, Record::Session { .. } | Record::Instance { .. }) {
-            self.settle();
+            self.finish_block();
         }
         let catalog = &mut self.catalog;
         match record {
@@ -195,7 +195,7 @@ impl CatalogBuilder {
 
     /// Ends a block of session or instance records: notes which sessions are suspect (expired, but
     /// not evicted yet), and inserts the collected instances into their app.
-    fn settle(&mut self) {
+    fn finish_block(&mut self) {
         let catalog = &mut self.catalog;
         if !self.has_all_sessions && !self.sessions.is_empty() {
             self.has_all_sessions = true;
@@ -218,14 +218,14 @@ impl CatalogBuilder {
     /// Returns the catalogue, even if records are missing. The caller can detect references to
     /// missing records with [`Catalog::verify_records`].
     pub fn finish(mut self) -> Catalog {
-        self.settle();
+        self.finish_block();
         self.held.sort_unstable();
         let mut sessions = self.sessions.iter_mut().peekable();
         let mut held = Vec::new();
         for (id, app, instance) in self.held {
             while sessions.next_if(|(known, _)| *known < id).is_some() {}
             let session = sessions.peek_mut().filter(|(known, _)| *known == id);
-            let known = session.is_some_and(|(_, its)| its.set_instance(&app, &instance));
+            let known = session.is_some_and(|(_, stored)| stored.set_instance(&app, &instance));
             if !known {
                 held.push(((id, InstanceKey::new(AppName::clone(&app), instance)), ()));
             }

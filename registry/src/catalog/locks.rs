@@ -134,7 +134,7 @@ impl Catalog {
         c: &ReleaseLock,
         events: &mut Vec<Event>,
     ) -> ApplyResult {
-        let meant: Vec<_> = match (&c.by, self.locks.get(&c.lock)) {
+        let matching: Vec<_> = match (&c.by, self.locks.get(&c.lock)) {
             (Some(by), _) => {
                 let lock_request = self.lock_request_of(by, &c.lock);
                 lock_request
@@ -146,7 +146,7 @@ impl Catalog {
             (None, Some(lock)) => lock.held_under(c.fencing_token).cloned().collect(),
             (None, None) => Vec::new(),
         };
-        match meant.as_slice() {
+        match matching.as_slice() {
             [] => Err(self.stale_token(&c.lock)),
             [lock_request] => {
                 self.end_lock_request(at, &c.lock, lock_request, &Reason::LockReleased, events);
@@ -169,10 +169,10 @@ impl Catalog {
         let Some(lock) = self.locks.get(&c.lock) else {
             return Err(Refusal::UnknownLock { lock: c.lock.clone() });
         };
-        let meant = |lock_request: &&Arc<LockRequest>| {
+        let is_target = |lock_request: &&Arc<LockRequest>| {
             c.fencing_token.is_none() || lock_request.fencing_token == c.fencing_token
         };
-        let broken: Vec<_> = lock.holders().filter(meant).cloned().collect();
+        let broken: Vec<_> = lock.holders().filter(is_target).cloned().collect();
         if broken.is_empty() {
             return Err(self.stale_token(&c.lock));
         }
@@ -221,7 +221,7 @@ impl Catalog {
 
     /// Grants each lock that a log entry has freed to its next waiters. Called at the end of the
     /// entry.
-    pub(super) fn settle_locks(&mut self, at: At, events: &mut Vec<Event>) {
+    pub(super) fn grant_freed_locks(&mut self, at: At, events: &mut Vec<Event>) {
         for key in std::mem::take(&mut self.touched.locks) {
             let Some(lock) = self.locks.get(&key) else { continue };
             if lock.is_empty() {

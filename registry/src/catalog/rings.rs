@@ -57,7 +57,7 @@ impl Catalog {
     }
 
     /// Updates the ring after a change of an instance. If the ring is full, a new instance joins
-    /// once there is room: see [`Self::settle_rings`].
+    /// once there is room: see [`Self::finish_ring_changes`].
     pub(super) fn update_ring_member(&mut self, key: &InstanceKey) {
         let Some(app) = self.apps.get(&key.app) else { return };
         let Some(ring) = &app.ring else { return };
@@ -67,8 +67,8 @@ impl Catalog {
             return;
         }
         // An instance needs one slot per unit of weight, and this change frees slots. If the ring
-        // was nearly full, other instances may have been left out for lack of room. `settle_rings`
-        // tries to add them at the end of the log entry.
+        // was nearly full, other instances may have been left out for lack of room.
+        // `finish_ring_changes` tries to add them at the end of the log entry.
         if wanted < old && held(ring) + usize::from(WEIGHT_MAX) > RING_SLOTS_MAX {
             self.touched.rings_with_room.insert(key.app.clone());
         }
@@ -94,7 +94,7 @@ impl Catalog {
     /// Finishes the rings after a log entry was applied. Adds instances that were waiting for room
     /// on a full ring. Then sets the epoch (version) of each changed ring to the entry's revision,
     /// and emits its event.
-    pub(super) fn settle_rings(&mut self, at: At, events: &mut Vec<Event>) {
+    pub(super) fn finish_ring_changes(&mut self, at: At, events: &mut Vec<Event>) {
         for name in std::mem::take(&mut self.touched.rings_with_room) {
             self.fill_ring(&name);
         }

@@ -2,8 +2,8 @@
 //! The instances of the apps that the set covers are its shards. The instances of the app `workers`
 //! in its configuration are its workers. [`crate::shards`] assigns the shards to the workers.
 //!
-//! [`Catalog::settle_shard_sets`] updates the state hash and emits the events once, at the end of
-//! each log entry.
+//! [`Catalog::finish_shard_set_changes`] updates the state hash and emits the events once, at the
+//! end of each log entry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -216,7 +216,12 @@ impl Catalog {
     /// Compares each changed shard with its state before the entry, and emits the events for the
     /// difference. Also updates each set's epoch, the revision of the last change of its
     /// assignments.
-    pub(super) fn settle_shard_sets(&mut self, at: At, by_operator: bool, events: &mut Vec<Event>) {
+    pub(super) fn finish_shard_set_changes(
+        &mut self,
+        at: At,
+        by_operator: bool,
+        events: &mut Vec<Event>,
+    ) {
         let ended = std::mem::take(&mut self.touched.ended);
         let previous_workers = std::mem::take(&mut self.touched.previous_workers);
         let moved = self.take_moved();
@@ -274,7 +279,8 @@ impl Catalog {
         Some(scaling::next(policy, set.record.scaling.as_ref(), shards, self.clock.cluster_ms))
     }
 
-    /// Makes [`Self::settle_shard_sets`] process the set at the end of the current log entry.
+    /// Makes [`Self::finish_shard_set_changes`] process the set at the end of the current log
+    /// entry.
     pub(super) fn touch_shard_set(&mut self, set: &ShardSetName) {
         self.touched.shard_sets.insert(set.clone());
     }

@@ -164,7 +164,8 @@ impl Catalog {
     }
 
     /// Changes an app's ring, if it has one. Returns true if anything changed. The state hash and
-    /// the ring's event follow later, in `settle_rings`, once the whole log entry has been applied.
+    /// the ring's event follow later, in `finish_ring_changes`, once the whole log entry has been
+    /// applied.
     pub(super) fn change_ring(
         &mut self,
         name: &AppName,

@@ -46,8 +46,8 @@ pub enum Malformed {
     Kind(SmolStr),
     #[error("the ring's {field} must be {min} to {max}, not {value}")]
     Number { field: &'static str, value: u64, min: u64, max: u64 },
-    #[error("the id of worker {place} of the ring {why}")]
-    Id { place: usize, why: InvalidName },
+    #[error("the id of worker {index} of the ring {why}")]
+    Id { index: usize, why: InvalidName },
     #[error(
         "worker {id:?} of the ring is out of order: ids must be unique and ascending by their bytes"
     )]
@@ -89,8 +89,8 @@ impl Description {
             return Err(Malformed::TooManySlots(self.slots.len()));
         }
         let mut table = Table::new(self.seed);
-        for (place, (id, weight)) in self.workers.iter().enumerate() {
-            let id = InstanceId::new(id.clone()).map_err(|why| Malformed::Id { place, why })?;
+        for (index, (id, weight)) in self.workers.iter().enumerate() {
+            let id = InstanceId::new(id.clone()).map_err(|why| Malformed::Id { index, why })?;
             if table.workers.last().is_some_and(|before| before.id >= id) {
                 return Err(Malformed::Order { id });
             }
@@ -103,9 +103,9 @@ impl Description {
         table.slots.reserve_exact(self.slots.len());
         for (slot, holder) in self.slots.iter().enumerate() {
             table.slots.push(match usize::try_from(*holder) {
-                Ok(place) if place < held.len() => {
-                    held[place] += 1;
-                    place as u32
+                Ok(index) if index < held.len() => {
+                    held[index] += 1;
+                    index as u32
                 }
                 _ if *holder == -1 => VACANT,
                 _ => return Err(Malformed::Slot { slot, holder: *holder, workers: held.len() }),

@@ -6,7 +6,7 @@ use super::arithmetic::{GAMMA, mix64};
 
 const SETTINGS: u64 = 1;
 const HELD: u64 = 2;
-const HOLE: u64 = 3;
+const VACANT: u64 = 3;
 
 pub(super) fn settings(seed: u64, replicas: u8) -> u64 {
     number([SETTINGS, seed, u64::from(replicas), 0])
@@ -21,8 +21,8 @@ pub(super) fn held(slot: u32, holder_hash: u64) -> u64 {
 /// Hashes a vacant slot with the hash of its last holder's id and with `before`, the slot that
 /// became vacant just before it. Each slot is linked to its predecessor in this way, so the sum of
 /// these hashes also covers the order of the vacant slots.
-pub(super) fn hole(before: Option<u32>, slot: u32, holder_hash: u64) -> u64 {
-    number([HOLE, u64::from(slot), holder_hash, before.map_or(u64::MAX, u64::from)])
+pub(super) fn vacant(before: Option<u32>, slot: u32, holder_hash: u64) -> u64 {
+    number([VACANT, u64::from(slot), holder_hash, before.map_or(u64::MAX, u64::from)])
 }
 
 fn number(parts: [u64; 4]) -> u64 {

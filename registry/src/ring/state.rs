@@ -18,7 +18,7 @@ impl From<Ring> for State {
     fn from(ring: Ring) -> Self {
         Self {
             ring: ring.description(""),
-            vacant: ring.holes().map(|(slot, holder)| (slot, holder.clone())).collect(),
+            vacant: ring.vacant_slots().map(|(slot, holder)| (slot, holder.clone())).collect(),
         }
     }
 }
@@ -38,7 +38,7 @@ impl TryFrom<State> for Ring {
             let slots = run.iter().map(|(slot, _)| *slot).collect();
             let holder = &run[0].1;
             let holder_hash = ring.table.hash(holder.as_str().as_bytes());
-            ring.holes.push(holder, holder_hash, slots);
+            ring.vacant_slots.push(holder, holder_hash, slots);
         }
         Ok(ring)
     }

@@ -108,7 +108,7 @@ impl VacantSlots {
     }
 
     /// Returns the vacant slots' part of the ring's checksum: the wrapping sum of
-    /// [`fingerprint::hole`] over all of them. Each term includes the preceding slot, so the sum
+    /// [`fingerprint::vacant`] over all of them. Each term includes the preceding slot, so the sum
     /// covers the order of the slots and can still be updated incrementally.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
@@ -181,6 +181,6 @@ impl Run {
 
 impl Mark {
     fn after(self, before: Option<Self>) -> u64 {
-        fingerprint::hole(before.map(|hole| hole.slot), self.slot, self.holder_hash)
+        fingerprint::vacant(before.map(|previous| previous.slot), self.slot, self.holder_hash)
     }
 }

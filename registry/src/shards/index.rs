@@ -22,7 +22,7 @@ pub(super) struct Index {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct WorkerShards {
     /// Held by this worker, with no handover planned.
-    pub(super) firm: OrdSet<PlanKey>,
+    pub(super) retained: OrdSet<PlanKey>,
     /// Held by this worker, to be released to another one.
     pub(super) leaving: OrdSet<PlanKey>,
     /// Held by this worker, to be released because they are deleted.
@@ -33,37 +33,37 @@ pub(super) struct WorkerShards {
 
 impl WorkerShards {
     fn is_empty(&self) -> bool {
-        self.firm.is_empty()
+        self.retained.is_empty()
             && self.leaving.is_empty()
             && self.deleted.is_empty()
             && self.incoming.is_empty()
     }
 
-    /// Returns the field (`deleted`, `leaving` or `firm`) that matches the state of a shard that
-    /// this worker holds.
+    /// Returns the field (`deleted`, `leaving` or `retained`) that matches the state of a shard
+    /// that this worker holds.
     fn set_for(&mut self, shard: &Shard) -> &mut OrdSet<PlanKey> {
         if shard.deleted {
             &mut self.deleted
         } else if shard.next.is_some() {
             &mut self.leaving
         } else {
-            &mut self.firm
+            &mut self.retained
         }
     }
 
     /// The number of shards that the worker holds, including deleted ones.
     pub(super) fn held_count(&self) -> usize {
-        self.firm.len() + self.leaving.len() + self.deleted.len()
+        self.retained.len() + self.leaving.len() + self.deleted.len()
     }
 
     /// The number of shards that the worker holds, without deleted ones.
     pub(super) fn load(&self) -> usize {
-        self.firm.len() + self.leaving.len()
+        self.retained.len() + self.leaving.len()
     }
 
     /// The number of shards that the worker will have once pending handovers are done.
     pub(super) fn planned(&self) -> usize {
-        self.firm.len() + self.incoming.len()
+        self.retained.len() + self.incoming.len()
     }
 }
 
@@ -75,45 +75,45 @@ impl Index {
     /// All shards that a worker holds, in no particular order.
     pub(super) fn held_by(&self, worker: &InstanceId) -> impl Iterator<Item = &PlanKey> {
         let worker_shards = self.by_worker.get(worker).into_iter();
-        worker_shards.flat_map(|own| own.firm.iter().chain(&own.leaving).chain(&own.deleted))
+        worker_shards.flat_map(|own| own.retained.iter().chain(&own.leaving).chain(&own.deleted))
     }
 
-    pub(super) fn insert(&mut self, place: &PlanKey, shard: &Shard) {
+    pub(super) fn insert(&mut self, key: &PlanKey, shard: &Shard) {
         match &shard.holder {
             None => {
-                self.unassigned.insert(place.clone());
+                self.unassigned.insert(key.clone());
             }
             Some(holder) => {
                 let worker_shards = self.by_worker.entry(holder.clone()).or_default();
-                worker_shards.set_for(shard).insert(place.clone());
+                worker_shards.set_for(shard).insert(key.clone());
             }
         }
         if let Some(next) = &shard.next {
-            self.by_worker.entry(next.clone()).or_default().incoming.insert(place.clone());
+            self.by_worker.entry(next.clone()).or_default().incoming.insert(key.clone());
             self.pending += 1;
         }
         if shard.deleted {
-            self.deleted.insert(place.id.clone());
+            self.deleted.insert(key.id.clone());
         }
     }
 
-    pub(super) fn remove(&mut self, place: &PlanKey, shard: &Shard) {
+    pub(super) fn remove(&mut self, key: &PlanKey, shard: &Shard) {
         match &shard.holder {
             None => {
-                self.unassigned.remove(place);
+                self.unassigned.remove(key);
             }
             Some(holder) => self.change_worker_shards(holder, |worker_shards| {
-                worker_shards.set_for(shard).remove(place);
+                worker_shards.set_for(shard).remove(key);
             }),
         }
         if let Some(next) = &shard.next {
             self.change_worker_shards(next, |worker_shards| {
-                worker_shards.incoming.remove(place);
+                worker_shards.incoming.remove(key);
             });
             self.pending -= 1;
         }
         if shard.deleted {
-            self.deleted.remove(&place.id);
+            self.deleted.remove(&key.id);
         }
     }
 

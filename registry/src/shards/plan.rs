@@ -21,36 +21,36 @@ impl PlanKey {
 }
 
 /// A worker that may get shards, with the shards that it will have once pending handovers are done.
-pub(super) struct Seat<'a> {
+pub(super) struct Candidate<'a> {
     pub(super) id: &'a InstanceId,
     weight: u16,
     zone: &'a str,
     hash: u64,
     /// Shards that the worker holds and may keep.
-    pub(super) firm: OrdSet<PlanKey>,
+    pub(super) retained: OrdSet<PlanKey>,
     /// Shards that the worker should get, but does not hold yet.
-    pub(super) soft: OrdSet<PlanKey>,
+    pub(super) incoming: OrdSet<PlanKey>,
 }
 
-impl<'a> Seat<'a> {
+impl<'a> Candidate<'a> {
     pub(super) fn new(seed: u64, id: &'a InstanceId, weight: u16, zone: &'a str) -> Self {
         Self {
             id,
             weight: weight.max(1),
             zone,
             hash: hash(seed, id.as_str()),
-            firm: OrdSet::new(),
-            soft: OrdSet::new(),
+            retained: OrdSet::new(),
+            incoming: OrdSet::new(),
         }
     }
 
     fn planned(&self) -> usize {
-        self.firm.len() + self.soft.len()
+        self.retained.len() + self.incoming.len()
     }
 }
 
-pub(super) fn ranking<'a>(seats: &[Seat<'a>]) -> Ranking<'a> {
-    Ranking::new(seats.iter().map(|seat| (seat.hash, seat.weight, seat.zone)))
+pub(super) fn ranking<'a>(workers: &[Candidate<'a>]) -> Ranking<'a> {
+    Ranking::new(workers.iter().map(|worker| (worker.hash, worker.weight, worker.zone)))
 }
 
 /// The difference between a new assignment of shards to workers and the previous one.
@@ -64,24 +64,28 @@ pub(super) struct Replanned {
     pub(super) fewest: usize,
 }
 
-/// Computes a balanced assignment of the shards that the workers in `seats` have or are about to
-/// get, plus the `unplaced` shards, which need a worker. `seats` must be sorted by id. Shards that
-/// are not in the result stay where they are. The cost grows with the number of moves, not of
+/// Computes a balanced assignment of the shards that the workers in `workers` have or are about to
+/// get, plus the `unplaced` shards, which need a worker. `workers` must be sorted by id. Shards
+/// that are not in the result stay where they are. The cost grows with the number of moves, not of
 /// shards.
-pub(super) fn replan(seats: &[Seat<'_>], mut unplaced: Vec<PlanKey>, copies: u8) -> Replanned {
-    if seats.is_empty() {
+pub(super) fn replan(
+    workers: &[Candidate<'_>],
+    mut unplaced: Vec<PlanKey>,
+    copies: u8,
+) -> Replanned {
+    if workers.is_empty() {
         return Replanned { placed: Vec::new(), voluntary: 0, fewest: 0 };
     }
-    let planned: usize = seats.iter().map(Seat::planned).sum();
-    let shares = shares(planned + unplaced.len(), seats);
+    let planned: usize = workers.iter().map(Candidate::planned).sum();
+    let shares = shares(planned + unplaced.len(), workers);
     let unplaced_before = unplaced.len();
-    let mut room = Vec::with_capacity(seats.len());
-    for (seat, share) in seats.iter().zip(&shares.loads) {
-        room.push(share - keep(seat, *share, &mut unplaced));
+    let mut room = Vec::with_capacity(workers.len());
+    for (worker, share) in workers.iter().zip(&shares.loads) {
+        room.push(share - keep(worker, *share, &mut unplaced));
     }
     let voluntary = unplaced.len() - unplaced_before;
     unplaced.sort_unstable();
-    let placed = place(seats, unplaced, room, copies);
+    let placed = place(workers, unplaced, room, copies);
     Replanned { placed, voluntary, fewest: planned - shares.kept_at_most }
 }
 
@@ -98,19 +102,20 @@ struct Shares {
 /// Computes the number of shards for each worker. Rounds each exact share down, then hands out the
 /// remaining shards, at most one per worker. Workers that would otherwise have to give up a shard
 /// come first; ties go to the largest remainder, then to the lowest id.
-fn shares(shards: usize, seats: &[Seat<'_>]) -> Shares {
-    let weights: u64 = seats.iter().map(|seat| u64::from(seat.weight)).sum();
-    let exact = |seat: &Seat<'_>| shards as u64 * u64::from(seat.weight);
-    let mut loads: Vec<usize> = seats.iter().map(|seat| (exact(seat) / weights) as usize).collect();
+fn shares(shards: usize, workers: &[Candidate<'_>]) -> Shares {
+    let weights: u64 = workers.iter().map(|worker| u64::from(worker.weight)).sum();
+    let exact = |worker: &Candidate<'_>| shards as u64 * u64::from(worker.weight);
+    let mut loads: Vec<usize> =
+        workers.iter().map(|worker| (exact(worker) / weights) as usize).collect();
     let kept: usize =
-        seats.iter().zip(&loads).map(|(seat, quota)| seat.planned().min(*quota)).sum();
+        workers.iter().zip(&loads).map(|(worker, quota)| worker.planned().min(*quota)).sum();
 
     // The workers whose share can be rounded up, sorted below by their priority for an extra shard.
     // The sort is stable, so workers of equal priority stay in the order of their ids.
-    let mut rounded: Vec<(bool, u64, usize)> = seats
+    let mut rounded: Vec<(bool, u64, usize)> = workers
         .iter()
         .enumerate()
-        .map(|(n, seat)| (seat.planned() <= loads[n], exact(seat) % weights, n))
+        .map(|(n, worker)| (worker.planned() <= loads[n], exact(worker) % weights, n))
         .filter(|(_, remainder, _)| *remainder > 0)
         .collect();
     rounded.sort_by_key(|(saves_nothing, remainder, _)| (*saves_nothing, u64::MAX - remainder));
@@ -124,12 +129,12 @@ fn shares(shards: usize, seats: &[Seat<'_>]) -> Shares {
 
 /// Lets a worker keep up to `share` shards, preferring those that it holds to those that it is
 /// about to get. Adds its other shards to `unplaced`, and returns the number kept.
-fn keep(seat: &Seat<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
-    let firm = seat.firm.len().min(share);
-    let soft = seat.soft.len().min(share - firm);
-    unplaced.extend(seat.firm.iter().rev().take(seat.firm.len() - firm).cloned());
-    unplaced.extend(seat.soft.iter().rev().take(seat.soft.len() - soft).cloned());
-    firm + soft
+fn keep(worker: &Candidate<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
+    let retained = worker.retained.len().min(share);
+    let incoming = worker.incoming.len().min(share - retained);
+    unplaced.extend(worker.retained.iter().rev().take(worker.retained.len() - retained).cloned());
+    unplaced.extend(worker.incoming.iter().rev().take(worker.incoming.len() - incoming).cloned());
+    retained + incoming
 }
 
 /// Assigns the `unplaced` shards, in order. `room` is the number of shards that each worker can
@@ -137,7 +142,7 @@ fn keep(seat: &Seat<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
 /// possible. The remaining shards fill up the workers in the order of their ids. If there are very
 /// many shards, standbys are searched only for the first ones, see [`STANDBY_SEARCH_STEPS_MAX`].
 fn place(
-    seats: &[Seat<'_>],
+    workers: &[Candidate<'_>],
     unplaced: Vec<PlanKey>,
     mut room: Vec<usize>,
     copies: u8,
@@ -145,20 +150,20 @@ fn place(
     let mut placed = Vec::with_capacity(unplaced.len());
     let unplaced = if copies > 1 && !unplaced.is_empty() {
         let standbys = usize::from(copies) - 1;
-        let weights: u64 = seats.iter().map(|seat| u64::from(seat.weight)).sum();
+        let weights: u64 = workers.iter().map(|worker| u64::from(worker.weight)).sum();
         let ranked =
-            STANDBY_SEARCH_STEPS_MAX / (weights + (seats.len() * standbys * standbys) as u64);
-        let ranking = ranking(if ranked == 0 { &[] } else { seats });
+            STANDBY_SEARCH_STEPS_MAX / (weights + (workers.len() * standbys * standbys) as u64);
+        let ranking = ranking(if ranked == 0 { &[] } else { workers });
         let mut unplaced = unplaced.into_iter();
         let mut left = Vec::new();
-        for place in unplaced.by_ref().take(ranked as usize) {
-            let mut preferred = ranking.best(place.hash, None, None, standbys);
-            match preferred.find(|seat| room[*seat] > 0) {
-                Some(seat) => {
-                    room[seat] -= 1;
-                    placed.push((place, seats[seat].id.clone()));
+        for key in unplaced.by_ref().take(ranked as usize) {
+            let mut preferred = ranking.best(key.hash, None, None, standbys);
+            match preferred.find(|n| room[*n] > 0) {
+                Some(n) => {
+                    room[n] -= 1;
+                    placed.push((key, workers[n].id.clone()));
                 }
-                None => left.push(place),
+                None => left.push(key),
             }
         }
         left.extend(unplaced);
@@ -166,7 +171,8 @@ fn place(
     } else {
         unplaced
     };
-    let free = seats.iter().zip(room).flat_map(|(seat, room)| std::iter::repeat_n(seat.id, room));
+    let free =
+        workers.iter().zip(room).flat_map(|(worker, room)| std::iter::repeat_n(worker.id, room));
     placed.extend(unplaced.into_iter().zip(free.cloned()));
     placed
 }

@@ -30,7 +30,7 @@ fn full_session() -> (Catalog, u64) {
 }
 
 fn on_session_1(n: u64) -> Register {
-    Register { session: Some(SessionId(1)), ..acts::register("pay", &n.to_string()) }
+    Register { session: Some(SessionId(1)), ..actions::register("pay", &n.to_string()) }
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn expirations_at_the_same_time_are_applied_in_bounded_pieces() {
     let many = TIMERS_PER_ENTRY_MAX as u64 + 1;
     for n in 1..=many {
         let app = format!("app-{n}").parse().expect("a name");
-        catalog.apply(at(n), Command::PutApp(acts::short_lived(app)));
+        catalog.apply(at(n), Command::PutApp(actions::short_lived(app)));
     }
     let mut late = at(many + 1);
     late.stamp.cluster_ms = 3_600_000;
@@ -112,7 +112,7 @@ fn records_that_contradict_each_other_are_refused() {
 #[test]
 fn a_document_record_without_its_app_or_a_duplicate_is_refused() {
     let mut catalog = Catalog::default();
-    catalog.apply(at(1), Command::PutDocument(acts::document("pay", "flow")));
+    catalog.apply(at(1), Command::PutDocument(actions::document("pay", "flow")));
     let records: Vec<_> = catalog.records().collect();
     let [clock, app, document] = records.as_slice() else { panic!("{records:?}") };
     let mut builder = CatalogBuilder::default();
@@ -126,7 +126,7 @@ fn a_document_record_without_its_app_or_a_duplicate_is_refused() {
 
 #[test]
 fn the_largest_document_fits_into_a_log_entry() {
-    let mut largest = acts::document(&"a".repeat(ID_BYTES_MAX), &"n".repeat(ID_BYTES_MAX));
+    let mut largest = actions::document(&"a".repeat(ID_BYTES_MAX), &"n".repeat(ID_BYTES_MAX));
     largest.value = "1".repeat(DOCUMENT_BYTES_MAX).into();
     largest.by = "b".repeat(TEXT_BYTES_MAX).into();
     assert!(EncodedCommand::new(&Command::PutDocument(largest)).is_ok());
@@ -138,7 +138,7 @@ fn full_ring() -> (Catalog, AppName, u64) {
     let mut catalog = Catalog::default();
     let fit = (RING_SLOTS_MAX / usize::from(WEIGHT_MAX)) as u64;
     for n in 1..=fit + 2 {
-        let mut register = acts::register("pay", &format!("{n:04}"));
+        let mut register = actions::register("pay", &format!("{n:04}"));
         register.profile = Profile { weight: WEIGHT_MAX, ..register.profile.unpacked() }.into();
         catalog.apply(at(n), Command::Register(register));
     }
@@ -210,7 +210,7 @@ fn shard_set(name: &str) -> PutShardSet {
 #[test]
 fn the_number_of_shard_sets_is_limited() {
     let mut catalog = Catalog::default();
-    catalog.apply(at(1), Command::Register(acts::register("work", "w")));
+    catalog.apply(at(1), Command::Register(actions::register("work", "w")));
     let limit = SHARD_SETS_MAX as u64;
     for n in 0..limit {
         let (outcome, _) =
@@ -250,8 +250,8 @@ fn the_number_of_apps_with_metrics_is_limited() {
 #[test]
 fn inconsistent_records_of_rings_and_shard_sets_are_refused() {
     let mut catalog = Catalog::default();
-    catalog.apply(at(1), Command::Register(acts::register("work", "w")));
-    catalog.apply(at(2), Command::Register(acts::register("pay", "a")));
+    catalog.apply(at(1), Command::Register(actions::register("work", "w")));
+    catalog.apply(at(2), Command::Register(actions::register("pay", "a")));
     let (app, condition) = ("work".parse().expect("a name"), Condition::Any);
     catalog.apply(at(3), Command::PutRing(PutRing { app, seed: 0, replicas: 1, condition }));
     catalog.apply(at(4), Command::PutShardSet(shard_set("S")));
@@ -263,10 +263,10 @@ fn inconsistent_records_of_rings_and_shard_sets_are_refused() {
     };
     for record in &records {
         assert!(all().add(record.clone()).is_err(), "taken twice: {record:?}");
-        let hangs =
+        let has_parent =
             matches!(record, Record::Ring { .. } | Record::ShardSet { .. } | Record::Shard { .. });
         let alone = CatalogBuilder::default().add(record.clone());
-        assert!(!hangs || alone.is_err(), "taken without what it hangs off: {record:?}");
+        assert!(!has_parent || alone.is_err(), "taken without what it hangs off: {record:?}");
         let mut without = CatalogBuilder::default();
         let rest = records.iter().filter(|other| *other != record);
         let taken = rest.map(|other| without.add(other.clone())).all(|taken| taken.is_ok());
@@ -397,8 +397,8 @@ fn inconsistent_records_of_locks_are_refused() {
         records.iter().for_each(|record| all.add(record.clone()).expect("fits"));
         assert!(all.add(record.clone()).is_err(), "taken twice: {record:?}");
         let alone = CatalogBuilder::default().add(record.clone());
-        let hangs = matches!(record, Record::LockRequest { .. });
-        assert!(!hangs || alone.is_err(), "taken without what it hangs off: {record:?}");
+        let has_parent = matches!(record, Record::LockRequest { .. });
+        assert!(!has_parent || alone.is_err(), "taken without what it hangs off: {record:?}");
         let mut without = CatalogBuilder::default();
         let rest = records.iter().filter(|other| *other != record);
         let taken = rest.map(|other| without.add(other.clone())).all(|taken| taken.is_ok());

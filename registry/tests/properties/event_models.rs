@@ -31,18 +31,21 @@ pub fn documents_of(catalog: &Catalog) -> Documents {
         .collect()
 }
 
-pub fn follow_documents(told: &mut Documents, events: &[Event]) {
+pub fn follow_documents(documents: &mut Documents, events: &[Event]) {
     for event in events {
         match event {
             Event::DocumentPut { app, name, document } => {
-                told.insert((app.clone(), name.clone()), document.clone());
+                documents.insert((app.clone(), name.clone()), document.clone());
             }
             Event::DocumentDeleted { app, name, .. } => {
-                let deleted = told.remove(&(app.clone(), name.clone()));
+                let deleted = documents.remove(&(app.clone(), name.clone()));
                 assert!(deleted.is_some(), "{app}/{name} was deleted twice");
             }
             Event::AppDeleted { app, .. } => {
-                assert!(told.keys().all(|(of, _)| of != app), "{app} went before its documents");
+                assert!(
+                    documents.keys().all(|(of, _)| of != app),
+                    "{app} went before its documents"
+                );
             }
             _ => {}
         }
@@ -51,14 +54,14 @@ pub fn follow_documents(told: &mut Documents, events: &[Event]) {
 
 /// The instances, reconstructed from events.
 #[derive(Default)]
-pub struct Lives {
-    living: BTreeMap<InstanceKey, Incarnation>,
+pub struct Instances {
+    incarnations: BTreeMap<InstanceKey, Incarnation>,
     last: BTreeMap<InstanceKey, InstanceState>,
     alarms: BTreeMap<Scope, SelfPreservation>,
     begun: BTreeSet<(InstanceKey, Incarnation)>,
 }
 
-impl Lives {
+impl Instances {
     pub fn follow(&mut self, events: &[Event]) {
         let mut shards_gone = Vec::new();
         let mut deleted = Vec::new();
@@ -67,18 +70,26 @@ impl Lives {
                 Event::InstancePut { key, now, before, .. } => {
                     assert_eq!(before.as_ref(), self.last.get(key), "{key} as in its last event");
                     let instance = &now.instance;
-                    let life = *self.living.entry(key.clone()).or_insert(instance.incarnation);
-                    assert_eq!(life, instance.incarnation, "{key} was replaced without an end");
+                    let incarnation =
+                        *self.incarnations.entry(key.clone()).or_insert(instance.incarnation);
+                    assert_eq!(
+                        incarnation, instance.incarnation,
+                        "{key} was replaced without an end"
+                    );
                     self.last.insert(key.clone(), now.clone());
                     if event.puts_shard() {
                         // `puts_shard` is true when an incarnation begins, but also when its
                         // address changes. So the incarnation may already be in `begun`.
-                        self.begun.insert((key.clone(), life));
+                        self.begun.insert((key.clone(), incarnation));
                     }
                 }
                 Event::InstanceDeleted { key, last, .. } => {
                     let incarnation = &last.instance.incarnation;
-                    assert_eq!(self.living.remove(key), Some(*incarnation), "{key} ended twice");
+                    assert_eq!(
+                        self.incarnations.remove(key),
+                        Some(*incarnation),
+                        "{key} ended twice"
+                    );
                     assert_eq!(
                         self.last.remove(key).as_ref(),
                         Some(last),
@@ -107,12 +118,12 @@ impl Lives {
     }
 
     /// Checks that the instances reconstructed from events match the catalogue.
-    pub fn hold_against(&self, catalog: &Catalog) {
+    pub fn assert_matches(&self, catalog: &Catalog) {
         let mut count = 0;
         for (name, app) in catalog.apps_after(None) {
             for (id, instance) in &app.instances {
                 let key = InstanceKey::new(name.clone(), id.clone());
-                assert_eq!(self.living.get(&key), Some(&instance.incarnation), "{key}");
+                assert_eq!(self.incarnations.get(&key), Some(&instance.incarnation), "{key}");
                 let seen =
                     InstanceState { instance: instance.clone(), state: catalog.state_of(&key) };
                 assert_eq!(self.last.get(&key), Some(&seen), "{key}");
@@ -120,7 +131,7 @@ impl Lives {
                 count += 1;
             }
         }
-        assert_eq!(self.living.len(), count, "an instance without an end event");
+        assert_eq!(self.incarnations.len(), count, "an instance without an end event");
         let on: BTreeMap<_, _> = catalog
             .preserved_scopes()
             .map(|(scope, self_preservation)| (scope.clone(), self_preservation.clone()))
@@ -161,7 +172,7 @@ impl Rings {
     }
 
     /// Checks that the rings reconstructed from events match the catalogue.
-    pub fn hold_against(&self, catalog: &Catalog) {
+    pub fn assert_matches(&self, catalog: &Catalog) {
         let apps = catalog.apps_after(None);
         let rings: BTreeMap<_, _> =
             apps.filter_map(|(name, app)| Some((name.clone(), app.ring.clone()?))).collect();
@@ -244,7 +255,7 @@ impl Work {
     /// Checks that the assignments reconstructed from events match the catalogue after the log
     /// entry `at`, and that holders are alive. Also checks that a set's assignments change only
     /// together with its epoch, which is their version.
-    pub fn hold_against(&mut self, at: At, catalog: &Catalog) {
+    pub fn assert_matches(&mut self, at: At, catalog: &Catalog) {
         let mut tasks = BTreeMap::new();
         for (name, set) in catalog.shard_sets() {
             let app = &set.record.config.workers;
@@ -308,9 +319,9 @@ impl Locks {
     /// Checks that a new holder has a larger token than all former holders, except those with which
     /// it shares the lock.
     fn put(&mut self, at: At, lock: &LockKey, lock_request: &LockRequest) {
-        let told = without_repeats(lock_request);
-        let known = self.lock_requests.insert((lock.clone(), lock_request.since), told.clone());
-        assert_ne!(known.as_ref(), Some(&told), "duplicate event for {lock}");
+        let reported = without_repeats(lock_request);
+        let known = self.lock_requests.insert((lock.clone(), lock_request.since), reported.clone());
+        assert_ne!(known.as_ref(), Some(&reported), "duplicate event for {lock}");
         let held = known.as_ref().and_then(|known| known.fencing_token);
         if let Some(known) = &known {
             assert_eq!((&known.by, known.mode), (&lock_request.by, lock_request.mode), "{lock}");
@@ -336,7 +347,7 @@ impl Locks {
     /// Checks that the locks reconstructed from events match the catalogue. Also checks that
     /// holders come before waiters, that several holders all hold in shared mode, and that no
     /// request waits although it could hold the lock.
-    pub fn hold_against(&self, catalog: &Catalog) {
+    pub fn assert_matches(&self, catalog: &Catalog) {
         let mut lock_requests = BTreeMap::new();
         for (key, lock) in locks_of(catalog) {
             let each: Vec<_> = lock.lock_requests().collect();

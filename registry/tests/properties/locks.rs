@@ -47,7 +47,7 @@ impl Model {
         }
         self.queues.values_mut().for_each(|queue| {
             queue.retain(|lock_request| after.session(lock_request.by.session).is_some());
-            settle(at, queue);
+            grant_lock(at, queue);
         });
         self.queues.retain(|_, queue| !queue.is_empty());
         let locks = locks_of(after);
@@ -66,15 +66,15 @@ impl Model {
 
     /// `None` if the command is not about locks.
     fn decide(&mut self, at: At, command: &Command, before: &Catalog) -> Option<Answer> {
-        let there = |session: SessionId| before.session(session).is_some();
+        let exists = |session: SessionId| before.session(session).is_some();
         let shared = |session| before.session(session).is_some_and(|s| !s.is_private());
         match command {
             Command::AcquireLock(c) if !shared(c.by.session) => Some(Err(No::UnknownSession)),
-            Command::LeaveQueue(c) if !there(c.by.session) => Some(Err(No::UnknownSession)),
+            Command::LeaveQueue(c) if !exists(c.by.session) => Some(Err(No::UnknownSession)),
             Command::AcquireLock(c) => Some(self.lock_request(at, c)),
             Command::LeaveQueue(c) => Some(self.withdraw(c)),
             Command::ReleaseLock(c) => Some(self.release(c)),
-            Command::BreakLock(c) => Some(self.break_up(c)),
+            Command::BreakLock(c) => Some(self.break_lock(c)),
             _other => None,
         }
     }
@@ -84,8 +84,8 @@ impl Model {
         let given_up = |lock_request: &LockRequest| {
             lock_request.by == c.by && lock_request.fencing_token.is_none() && !c.waits
         };
-        if let Some(place) = queue.iter().position(given_up) {
-            queue.remove(place);
+        if let Some(position) = queue.iter().position(given_up) {
+            queue.remove(position);
             return Ok(Reply::LeftQueue(QueueExit::Left));
         }
         if let Some(known) = queue.iter_mut().find(|lock_request| lock_request.by == c.by) {
@@ -104,7 +104,7 @@ impl Model {
             fencing_token: None,
             last_request: c.request_id,
         });
-        settle(at, queue);
+        grant_lock(at, queue);
         let fencing_token = queue.last().and_then(|lock_request| lock_request.fencing_token);
         if fencing_token.is_none() && !c.waits {
             queue.pop();
@@ -115,46 +115,46 @@ impl Model {
 
     fn withdraw(&mut self, c: &LeaveQueue) -> Answer {
         let queue = self.queues.entry(c.lock.clone()).or_default();
-        let Some(place) = queue.iter().position(|lock_request| lock_request.by == c.by) else {
+        let Some(position) = queue.iter().position(|lock_request| lock_request.by == c.by) else {
             return Ok(Reply::LeftQueue(QueueExit::NotQueued));
         };
-        let asked_again = c.last_request.is_some_and(|last| last != queue[place].last_request);
+        let asked_again = c.last_request.is_some_and(|last| last != queue[position].last_request);
         if let Some(fencing_token) =
-            queue[place].fencing_token.filter(|_| asked_again || !c.if_acquired)
+            queue[position].fencing_token.filter(|_| asked_again || !c.if_acquired)
         {
             return Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token }));
         }
         if asked_again {
             return Ok(Reply::LeftQueue(QueueExit::Kept));
         }
-        queue.remove(place);
+        queue.remove(position);
         Ok(Reply::LeftQueue(QueueExit::Left))
     }
 
     fn release(&mut self, c: &ReleaseLock) -> Answer {
         let queue = self.queues.entry(c.lock.clone()).or_default();
-        let meant = |lock_request: &LockRequest| {
+        let is_target = |lock_request: &LockRequest| {
             lock_request.fencing_token == Some(c.fencing_token)
                 && c.by.as_ref().is_none_or(|by| *by == lock_request.by)
         };
-        match queue.iter().filter(|lock_request| meant(lock_request)).count() {
+        match queue.iter().filter(|lock_request| is_target(lock_request)).count() {
             0 => Err(No::Stale),
             1 => {
-                queue.retain(|lock_request| !meant(lock_request));
+                queue.retain(|lock_request| !is_target(lock_request));
                 Ok(Reply::LockReleased)
             }
             _several => Err(No::Shared),
         }
     }
 
-    fn break_up(&mut self, c: &BreakLock) -> Answer {
+    fn break_lock(&mut self, c: &BreakLock) -> Answer {
         let queue = self.queues.get_mut(&c.lock).ok_or(No::UnknownLock)?;
-        let meant = |lock_request: &LockRequest| {
+        let is_target = |lock_request: &LockRequest| {
             lock_request.fencing_token.is_some()
                 && c.fencing_token
                     .is_none_or(|fencing_token| lock_request.fencing_token == Some(fencing_token))
         };
-        let (broken, rest): (Vec<_>, Vec<_>) = queue.drain(..).partition(meant);
+        let (broken, rest): (Vec<_>, Vec<_>) = queue.drain(..).partition(is_target);
         *queue = rest;
         match broken.is_empty() {
             true => Err(No::Stale),
@@ -165,11 +165,11 @@ impl Model {
 
 /// Grants the lock to the first request, and to the following ones as long as all of them share the
 /// lock.
-fn settle(at: At, queue: &mut [LockRequest]) {
+fn grant_lock(at: At, queue: &mut [LockRequest]) {
     let mut all_share = true;
-    for (place, lock_request) in queue.iter_mut().enumerate() {
+    for (position, lock_request) in queue.iter_mut().enumerate() {
         all_share &= lock_request.mode == Mode::Shared;
-        if place > 0 && !all_share {
+        if position > 0 && !all_share {
             return;
         }
         lock_request.fencing_token.get_or_insert(at.revision);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use roster_registry::names::InstanceId;
 use roster_registry::ring::Ring;
 
-use crate::acts::{id, keys};
+use crate::actions::{id, keys};
 
 /// Builds a ring of `all` workers, which get the `weights` in turn. Then removes the workers for
 /// whose number `stays` is false.

@@ -9,7 +9,7 @@ pub struct Model {
     pub seed: u64,
     pub workers: BTreeMap<String, u64>,
     pub slots: Vec<Option<String>>,
-    pub holes: Vec<(usize, String)>,
+    pub vacant_slots: Vec<(usize, String)>,
 }
 
 impl Model {
@@ -21,9 +21,9 @@ impl Model {
             return false;
         }
         for _ in old..weight {
-            let own = self.holes.iter().rposition(|(_, last)| last == id);
-            let slot = match own.or(if self.holes.is_empty() { None } else { Some(0) }) {
-                Some(hole) => self.holes.remove(hole).0,
+            let own = self.vacant_slots.iter().rposition(|(_, last)| last == id);
+            let slot = match own.or(if self.vacant_slots.is_empty() { None } else { Some(0) }) {
+                Some(index) => self.vacant_slots.remove(index).0,
                 None => {
                     self.slots.push(None);
                     self.slots.len() - 1
@@ -42,14 +42,14 @@ impl Model {
     }
 
     pub fn compact(&mut self) -> bool {
-        let changes = !self.holes.is_empty();
+        let changes = !self.vacant_slots.is_empty();
         let held = self.slots.iter().flatten().count();
-        while let Some(hole) = self.slots[..held].iter().position(Option::is_none) {
+        while let Some(vacant) = self.slots[..held].iter().position(Option::is_none) {
             let highest = self.slots.iter().rposition(Option::is_some).expect("a held slot");
-            self.slots.swap(hole, highest);
+            self.slots.swap(vacant, highest);
         }
         self.slots.truncate(held);
-        self.holes.clear();
+        self.vacant_slots.clear();
         changes
     }
 
@@ -58,7 +58,7 @@ impl Model {
         let held: Vec<usize> = (0..self.slots.len()).filter(|at| holds(&self.slots[*at])).collect();
         for slot in held.into_iter().skip(keep as usize) {
             self.slots[slot] = None;
-            self.holes.push((slot, id.into()));
+            self.vacant_slots.push((slot, id.into()));
         }
     }
 

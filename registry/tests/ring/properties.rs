@@ -7,76 +7,81 @@ use roster_registry::names::{InstanceId, Revision};
 use roster_registry::ring::arithmetic::xxh64;
 use roster_registry::ring::{Description, Joined, Ring, View};
 
-use crate::acts::{
-    Act, IDS, acts, any_act, any_id, any_ring, apply, id, keys, owners, perform, texts,
+use crate::actions::{
+    Action, IDS, actions, any_action, any_id, any_ring, apply, id, keys, owners, perform, texts,
 };
 use crate::model::{self, Model};
 
 /// A ring's state for comparisons: the weight of each worker, the holder of each slot, and each
 /// vacant slot with its last holder.
-type Shown = (BTreeMap<String, u64>, Vec<Option<String>>, Vec<(usize, String)>);
+type RingState = (BTreeMap<String, u64>, Vec<Option<String>>, Vec<(usize, String)>);
 
-fn shown(ring: &Ring) -> Shown {
+fn state_of(ring: &Ring) -> RingState {
     let workers = ring.workers().map(|(id, weight)| (id.to_string(), weight.into())).collect();
     let slots = ring.holders().map(|holder| holder.map(ToString::to_string)).collect();
-    let holes = ring.holes().map(|(slot, last)| (slot as usize, last.to_string())).collect();
-    (workers, slots, holes)
+    let vacant_slots =
+        ring.vacant_slots().map(|(slot, last)| (slot as usize, last.to_string())).collect();
+    (workers, slots, vacant_slots)
 }
 
 /// Applies an operation to the model. Returns whether it changed anything, or `None` if the model
 /// does not support the operation.
-fn perform_on_model(model: &mut Model, act: &Act) -> Option<bool> {
-    match act {
-        Act::Join(id, weight) => Some(model.join(id, (*weight).into())),
-        Act::Leave(id) => Some(model.leave(id)),
-        Act::Compact => Some(model.compact()),
-        Act::Replicas(_) => None,
+fn perform_on_model(model: &mut Model, action: &Action) -> Option<bool> {
+    match action {
+        Action::Join(id, weight) => Some(model.join(id, (*weight).into())),
+        Action::Leave(id) => Some(model.leave(id)),
+        Action::Compact => Some(model.compact()),
+        Action::Replicas(_) => None,
     }
 }
 
 /// Checks counters and derived data.
 fn check_derived(ring: &Ring) {
     assert_eq!(ring.fingerprint(), ring.recomputed_fingerprint());
-    let (workers, slots, holes) = shown(ring);
+    let (workers, slots, vacant_slots) = state_of(ring);
     assert_eq!(ring.len(), workers.len());
     assert_eq!(ring.is_empty(), workers.is_empty());
     assert_eq!(ring.slots(), slots.len());
-    assert_eq!(ring.vacant(), holes.len());
+    assert_eq!(ring.vacant(), vacant_slots.len());
     for name in IDS {
         let weight = ring.weight_of(&id(name)).map_or(0, usize::from);
         let held = slots.iter().flatten().filter(|holder| *holder == name).count();
         assert_eq!(held, weight, "the slots of {name}");
     }
     let vacant: BTreeSet<usize> = (0..slots.len()).filter(|slot| slots[*slot].is_none()).collect();
-    assert_eq!(holes.iter().map(|(slot, _)| *slot).collect::<BTreeSet<_>>(), vacant);
+    assert_eq!(vacant_slots.iter().map(|(slot, _)| *slot).collect::<BTreeSet<_>>(), vacant);
 }
 
 /// The worker whose keys or replicas an operation may move.
-fn name_of(act: &Act) -> &'static str {
-    match act {
-        Act::Join(name, _) | Act::Leave(name) => name,
-        Act::Compact | Act::Replicas(_) => unreachable!("acts on one worker are asked for"),
+fn name_of(action: &Action) -> &'static str {
+    match action {
+        Action::Join(name, _) | Action::Leave(name) => name,
+        Action::Compact | Action::Replicas(_) => {
+            unreachable!("actions on one worker are asked for")
+        }
     }
 }
 
-fn act_on_one_worker() -> impl Strategy<Value = Act> {
-    any_act().prop_filter("on one worker", |act| matches!(act, Act::Join(..) | Act::Leave(_)))
+fn action_on_one_worker() -> impl Strategy<Value = Action> {
+    any_action().prop_filter("on one worker", |action| {
+        matches!(action, Action::Join(..) | Action::Leave(_))
+    })
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_ring_matches_its_specification(seed in 0_u64..3, acts in acts(60)) {
+    fn a_ring_matches_its_specification(seed in 0_u64..3, actions in actions(60)) {
         let mut ring = Ring::new(seed, 1);
         let mut model = Model { seed, ..Model::default() };
-        for act in &acts {
-            let changed = perform(&mut ring, act);
-            if let Some(expected) = perform_on_model(&mut model, act) {
-                prop_assert_eq!(changed, expected, "{:?}", act);
+        for action in &actions {
+            let changed = perform(&mut ring, action);
+            if let Some(expected) = perform_on_model(&mut model, action) {
+                prop_assert_eq!(changed, expected, "{:?}", action);
             }
-            let expected = (model.workers.clone(), model.slots.clone(), model.holes.clone());
-            prop_assert_eq!(shown(&ring), expected, "after {:?}", act);
+            let expected = (model.workers.clone(), model.slots.clone(), model.vacant_slots.clone());
+            prop_assert_eq!(state_of(&ring), expected, "after {:?}", action);
             check_derived(&ring);
         }
         for key in keys(40) {
@@ -105,10 +110,10 @@ proptest! {
     /// Keys move only away from a worker that leaves or becomes lighter, and only to a worker that
     /// joins or becomes heavier.
     #[test]
-    fn a_change_of_one_worker_moves_only_its_own_keys(ring in any_ring(), act in act_on_one_worker()) {
-        let name = name_of(&act);
+    fn a_change_of_one_worker_moves_only_its_own_keys(ring in any_ring(), action in action_on_one_worker()) {
+        let name = name_of(&action);
         let (before, mut after) = (ring.clone(), ring);
-        perform(&mut after, &act);
+        perform(&mut after, &action);
         let weight = |ring: &Ring| ring.weight_of(&id(name)).unwrap_or(0);
         for key in keys(300) {
             let (old, new) = (before.owner(&key), after.owner(&key));
@@ -116,7 +121,7 @@ proptest! {
                 continue;
             }
             let mover = if weight(&after) > weight(&before) { new } else { old };
-            prop_assert_eq!(mover.map(InstanceId::as_str), Some(name), "{:?}", act);
+            prop_assert_eq!(mover.map(InstanceId::as_str), Some(name), "{:?}", action);
         }
     }
 
@@ -149,12 +154,12 @@ proptest! {
     #[test]
     fn replicas_are_distinct_and_move_one_at_a_time(
         ring in any_ring(),
-        act in act_on_one_worker(),
+        action in action_on_one_worker(),
         replicas in 1_usize..6,
     ) {
-        let name = name_of(&act).to_owned();
+        let name = name_of(&action).to_owned();
         let (before, mut after) = (ring.clone(), ring);
-        perform(&mut after, &act);
+        perform(&mut after, &action);
         let weight = |ring: &Ring| ring.weight_of(&id(&name)).unwrap_or(0);
         for (old, new) in owners(&before, replicas).into_iter().zip(owners(&after, replicas)) {
             let distinct: BTreeSet<_> = new.iter().collect();
@@ -194,11 +199,11 @@ proptest! {
     }
 
     #[test]
-    fn operations_without_effect_keep_the_epoch(ring in any_ring(), acts in acts(4)) {
+    fn operations_without_effect_keep_the_epoch(ring in any_ring(), actions in actions(4)) {
         let mut ring = ring;
         ring.set_epoch(Revision(5));
         let before = ring.clone();
-        let changed = apply(&mut ring, 9, &acts);
+        let changed = apply(&mut ring, 9, &actions);
         prop_assert_eq!(ring.epoch(), Revision(if changed { 9 } else { 5 }));
         if !changed {
             prop_assert_eq!(&ring, &before);
@@ -212,15 +217,15 @@ proptest! {
     #[test]
     fn a_ring_from_a_snapshot_behaves_like_the_original(
         ring in any_ring(),
-        acts in acts(30),
+        actions in actions(30),
     ) {
         let mut kept = ring;
         let bytes = rmp_serde::to_vec_named(&kept).expect("a ring encodes");
         let mut read: Ring = rmp_serde::from_slice(&bytes).expect("a ring decodes");
-        for (index, act) in (1..).zip(&acts) {
+        for (index, action) in (1..).zip(&actions) {
             prop_assert_eq!(&read, &kept);
             prop_assert_eq!(read.fingerprint(), kept.fingerprint());
-            let one = std::slice::from_ref(act);
+            let one = std::slice::from_ref(action);
             prop_assert_eq!(apply(&mut read, index, one), apply(&mut kept, index, one));
         }
         prop_assert_eq!(read.description("g"), kept.description("g"));
@@ -231,9 +236,9 @@ proptest! {
     /// Compares a ring with a copy of it after a few operations. These often change nothing, so
     /// both equal and unequal pairs occur.
     #[test]
-    fn fingerprints_are_equal_if_rings_are(ring in any_ring(), acts in acts(6)) {
+    fn fingerprints_are_equal_if_rings_are(ring in any_ring(), actions in actions(6)) {
         let mut other = ring.clone();
-        acts.iter().for_each(|act| { perform(&mut other, act); });
+        actions.iter().for_each(|action| { perform(&mut other, action); });
         prop_assert_eq!(ring == other, ring.fingerprint() == other.fingerprint());
     }
 
@@ -290,6 +295,7 @@ fn a_worker_reuses_its_last_slot_and_a_new_one_takes_the_longest_vacant() {
     ring.join(&id("c"), 1);
     let holders: Vec<_> = ring.holders().map(|holder| holder.map(InstanceId::as_str)).collect();
     assert_eq!(holders, [Some("c"), None, None, Some("b")]);
-    let holes: Vec<_> = ring.holes().map(|(slot, last)| (slot, last.as_str())).collect();
-    assert_eq!(holes, [(1, "a"), (2, "b")]);
+    let vacant_slots: Vec<_> =
+        ring.vacant_slots().map(|(slot, last)| (slot, last.as_str())).collect();
+    assert_eq!(vacant_slots, [(1, "a"), (2, "b")]);
 }

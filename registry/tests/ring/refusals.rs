@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use roster_registry::ring::{Description, Ring, View};
 use serde_json::{Value, json};
 
-use crate::acts::{any_ring, id};
+use crate::actions::{any_ring, id};
 
 fn good() -> Value {
     json!({"v": 1, "kind": "jump-probe-1", "group": "g", "epoch": 42, "seed": 0, "replicas": 2,
@@ -43,8 +43,8 @@ fn each_error_says_what_is_wrong_and_where() {
         ("slots", json!([0, 1, -1, 1.5])),
         ("slots", Value::Array(vec![json!(-1); (1 << 20) + 1])),
     ];
-    let said: Vec<_> = refusals.into_iter().map(|(field, value)| refusal(field, value)).collect();
-    insta::assert_snapshot!(said.join("\n"), @r#"
+    let errors: Vec<_> = refusals.into_iter().map(|(field, value)| refusal(field, value)).collect();
+    insta::assert_snapshot!(errors.join("\n"), @r#"
     the ring's description has version 2; this program reads version 1: update it
     the ring is of kind "maglev"; this program computes "jump-probe-1" only: update it
     the ring's epoch must be 0 to 9007199254740991, not 9007199254740992
@@ -124,13 +124,13 @@ proptest! {
     fn a_description_with_one_slot_changed_is_refused(
         ring in any_ring(),
         at in any::<prop::sample::Index>(),
-        says in -3_i64..10,
+        holder in -3_i64..10,
     ) {
         let mut description = ring.description("g");
         prop_assume!(!description.slots.is_empty());
         let slot = at.get_mut(&mut description.slots);
-        prop_assume!(*slot != says);
-        *slot = says;
+        prop_assume!(*slot != holder);
+        *slot = holder;
         prop_assert!(View::try_from(description).is_err());
     }
 

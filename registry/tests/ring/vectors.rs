@@ -9,7 +9,7 @@ use roster_registry::ring::{Description, Joined, KIND, Ring, View};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::acts::id;
+use crate::actions::id;
 use crate::model;
 
 #[derive(Deserialize)]
@@ -163,14 +163,15 @@ fn compare(ring: &Ring, vector: &RingVector, step: &Step) {
     assert_eq!(ring.fingerprint(), ring.recomputed_fingerprint(), "the fingerprint of {at}");
     let description = ring.description(&vector.group);
     if let Some(expected) = &step.describe {
-        let shown = serde_json::to_value(&description).expect("a description is JSON");
-        assert_eq!(&shown, expected, "the description of {at}");
+        let actual = serde_json::to_value(&description).expect("a description is JSON");
+        assert_eq!(&actual, expected, "the description of {at}");
         let read: Description = serde_json::from_value(expected.clone()).expect("a description");
         assert_eq!(read, description, "the description read of {at}");
     }
     if let Some(expected) = &step.holes {
-        let holes: Vec<_> = ring.holes().map(|(slot, last)| (slot, last.clone())).collect();
-        assert_eq!(&holes, expected, "the holes of {at}");
+        let vacant_slots: Vec<_> =
+            ring.vacant_slots().map(|(slot, last)| (slot, last.clone())).collect();
+        assert_eq!(&vacant_slots, expected, "the holes of {at}");
     }
     let view = View::try_from(description).expect("a ring's own description is well formed");
     for (key, expected) in vectors().keys.iter().zip(step.owners.iter().flatten()) {

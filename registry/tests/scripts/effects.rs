@@ -213,7 +213,7 @@ fn format_ring(ring: &Ring) -> String {
     for holder in ring.holders() {
         let _ = write!(text, " {}", holder.map_or("-", |id| id.as_str()));
     }
-    for (n, (slot, holder)) in ring.holes().enumerate() {
+    for (n, (slot, holder)) in ring.vacant_slots().enumerate() {
         let before = if n == 0 { ", vacant" } else { "" };
         let _ = write!(text, "{before} {slot}:{holder}");
     }
@@ -259,7 +259,7 @@ fn format_profile(profile: &PackedProfile) -> String {
 
 /// The whole state: sessions, apps with their instances, documents, overrides and ring, shard sets,
 /// locks, tokens.
-pub fn shown(catalog: &Catalog) -> String {
+pub fn format_catalog(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (id, session) in catalog.sessions() {
         let kind = if session.is_private() { "private" } else { "shared" };
@@ -286,27 +286,27 @@ pub fn shown(catalog: &Catalog) -> String {
             let (changed, bytes) = (app.documents_changed(), app.document_bytes);
             let _ = writeln!(text, "= documents of {name} changed={changed} counted={bytes}");
         }
-        for (key, word) in catalog.overrides_of(name) {
-            let until = word.expires_at_ms.map_or("".into(), |ms| format!(" until={ms}ms"));
-            let _ = writeln!(text, "= override {key} {:?}{until}", word.state);
+        for (key, record) in catalog.overrides_of(name) {
+            let until = record.expires_at_ms.map_or("".into(), |ms| format!(" until={ms}ms"));
+            let _ = writeln!(text, "= override {key} {:?}{until}", record.state);
         }
         if let Some(ring) = &app.ring {
             let _ = writeln!(text, "= ring of {name} {}", format_ring(ring));
         }
     }
-    text.push_str(&shown_sets(catalog));
-    text.push_str(&shown_locks(catalog));
-    text.push_str(&shown_preserved_scopes(catalog));
-    text.push_str(&shown_tokens(catalog));
+    text.push_str(&format_shard_sets(catalog));
+    text.push_str(&format_locks(catalog));
+    text.push_str(&format_preserved_scopes(catalog));
+    text.push_str(&format_tokens(catalog));
     if text.is_empty() { "= nothing\n".into() } else { text }
 }
 
 /// The state of shard sets.
-pub fn shown_sets(catalog: &Catalog) -> String {
-    catalog.shard_sets().map(|(name, set)| shown_set(name, set)).collect()
+pub fn format_shard_sets(catalog: &Catalog) -> String {
+    catalog.shard_sets().map(|(name, set)| format_shard_set(name, set)).collect()
 }
 
-fn shown_set(name: &ShardSetName, set: &ShardSet) -> String {
+fn format_shard_set(name: &ShardSetName, set: &ShardSet) -> String {
     let (config, counts) = (&set.record.config, set.table.counts());
     let apps = match &config.apps {
         CoveredApps::All => "*".into(),
@@ -352,25 +352,25 @@ fn shown_set(name: &ShardSetName, set: &ShardSet) -> String {
 
 /// Formats all locks: the requests in queue order, each with the revision of its owner's last
 /// request.
-pub fn shown_locks(catalog: &Catalog) -> String {
+pub fn format_locks(catalog: &Catalog) -> String {
     [LockKind::Lock, LockKind::Election]
         .into_iter()
         .flat_map(|kind| {
             catalog.locks_after(kind, None).map(move |(name, lock)| (kind, name, lock))
         })
-        .map(|(kind, name, lock)| shown_lock(&LockKey::new(kind, name.clone()), lock))
+        .map(|(kind, name, lock)| format_lock(&LockKey::new(kind, name.clone()), lock))
         .collect()
 }
 
 /// Active self-preservation, eviction overrides, and the TTL scale.
-fn shown_preserved_scopes(catalog: &Catalog) -> String {
+fn format_preserved_scopes(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (scope, self_preservation) in catalog.preserved_scopes() {
         let _ = writeln!(text, "= self-preservation of {scope:?} {}", missing(self_preservation));
     }
-    for (scope, word) in catalog.eviction_overrides() {
-        let until = word.expires_at_ms.map_or("".into(), |ms| format!(" until={ms}ms"));
-        let _ = writeln!(text, "= eviction override of {scope:?} {}{until}", word.state.as_str());
+    for (scope, record) in catalog.eviction_overrides() {
+        let until = record.expires_at_ms.map_or("".into(), |ms| format!(" until={ms}ms"));
+        let _ = writeln!(text, "= eviction override of {scope:?} {}{until}", record.state.as_str());
     }
     if catalog.ttl_scale() != TtlScale::default() {
         let TtlScale { advertised_percent, enforced_percent, enforced_until_ms } =
@@ -383,7 +383,7 @@ fn shown_preserved_scopes(catalog: &Catalog) -> String {
     text
 }
 
-fn shown_tokens(catalog: &Catalog) -> String {
+fn format_tokens(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (name, token) in &catalog.access().tokens {
         let _ = write!(text, "= token {name} revision={}", token.revision);
@@ -399,7 +399,7 @@ fn shown_tokens(catalog: &Catalog) -> String {
     text
 }
 
-fn shown_lock(key: &LockKey, lock: &LockQueue) -> String {
+fn format_lock(key: &LockKey, lock: &LockQueue) -> String {
     let (holding, waiting, revision) = (lock.holding(), lock.waiting(), lock.revision);
     let mut text = format!("= {key} revision={revision} holding={holding} waiting={waiting}\n");
     for lock_request in lock.lock_requests() {

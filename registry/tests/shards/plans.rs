@@ -178,13 +178,13 @@ proptest! {
             let others = input.workers.len() - usize::from(owner.is_some());
             prop_assert_eq!(standbys.len(), others.min(usize::from(input.copies) - 1));
 
-            let everybody: BTreeSet<_> = standbys.iter().chain(owner).collect();
-            prop_assert_eq!(everybody.len(), standbys.len() + usize::from(owner.is_some()));
+            let all_holders: BTreeSet<_> = standbys.iter().chain(owner).collect();
+            prop_assert_eq!(all_holders.len(), standbys.len() + usize::from(owner.is_some()));
 
             let zone = |worker: &InstanceId| input.workers[worker].zone.clone();
-            let reached: BTreeSet<_> = everybody.iter().map(|worker| zone(worker)).collect();
+            let reached: BTreeSet<_> = all_holders.iter().map(|worker| zone(worker)).collect();
             let zones: BTreeSet<_> = input.workers.keys().map(zone).collect();
-            prop_assert_eq!(reached.len(), zones.len().min(everybody.len()));
+            prop_assert_eq!(reached.len(), zones.len().min(all_holders.len()));
         }
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{Shard, ShardTable, Worker};
 
-use crate::acts::Op;
+use crate::actions::Op;
 use crate::input::{Input, Member, plan};
 
 #[derive(Clone, Debug, Default)]

@@ -107,8 +107,8 @@ proptest! {
         follow(&policy, &changes, |now_ms, shards, _, after| {
             let soon = now_ms + peek;
             let due = due_ms(&policy, after).unwrap_or(u64::MAX);
-            let looked = if soon < due { next(&policy, Some(after), shards, soon) } else { *after };
-            prop_assert_eq!(looked, *after);
+            let peeked = if soon < due { next(&policy, Some(after), shards, soon) } else { *after };
+            prop_assert_eq!(peeked, *after);
             Ok(())
         })?;
     }
@@ -177,19 +177,22 @@ fn new_limits_apply_at_once() {
 #[test]
 fn explanations_are_readable() {
     let policy = policy();
-    let told = |first: u64, shards: u64, now_ms: u64| {
+    let explain = |first: u64, shards: u64, now_ms: u64| {
         let state = next(&policy, Some(&next(&policy, None, first, 0)), shards, 0);
         reason(&policy, &state, shards, now_ms)
     };
-    assert_eq!(told(950, 950, 0), "950 shards at 100 per worker need 10; within the limits");
+    assert_eq!(explain(950, 950, 0), "950 shards at 100 per worker need 10; within the limits");
     assert_eq!(
-        told(1_400, 1_150, 60_000),
+        explain(1_400, 1_150, 60_000),
         "1150 shards at 100 per worker need 12; scale-down from 14 to 13 waits another 240 s of the 300 s cool-down"
     );
     assert_eq!(
-        told(1_400, 1_299, 0),
+        explain(1_400, 1_299, 0),
         "1299 shards at 100 per worker need 13; 14 stay, since 10 % more shards would need them"
     );
-    assert_eq!(told(1, 1, 0), "1 shard at 100 per worker need 1; 2 is the minimum");
-    assert_eq!(told(2_900, 2_900, 0), "2900 shards at 100 per worker need 29; 20 is the maximum");
+    assert_eq!(explain(1, 1, 0), "1 shard at 100 per worker need 1; 2 is the minimum");
+    assert_eq!(
+        explain(2_900, 2_900, 0),
+        "2900 shards at 100 per worker need 29; 20 is the maximum"
+    );
 }

@@ -215,8 +215,8 @@ fn a_shard_deleted_and_added_in_one_entry_changes_only_the_epoch() {
     set.table.delete(&kept);
     set.table.add(&kept);
     let changes = set.table.finish(at);
-    let called_off = before.is_some_and(|shard| shard.next.is_some());
-    assert_eq!(changes.len(), usize::from(called_off));
+    let cancelled = before.is_some_and(|shard| shard.next.is_some());
+    assert_eq!(changes.len(), usize::from(cancelled));
     assert_eq!(set.table.epoch(), at);
 }
 

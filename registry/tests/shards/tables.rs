@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{Changed, Shard, ShardTable, Worker};
 
-use crate::acts::{Op, decision, shard, some_shard, some_worker, up, worker};
+use crate::actions::{Op, decision, shard, some_shard, some_worker, up, worker};
 use crate::reference::{Reference, records};
 
 /// Generates an operation and a flag. If the flag is true, [`fitted`] makes a release valid by
@@ -292,9 +292,9 @@ proptest! {
         };
         for id in before.keys() {
             let (from, to) = (planned(&before, id), planned(&now, id));
-            let told = simulation.moves.iter().find(|m| m.shard == *id);
-            prop_assert_eq!(told.is_some(), from != to);
-            prop_assert!(told.is_none_or(|m| m.from == from && m.to == to));
+            let predicted = simulation.moves.iter().find(|m| m.shard == *id);
+            prop_assert_eq!(predicted.is_some(), from != to);
+            prop_assert!(predicted.is_none_or(|m| m.from == from && m.to == to));
         }
         for load in &simulation.loads {
             prop_assert_eq!(load.after, table.load(&load.worker));

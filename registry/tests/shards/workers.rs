@@ -9,11 +9,11 @@ use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
 use roster_registry::shards::{ShardTable, Worker};
 
-use crate::acts::{Op, decision, some_worker, up, worker};
+use crate::actions::{Op, decision, some_worker, up, worker};
 
 /// An event in the cluster or at a worker.
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     /// A worker starts, or the properties of a running one change.
     Start(InstanceId, Worker),
     /// A worker stops all work for good, as when its lease expires.
@@ -28,17 +28,17 @@ enum Act {
     Deliver(usize, bool),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
         2 => up().prop_filter_map("a start", |op| match op {
-            Op::Up(id, worker) => Some(Act::Start(id, worker)),
+            Op::Up(id, worker) => Some(Action::Start(id, worker)),
             _ => None,
         }),
-        1 => some_worker().prop_map(Act::Die),
-        1 => some_worker().prop_map(Act::Declare),
-        6 => decision().prop_map(Act::Decide),
-        8 => (some_worker(), 0..4_usize).prop_map(|(id, lag)| Act::Learn(id, lag)),
-        4 => (0..8_usize, any::<bool>()).prop_map(|(n, again)| Act::Deliver(n, again)),
+        1 => some_worker().prop_map(Action::Die),
+        1 => some_worker().prop_map(Action::Declare),
+        6 => decision().prop_map(Action::Decide),
+        8 => (some_worker(), 0..4_usize).prop_map(|(id, lag)| Action::Learn(id, lag)),
+        4 => (0..8_usize, any::<bool>()).prop_map(|(n, again)| Action::Deliver(n, again)),
     ]
 }
 
@@ -47,17 +47,17 @@ fn act() -> impl Strategy<Value = Act> {
 struct Process {
     /// The index in `World::versions` of the newest state that the worker knows.
     seen: usize,
-    acting: BTreeMap<ShardId, Revision>,
+    active: BTreeMap<ShardId, Revision>,
     /// The shards that the worker released, with their fencing tokens. It never works on a shard
     /// with these tokens again, whatever state it learns, since its release message may still
     /// arrive.
-    let_go: BTreeSet<(ShardId, Revision)>,
+    released: BTreeSet<(ShardId, Revision)>,
 }
 
 #[derive(Debug)]
 struct Message {
     from: InstanceId,
-    let_go: Vec<(ShardId, Revision)>,
+    released: Vec<(ShardId, Revision)>,
 }
 
 #[derive(Default)]
@@ -66,7 +66,7 @@ struct World {
     /// The state after each log entry.
     versions: Vec<ShardTable>,
     running: BTreeMap<InstanceId, Process>,
-    under_way: Vec<Message>,
+    in_flight: Vec<Message>,
 }
 
 impl World {
@@ -77,19 +77,19 @@ impl World {
         self.versions.push(self.table.clone());
     }
 
-    fn happens(&mut self, act: Act) {
-        match act {
-            Act::Start(id, worker) => self.start(id, worker),
-            Act::Die(id) => {
+    fn apply(&mut self, action: Action) {
+        match action {
+            Action::Start(id, worker) => self.start(id, worker),
+            Action::Die(id) => {
                 self.running.remove(&id);
             }
-            Act::Declare(id) if !self.running.contains_key(&id) => {
+            Action::Declare(id) if !self.running.contains_key(&id) => {
                 self.entry(|table, at| table.remove_worker(at, &id));
             }
-            Act::Declare(_) => {}
-            Act::Decide(op) => self.entry(|table, at| op.apply_op(table, at)),
-            Act::Learn(id, lag) => self.learn(&id, lag),
-            Act::Deliver(n, again) => self.deliver(n, again),
+            Action::Declare(_) => {}
+            Action::Decide(op) => self.entry(|table, at| op.apply_op(table, at)),
+            Action::Learn(id, lag) => self.learn(&id, lag),
+            Action::Deliver(n, again) => self.deliver(n, again),
         }
     }
 
@@ -100,8 +100,8 @@ impl World {
             let seen = self.versions.len() - 1;
             self.running.entry(id).or_insert(Process {
                 seen,
-                acting: BTreeMap::new(),
-                let_go: BTreeSet::new(),
+                active: BTreeMap::new(),
+                released: BTreeSet::new(),
             });
         }
     }
@@ -109,34 +109,34 @@ impl World {
     fn learn(&mut self, id: &InstanceId, lag: usize) {
         let Some(process) = self.running.get_mut(id) else { return };
         process.seen = process.seen.max(self.versions.len().saturating_sub(1 + lag));
-        let let_go = process.follow(id, &self.versions[process.seen]);
-        if !let_go.is_empty() {
-            self.under_way.push(Message { from: id.clone(), let_go });
+        let released = process.follow(id, &self.versions[process.seen]);
+        if !released.is_empty() {
+            self.in_flight.push(Message { from: id.clone(), released });
         }
     }
 
     fn deliver(&mut self, n: usize, again: bool) {
-        if self.under_way.is_empty() {
+        if self.in_flight.is_empty() {
             return;
         }
-        let message = self.under_way.remove(n % self.under_way.len());
+        let message = self.in_flight.remove(n % self.in_flight.len());
         self.entry(|table, at| {
-            for (shard, fencing_token) in &message.let_go {
+            for (shard, fencing_token) in &message.released {
                 let _ = table.release(at, Some(&message.from), shard, *fencing_token);
             }
         });
         if again {
-            self.under_way.push(message);
+            self.in_flight.push(message);
         }
     }
 
     /// Checks that every worker that works on a shard is its holder, with the current fencing
     /// token.
     fn check(&self) -> Result<(), TestCaseError> {
-        let mut acting = BTreeMap::new();
+        let mut active = BTreeMap::new();
         for (id, process) in &self.running {
-            for (shard, fencing_token) in &process.acting {
-                let other = acting.insert(shard, id);
+            for (shard, fencing_token) in &process.active {
+                let other = active.insert(shard, id);
                 prop_assert_eq!(other, None, "{} and another act on {}", id, shard);
                 let record = self.table.shard(shard);
                 let holds = record.is_some_and(|r| {
@@ -152,20 +152,20 @@ impl World {
 impl Process {
     /// Applies a version of the state to a worker, and returns the shards that it releases.
     fn follow(&mut self, id: &InstanceId, version: &ShardTable) -> Vec<(ShardId, Revision)> {
-        let mut acting = BTreeMap::new();
-        let mut let_go = Vec::new();
+        let mut active = BTreeMap::new();
+        let mut released = Vec::new();
         for shard in version.of_worker(id) {
             let Some(record) = version.shard(shard) else { continue };
             let held = (shard.clone(), record.fencing_token);
-            if record.deleted || record.next.is_some() || self.let_go.contains(&held) {
-                self.let_go.insert(held.clone());
-                let_go.push(held);
+            if record.deleted || record.next.is_some() || self.released.contains(&held) {
+                self.released.insert(held.clone());
+                released.push(held);
             } else {
-                acting.insert(held.0, held.1);
+                active.insert(held.0, held.1);
             }
         }
-        self.acting = acting;
-        let_go
+        self.active = active;
+        released
     }
 }
 
@@ -173,10 +173,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_two_workers_ever_work_on_the_same_shard(acts in vec(act(), 1..150)) {
+    fn no_two_workers_ever_work_on_the_same_shard(actions in vec(action(), 1..150)) {
         let mut world = World::default();
-        for act in acts {
-            world.happens(act);
+        for action in actions {
+            world.apply(action);
             world.check()?;
         }
     }
@@ -184,17 +184,17 @@ proptest! {
     /// Once all messages have arrived, some worker works on every shard, provided that any worker
     /// is available.
     #[test]
-    fn every_shard_has_a_worker_once_all_messages_arrive(acts in vec(act(), 1..100)) {
+    fn every_shard_has_a_worker_once_all_messages_arrive(actions in vec(action(), 1..100)) {
         let mut world = World::default();
-        for act in acts {
-            world.happens(act);
+        for action in actions {
+            world.apply(action);
         }
         deliver_everything(&mut world);
         let available = world.table.workers().any(|(_, worker)| worker.available);
         if available {
-            let acted: BTreeSet<&ShardId> =
-                world.running.values().flat_map(|process| process.acting.keys()).collect();
-            prop_assert!(acted.into_iter().eq(all_shards(&world.table)));
+            let active_shards: BTreeSet<&ShardId> =
+                world.running.values().flat_map(|process| process.active.keys()).collect();
+            prop_assert!(active_shards.into_iter().eq(all_shards(&world.table)));
         }
     }
 }
@@ -202,15 +202,15 @@ proptest! {
 /// Removes stopped workers, delivers all messages, and brings all workers up to date.
 fn deliver_everything(world: &mut World) {
     for id in (0..5).map(worker) {
-        world.happens(Act::Declare(id));
+        world.apply(Action::Declare(id));
     }
     for _ in 0..4 {
-        world.happens(Act::Decide(Op::Rebalance));
+        world.apply(Action::Decide(Op::Rebalance));
         for id in (0..5).map(worker) {
-            world.happens(Act::Learn(id, 0));
+            world.apply(Action::Learn(id, 0));
         }
-        while !world.under_way.is_empty() {
-            world.happens(Act::Deliver(0, false));
+        while !world.in_flight.is_empty() {
+            world.apply(Action::Deliver(0, false));
         }
     }
 }

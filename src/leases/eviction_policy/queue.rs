@@ -86,14 +86,14 @@ mod tests {
     proptest! {
         #[test]
         fn every_session_is_in_one_group_and_every_group_can_be_drawn(
-            acts in prop::collection::vec((0..40_u64, 0..6_u64, prop::bool::ANY), 1..200),
+            actions in prop::collection::vec((0..40_u64, 0..6_u64, prop::bool::ANY), 1..200),
             seed in 0..u64::MAX,
         ) {
             let mut waiting = EvictionQueue::default();
             let mut model = BTreeMap::new();
             let mut rng = Rng::with_seed(seed);
-            for (session, app, comes) in acts {
-                if comes {
+            for (session, app, is_add) in actions {
+                if is_add {
                     waiting.add(SessionId(session), group(app));
                     model.insert(SessionId(session), group(app));
                 } else {

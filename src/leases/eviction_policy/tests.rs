@@ -81,7 +81,7 @@ impl World {
         let session = SessionId(self.last_session);
         let heard = self.now.saturating_sub(TTL);
         let touched = Revision(session.0);
-        let by = via.map_or(LastSignOfLife::NoneYet, LastSignOfLife::Node);
+        let by = via.map_or(LastContact::NoneYet, LastContact::Node);
         let expired = ExpiredSession { session, touched, ttl_ms: TTL, heard, by, instances_by_app };
         self.expired.insert(session, expired.clone());
         assert!(self.self_preservation.add_expired(expired, self.now));
@@ -411,7 +411,7 @@ fn a_new_leader_continues_self_preservation_and_keeps_the_suspects() {
         touched: Revision(session),
         ttl_ms: TTL,
         heard: 0,
-        by: LastSignOfLife::NoneYet,
+        by: LastContact::NoneYet,
         instances_by_app: vec![(app("pay"), 1)],
     };
     (1..=700)
@@ -564,32 +564,32 @@ fn a_mark_that_was_lost_or_left_behind_is_corrected_once_it_is_checked() {
 }
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Stop { app: usize, count: u64, via: Option<NodeId> },
     StopLarge { apps: Vec<usize>, count: u64 },
     Recover { app: usize },
     Down { node: NodeId, late: u64 },
     Up { node: NodeId },
-    Say { app: Option<usize>, mode: Option<EvictionMode> },
+    Override { app: Option<usize>, mode: Option<EvictionMode> },
     Pass { ms: u64 },
 }
 
 const APPS: [(&str, u64); 4] = [("a", 5), ("b", 50), ("c", 400), ("d", 1_000)];
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     let app = 0..APPS.len();
     let mode = prop_oneof![Just(EvictionMode::Allow), Just(EvictionMode::Suspend)];
     prop_oneof![
         4 => (app.clone(), 1..200_u64, prop::option::of(1..4_u64))
-            .prop_map(|(app, count, via)| Act::Stop { app, count, via }),
+            .prop_map(|(app, count, via)| Action::Stop { app, count, via }),
         1 => (prop::collection::vec(app.clone(), 0..3), 1..50_u64)
-            .prop_map(|(apps, count)| Act::StopLarge { apps, count }),
-        1 => app.clone().prop_map(|app| Act::Recover { app }),
-        1 => (1..4_u64, 0..100_u64).prop_map(|(node, late)| Act::Down { node, late }),
-        1 => (1..4_u64).prop_map(|node| Act::Up { node }),
+            .prop_map(|(apps, count)| Action::StopLarge { apps, count }),
+        1 => app.clone().prop_map(|app| Action::Recover { app }),
+        1 => (1..4_u64, 0..100_u64).prop_map(|(node, late)| Action::Down { node, late }),
+        1 => (1..4_u64).prop_map(|node| Action::Up { node }),
         1 => (prop::option::of(app), prop::option::of(mode))
-            .prop_map(|(app, mode)| Act::Say { app, mode }),
-        4 => (0..90_000_u64).prop_map(|ms| Act::Pass { ms }),
+            .prop_map(|(app, mode)| Action::Override { app, mode }),
+        4 => (0..90_000_u64).prop_map(|ms| Action::Pass { ms }),
     ]
 }
 
@@ -605,15 +605,15 @@ impl Any {
         Self { world: World::with(slow(100), &APPS), overrides: BTreeMap::new() }
     }
 
-    fn do_it(&mut self, act: Act) {
+    fn apply(&mut self, action: Action) {
         let world = &mut self.world;
-        match act {
-            Act::Stop { app: at, count, via } => {
+        match action {
+            Action::Stop { app: at, count, via } => {
                 let (name, _) = APPS[at];
                 let left = world.live[&app(name)] - expired_of(world, &app(name));
                 world.stop_by(name, count.min(left), via);
             }
-            Act::StopLarge { apps, count } => {
+            Action::StopLarge { apps, count } => {
                 let apps: BTreeSet<_> = apps.into_iter().map(|at| app(APPS[at].0)).collect();
                 let instances_by_app: Vec<_> = apps
                     .into_iter()
@@ -622,14 +622,14 @@ impl Any {
                     .collect();
                 world.stop_session(instances_by_app, Some(1));
             }
-            Act::Recover { app } => world.recover(APPS[app].0),
-            Act::Down { node, late } => {
+            Action::Recover { app } => world.recover(APPS[app].0),
+            Action::Down { node, late } => {
                 world.down.insert(node, late);
             }
-            Act::Up { node } => {
+            Action::Up { node } => {
                 world.down.remove(&node);
             }
-            Act::Say { app: at, mode } => {
+            Action::Override { app: at, mode } => {
                 let about = about(at.map(|at| APPS[at].0));
                 match mode {
                     Some(mode) => self.overrides.insert(about, mode),
@@ -637,7 +637,7 @@ impl Any {
                 };
                 world.self_preservation.set_overrides(self.overrides.clone());
             }
-            Act::Pass { ms } => (0..ms / TICK).for_each(|_| self.tick()),
+            Action::Pass { ms } => (0..ms / TICK).for_each(|_| self.tick()),
         }
     }
 
@@ -695,16 +695,16 @@ proptest! {
 
     #[test]
     fn every_expired_session_either_waits_or_is_evicted_and_self_preservation_always_ends(
-        acts in prop::collection::vec(act(), 1..30),
+        actions in prop::collection::vec(action(), 1..30),
     ) {
         let mut any = Any::new();
-        acts.into_iter().for_each(|act| any.do_it(act));
+        actions.into_iter().for_each(|action| any.apply(action));
         any.went_at_the_ordinary_rate();
         any.overrides.clear();
         any.world.self_preservation.set_overrides(BTreeMap::new());
         any.world.down.clear();
         any.world.step = 25 * TICK;
-        any.do_it(Act::Pass { ms: 20 * MINUTE });
+        any.apply(Action::Pass { ms: 20 * MINUTE });
         prop_assert_eq!(any.world.self_preservation.len(), 0, "a session waits forever");
         any.world.pass(3 * MINUTE);
         prop_assert_eq!(any.world.preserved_scopes(), []);

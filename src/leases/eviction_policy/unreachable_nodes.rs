@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use roster_registry::eviction::Scope;
 use roster_registry::names::NodeId;
 
-use super::{EXAMINED_PER_TURN, EvictionPolicy, ExpiredSession, LastSignOfLife, PendingEviction};
+use super::{EXAMINED_PER_TURN, EvictionPolicy, ExpiredSession, LastContact, PendingEviction};
 
 /// Time for which a member's outage is remembered after the member is reachable again, in addition
 /// to `--self-preservation-window`. Sessions that expire up to one TTL after the member's return
@@ -61,9 +61,9 @@ impl EvictionPolicy {
     /// heartbeats to the leader, so the heartbeats sent to an unreachable member are lost.
     pub(super) fn fault_in(&self, expired: &ExpiredSession, now: u64) -> Option<NodeId> {
         let by = |node: NodeId| match expired.by {
-            LastSignOfLife::Node(by) => by == node,
-            LastSignOfLife::Registration => false,
-            LastSignOfLife::NoneYet => true,
+            LastContact::Node(by) => by == node,
+            LastContact::Registration => false,
+            LastContact::NoneYet => true,
         };
         let may_be = |node: NodeId, fault: &Fault| {
             by(node)

@@ -103,9 +103,10 @@ pub(super) fn record_newest(folder: &Path) -> Result<(), DiskError> {
     if recorded_newest(folder)?.as_ref() == Some(&name) {
         return Ok(());
     }
-    let aside = folder.join(format!("{NEWEST}.tmp"));
-    write_synced(&aside, name.as_bytes(), OpenOptions::new().create(true).truncate(true))?;
-    std::fs::rename(&aside, folder.join(NEWEST)).map_err(DiskError::io("rename", &aside))?;
+    let temp_path = folder.join(format!("{NEWEST}.tmp"));
+    write_synced(&temp_path, name.as_bytes(), OpenOptions::new().create(true).truncate(true))?;
+    std::fs::rename(&temp_path, folder.join(NEWEST))
+        .map_err(DiskError::io("rename", &temp_path))?;
     fsync_dir(folder)
 }
 

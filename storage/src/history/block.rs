@@ -306,11 +306,11 @@ mod tests {
     fn any_flipped_bit_or_truncation_is_detected() {
         let block = block(&[change(5)]);
         let bytes = joined(&block);
-        for place in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut flipped = bytes.clone();
-            flipped[place] ^= 0x10;
-            assert!(check(&block.row, &flipped).is_err(), "flipped at {place}");
-            assert!(check(&block.row, &bytes[..place]).is_err(), "cut at {place}");
+            flipped[offset] ^= 0x10;
+            assert!(check(&block.row, &flipped).is_err(), "flipped at {offset}");
+            assert!(check(&block.row, &bytes[..offset]).is_err(), "cut at {offset}");
         }
     }
 }

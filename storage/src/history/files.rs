@@ -216,72 +216,72 @@ mod tests {
 
     #[test]
     fn blocks_can_be_read_back_and_a_restart_begins_a_new_file() {
-        let home = tempfile::tempdir().expect("a folder");
-        let mut first = files(home.path());
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let mut first = files(temp_dir.path());
         let spots: Vec<_> =
             [&b"seven b"[..], b"six by", b"x"].map(|b| first.append(b).expect("room")).into();
         assert_eq!(spots, [location(1, 0), location(1, 7), location(2, 0)], "10 bytes fill a file");
         first.sync().expect("it works");
-        let mut second = files(home.path());
+        let mut second = files(temp_dir.path());
         assert_eq!(second.append(b"y").expect("room"), location(3, 0));
-        let block = |location, bytes| read(home.path(), location, bytes).expect("it is there");
+        let block = |location, bytes| read(temp_dir.path(), location, bytes).expect("it is there");
         assert_eq!(block(spots[0], 7), b"seven b");
         assert_eq!(block(spots[1], 6), b"six by");
-        assert_eq!(bytes_on_disk(home.path()).expect("it works"), 15);
+        assert_eq!(bytes_on_disk(temp_dir.path()).expect("it works"), 15);
     }
 
     #[test]
     fn a_missing_or_truncated_block_is_damage() {
-        let home = tempfile::tempdir().expect("a folder");
-        files(home.path()).append(b"abc").expect("room");
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        files(temp_dir.path()).append(b"abc").expect("room");
         for (location, bytes) in [
             (location(1, 0), 4),
             (location(1, 3), 1),
             (location(1, u64::MAX), 2),
             (location(2, 0), 1),
         ] {
-            let read = read(home.path(), location, bytes);
+            let read = read(temp_dir.path(), location, bytes);
             assert!(matches!(read, Err(StoreError::Damaged(_))), "{location:?} {read:?}");
         }
     }
 
     #[test]
     fn trimming_stops_at_a_needed_file_and_keeps_the_open_one() {
-        let home = tempfile::tempdir().expect("a folder");
-        let mut files = files(home.path());
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let mut files = files(temp_dir.path());
         for _ in 0..4 {
             files.append(&[0; 10]).expect("room");
         }
         files.trim(|number| number == 3).expect("it works");
-        assert_eq!(numbers(home.path()).expect("it works").len(), 2);
+        assert_eq!(numbers(temp_dir.path()).expect("it works").len(), 2);
         files.trim(|_| false).expect("it works");
-        assert_eq!(numbers(home.path()).expect("it works"), [4]);
+        assert_eq!(numbers(temp_dir.path()).expect("it works"), [4]);
         assert_eq!(files.append(b"more").expect("room"), location(5, 0));
     }
 
     #[test]
     fn unneeded_files_are_deleted_and_foreign_files_stay() {
-        let home = tempfile::tempdir().expect("a folder");
+        let temp_dir = tempfile::tempdir().expect("a folder");
         for other in
             ["blocks-0000000x", "blocks-7", "blocks-00000000", "blocks-18446744073709551615"]
         {
-            fs::write(home.path().join(other), "not ours").expect("written");
+            fs::write(temp_dir.path().join(other), "not ours").expect("written");
         }
-        let mut files = files(home.path());
+        let mut files = files(temp_dir.path());
         for _ in 0..5 {
             files.append(&[0; 10]).expect("room");
         }
         files.keep(&[2, 4].into()).expect("it works");
-        let mut left = numbers(home.path()).expect("it works");
+        let mut left = numbers(temp_dir.path()).expect("it works");
         left.sort_unstable();
         assert_eq!(left, [2, 4, 5], "the newest takes more");
-        assert_eq!(fs::read_dir(home.path()).expect("a folder").count(), 3 + 4);
+        assert_eq!(fs::read_dir(temp_dir.path()).expect("a folder").count(), 3 + 4);
     }
 
     #[test]
     fn appended_blocks_are_durable_after_a_sync() {
-        let home = tempfile::tempdir().expect("a folder");
-        let mut files = files(home.path());
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let mut files = files(temp_dir.path());
         files.append(b"abc").expect("room");
         assert!(!files.is_synced());
         files.sync().expect("it works");

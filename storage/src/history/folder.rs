@@ -146,9 +146,9 @@ fn tries(opening: &Path) -> u32 {
 fn set_aside(folder: &Path, why: &str) -> io::Result<String> {
     let mut numbers = set_aside_before(folder)?;
     let number = numbers.last().map_or(1, |last| last + 1);
-    let aside = sibling_path(folder, &format!("damaged-{number}"));
+    let new_path = sibling_path(folder, &format!("damaged-{number}"));
     if folder.exists() {
-        fs::rename(folder, &aside)?;
+        fs::rename(folder, &new_path)?;
         numbers.push(number);
     }
     for marker in ["opening", "broken"] {
@@ -166,7 +166,7 @@ fn set_aside(folder: &Path, why: &str) -> io::Result<String> {
          created. Earlier changes are missing on this node; other nodes may have them. The registry \
          itself is not affected. Delete the renamed folder if you do not need to examine it",
         folder.display(),
-        aside.display()
+        new_path.display()
     ))
 }
 

@@ -215,7 +215,7 @@ mod tests {
         );
         let gap =
             |after, upto, reason| Gap { after: Revision(after), upto: Revision(upto), reason };
-        let visible = |place| match place {
+        let visible = |lookup| match lookup {
             Lookup::Missing(gap) => Some(gap),
             Lookup::Covered(_) | Lookup::End => None,
         };
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn gaps_before_between_and_after_the_rows_have_different_reasons() {
         let coverage = coverage(&[(5, 10), (20, 30)]);
-        let reason = |place| match place {
+        let reason = |lookup| match lookup {
             Lookup::Missing(gap) => Some(gap.reason),
             Lookup::Covered(_) | Lookup::End => None,
         };

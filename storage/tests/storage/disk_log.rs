@@ -18,7 +18,7 @@ const SMALL: LogOptions = LogOptions { chunk_bytes: 4096, cache_bytes: 1024 };
 
 /// The maximum number of times that a test checks whether a background thread has truncated a file.
 /// All checks together take a few seconds.
-const LOOKS_MAX: u32 = 10_000_000;
+const CHECKS_MAX: u32 = 10_000_000;
 
 fn id(index: u64) -> LogId {
     LogId::new_term_index(1, index)
@@ -184,7 +184,7 @@ async fn a_purge_unlinks_the_chunks_it_frees() {
         thread::yield_now();
         oldest.metadata().expect("it is open").len() == 0
     };
-    assert!((0..LOOKS_MAX).any(is_freed), "its room is not freed");
+    assert!((0..CHECKS_MAX).any(is_freed), "its room is not freed");
     drop(log);
     let (mut log, _) = open(folder.path(), SMALL).expect("it opens");
     let state = log.get_log_state().await.expect("a state");

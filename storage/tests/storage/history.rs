@@ -21,8 +21,8 @@ fn gap(after: u64, upto: u64, reason: GapReason) -> Gap {
 
 #[test]
 fn only_synced_changes_survive_a_restart() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
     append(&history, 10, 100);
     assert_eq!(covered(&history), []);
@@ -38,8 +38,8 @@ fn only_synced_changes_survive_a_restart() {
 
 #[test]
 fn revisions_that_were_never_appended_are_a_gap_with_a_reason() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, SMALL);
     append(&history, 0, 50);
     append(&history, 70, 90);
@@ -61,8 +61,8 @@ fn revisions_that_were_never_appended_are_a_gap_with_a_reason() {
 
 #[test]
 fn a_small_block_grows_with_the_next_changes() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
     for revision in 0..40 {
         append(&history, revision, revision + 1);
@@ -71,7 +71,7 @@ fn a_small_block_grows_with_the_next_changes() {
     }
     let grown = history.bytes_kept();
     drop(history);
-    let at_once = open(&home.path().join("other"), UNLIMITED, Sizes::default());
+    let at_once = open(&temp_dir.path().join("other"), UNLIMITED, Sizes::default());
     append(&at_once, 0, 40);
     at_once.sync(0).expect("it works");
     assert_eq!(grown, at_once.bytes_kept());
@@ -79,8 +79,8 @@ fn a_small_block_grows_with_the_next_changes() {
 
 #[test]
 fn a_revision_with_20_000_events_is_read_back_completely() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
     let events: Vec<Event> = changes(0, 20_000).iter().flat_map(|c| c.events.clone()).collect();
     let large = Arc::new(Change::new(at(11), events.into_iter().cycle().take(20_000).collect()));
@@ -103,8 +103,8 @@ fn a_revision_with_20_000_events_is_read_back_completely() {
 
 #[test]
 fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let limits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: 1_000 };
     let history = open(&folder, limits, SMALL);
     append(&history, 0, 500);
@@ -139,8 +139,8 @@ fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
 
 #[test]
 fn a_wall_time_finds_the_last_revision_before_it() {
-    let home = tempfile::tempdir().expect("a folder");
-    let history = open(&home.path().join("history"), UNLIMITED, SMALL);
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
     append(&history, 0, 300);
     history.sync(0).expect("it works");
     let all = crate::model::visible(0, 300, &interest(None));
@@ -159,8 +159,8 @@ fn a_wall_time_finds_the_last_revision_before_it() {
 /// the changes since a time must still include every change with a later time.
 #[test]
 fn no_change_since_a_wall_time_is_left_out() {
-    let home = tempfile::tempdir().expect("a folder");
-    let history = open(&home.path().join("history"), UNLIMITED, SMALL);
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
     append(&history, 0, 300);
     history.sync(0).expect("it works");
     let all = crate::model::visible(0, 300, &interest(None));
@@ -182,8 +182,8 @@ fn no_change_since_a_wall_time_is_left_out() {
 /// Lock events belong to no app, so a block with only such events must be found by its locks.
 #[test]
 fn a_block_with_lock_events_only_is_found_by_its_locks() {
-    let home = tempfile::tempdir().expect("a folder");
-    let history = open(&home.path().join("history"), UNLIMITED, SMALL);
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
     let lock_requests: Vec<_> =
         changes(0, 100).into_iter().filter(|change| lock_of(change).is_some()).collect();
     let lock_requests: Vec<_> =
@@ -207,8 +207,8 @@ fn a_block_with_lock_events_only_is_found_by_its_locks() {
 /// a file in `blobs`, which is never synced.
 #[test]
 fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
     let mut events = changes(0, 10).into_iter().flat_map(|change| change.events.clone());
     let first = events.find(|event| event.lock().is_some());
@@ -235,8 +235,8 @@ fn sessions_that_end_with_10_000_lock_requests_each_have_small_rows() {
 /// which is never synced, so even a page of the largest values must stay below that size.
 #[test]
 fn pages_with_the_largest_values_stay_in_the_synced_file() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
     // Writes blocks of changes just below the size at which they would go to a file instead of the
     // sled database. A gap in the revisions after each block keeps the history from adding later
@@ -266,8 +266,8 @@ fn lock_of(change: &Change) -> Option<LockKey> {
 
 #[test]
 fn a_folder_in_use_is_not_mistaken_for_a_damaged_one() {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, SMALL);
     append(&history, 0, 10);
     history.sync(0).expect("it works");
@@ -281,9 +281,9 @@ fn a_folder_in_use_is_not_mistaken_for_a_damaged_one() {
 /// reader has read its bytes.
 #[test]
 fn readers_get_correct_changes_during_writing_and_trimming() {
-    let home = tempfile::tempdir().expect("a folder");
+    let temp_dir = tempfile::tempdir().expect("a folder");
     let limits = HistoryLimits { bytes_max: 20_000, age_max_ms: u64::MAX };
-    let history = open(&home.path().join("history"), limits, SMALL);
+    let history = open(&temp_dir.path().join("history"), limits, SMALL);
     append(&history, 0, 100);
     history.sync(0).expect("it works");
     let done = AtomicBool::new(false);
@@ -324,7 +324,7 @@ fn readers_get_correct_changes_during_writing_and_trimming() {
 
 /// An operation on a history.
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     /// Appends this many revisions.
     Append(u64),
     /// Skips the first number of revisions, which leaves a gap, then appends the second number.
@@ -338,14 +338,14 @@ enum Act {
     Jump(u64),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        4 => (1..60_u64).prop_map(Act::Append),
-        1 => (1..9_u64, 1..30_u64).prop_map(|(gap, more)| Act::AppendLater(gap, more)),
-        1 => (0..30_u64, 1..30_u64).prop_map(|(back, more)| Act::AppendAgain(back, more)),
-        3 => Just(Act::Sync),
-        1 => Just(Act::Restart),
-        1 => (1..9_u64).prop_map(Act::Jump),
+        4 => (1..60_u64).prop_map(Action::Append),
+        1 => (1..9_u64, 1..30_u64).prop_map(|(gap, more)| Action::AppendLater(gap, more)),
+        1 => (0..30_u64, 1..30_u64).prop_map(|(back, more)| Action::AppendAgain(back, more)),
+        3 => Just(Action::Sync),
+        1 => Just(Action::Restart),
+        1 => (1..9_u64).prop_map(Action::Jump),
     ]
 }
 
@@ -375,7 +375,7 @@ proptest! {
 
     #[test]
     fn the_history_matches_the_model_or_reports_a_gap(
-        acts in vec(act(), 1..30),
+        actions in vec(action(), 1..30),
         start in 0..40_u64,
         count in 1..80_usize,
         block_bytes in 300..6_000_usize,
@@ -385,20 +385,20 @@ proptest! {
     ) {
         let sizes = Sizes { block_bytes, growing_bytes, value_bytes, ..SMALL };
         let limits = HistoryLimits { bytes_max, age_max_ms: u64::MAX };
-        let home = tempfile::tempdir().expect("a folder");
-        let folder = home.path().join("history");
+        let temp_dir = tempfile::tempdir().expect("a folder");
+        let folder = temp_dir.path().join("history");
         let mut history = open(&folder, limits, sizes);
         let mut expected = Expected::default();
-        for act in acts {
+        for action in actions {
             let end = expected.end().unwrap_or(start);
             let mut appended = |from: u64, upto: u64| {
                 append(&history, from, upto);
                 expected.append(from, upto);
             };
-            match act {
-                Act::Append(more) => appended(end, end + more),
-                Act::AppendLater(gap, more) => appended(end + gap, end + gap + more),
-                Act::AppendAgain(back, more) => {
+            match action {
+                Action::Append(more) => appended(end, end + more),
+                Action::AppendLater(gap, more) => appended(end + gap, end + gap + more),
+                Action::AppendAgain(back, more) => {
                     // Go back no further than the first appended revision.
                     let first = expected.appended.first().map_or(end, |(from, _)| *from);
                     let from = end.saturating_sub(back).max(first);
@@ -408,16 +408,16 @@ proptest! {
                         expected.append(end, from + more);
                     }
                 }
-                Act::Sync => {
+                Action::Sync => {
                     history.sync(0).expect("it works");
                     expected.synced = expected.appended.clone();
                 }
-                Act::Restart => {
+                Action::Restart => {
                     drop(history);
                     history = open(&folder, limits, sizes);
                     expected.appended = expected.synced.clone();
                 }
-                Act::Jump(over) => {
+                Action::Jump(over) => {
                     history.note_gap(Revision(end + over), GapReason::SnapshotInstalled);
                 }
             }

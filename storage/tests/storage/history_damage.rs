@@ -18,10 +18,10 @@ fn append(history: &History, from: u64, upto: u64) {
     history.append(Revision(from), Revision(upto), &changes(from, upto));
 }
 
-fn home() -> (TempDir, PathBuf) {
-    let home = tempfile::tempdir().expect("a folder");
-    let folder = home.path().join("history");
-    (home, folder)
+fn temp_folder() -> (TempDir, PathBuf) {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
+    (temp_dir, folder)
 }
 
 /// Writes 600 revisions to a history and closes it. A size limit trims the oldest revisions.
@@ -59,7 +59,7 @@ type Ranges = Vec<(u64, u64)>;
 
 /// Opens a damaged folder, appends more changes, and reopens it to check that lost revisions are
 /// still reported as gaps. Returns the covered ranges after the first and after the second opening.
-fn look_at(folder: &Path, newest: u64) -> (Ranges, Ranges) {
+fn check_recovery(folder: &Path, newest: u64) -> (Ranges, Ranges) {
     let history = open(folder, UNLIMITED, SMALL);
     read_all(&history, newest);
     if history.check_enabled().is_err() {
@@ -102,7 +102,7 @@ fn files(folder: &Path) -> Files {
 
 /// A history folder that tests copy, but never change.
 struct Original {
-    _home: TempDir,
+    _temp_dir: TempDir,
     folder: PathBuf,
     range: (u64, u64),
     files: Files,
@@ -110,16 +110,16 @@ struct Original {
 
 impl Original {
     /// Flips bytes in a copy of the folder.
-    fn flip(&self, folder: &Path, places: &[(Index, Index, u8)]) {
+    fn flip(&self, folder: &Path, flips: &[(Index, Index, u8)]) {
         let mut files = self.files.clone();
-        for (file, place, mask) in places {
+        for (file, offset, mask) in flips {
             // sled's file is chosen as often as all others together.
             let file = match file.index(2 * self.files.len()).checked_sub(self.files.len()) {
                 Some(n) => files.values_mut().nth(n).expect("in range"),
                 None => files.get_mut("db").expect("it is there"),
             };
-            let place = place.index(file.len());
-            file[place] ^= mask;
+            let offset = offset.index(file.len());
+            file[offset] ^= mask;
         }
         for (name, bytes) in files {
             fs::write(folder.join(name), bytes).expect("written");
@@ -130,17 +130,17 @@ impl Original {
 fn original() -> &'static Original {
     static ORIGINAL: std::sync::OnceLock<Original> = std::sync::OnceLock::new();
     ORIGINAL.get_or_init(|| {
-        let (home, folder) = home();
+        let (temp_dir, folder) = temp_folder();
         let range = filled(&folder);
         let files = files(&folder);
         assert!(files.len() > 3, "several files of blocks: {:?}", files.keys());
-        Original { _home: home, folder, range, files }
+        Original { _temp_dir: temp_dir, folder, range, files }
     })
 }
 
 #[test]
 fn a_missing_folder_is_replaced_by_an_empty_history() {
-    let (_home, folder) = home();
+    let (_temp_dir, folder) = temp_folder();
     filled(&folder);
     fs::remove_dir_all(&folder).expect("it was there");
     let history = open(&folder, UNLIMITED, SMALL);
@@ -153,7 +153,7 @@ fn a_missing_folder_is_replaced_by_an_empty_history() {
 
 #[test]
 fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
-    let (home, folder) = home();
+    let (temp_dir, folder) = temp_folder();
     for round in 1..=SET_ASIDE_MAX + 2 {
         fs::create_dir(&folder).expect("it is not there");
         fs::write(folder.join("conf"), format!("nothing of ours, {round}")).expect("written");
@@ -166,7 +166,7 @@ fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
         assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(0, 10)]);
         fs::remove_dir_all(&folder).expect("it was there");
     }
-    let aside = |n: usize| home.path().join(format!("history.damaged-{n}")).exists();
+    let aside = |n: usize| temp_dir.path().join(format!("history.damaged-{n}")).exists();
     let kept: Vec<_> = (1..=SET_ASIDE_MAX + 2).filter(|n| aside(*n)).collect();
     assert_eq!(kept, [SET_ASIDE_MAX + 1, SET_ASIDE_MAX + 2]);
 }
@@ -175,7 +175,7 @@ fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
 /// that wrote it can still read it.
 #[test]
 fn a_history_with_another_format_is_set_aside_unchanged() {
-    let (home, folder) = home();
+    let (temp_dir, folder) = temp_folder();
     let config = sled::Config::new().path(&folder).segment_size(SMALL.segment_bytes);
     let sled = config.open().expect("it opens");
     let (key, format) = ([b"R".as_slice(), &7_u64.to_be_bytes()].concat(), [3]);
@@ -186,7 +186,7 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
     let history = open(&folder, UNLIMITED, SMALL);
     let notes = history.take_log_messages().join(" ");
     assert!(notes.contains("has a format that this version of Roster does not know"), "{notes}");
-    assert!(home.path().join("history.damaged-1").join("db").exists());
+    assert!(temp_dir.path().join("history.damaged-1").join("db").exists());
     assert_eq!(covered(&history), []);
 }
 
@@ -195,7 +195,7 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
 /// Damage to the rows has the same effect.
 #[test]
 fn unreferenced_files_are_deleted_by_the_next_sync() {
-    let (_home, folder) = home();
+    let (_temp_dir, folder) = temp_folder();
     let range = filled(&folder);
     let before = files(&folder);
     fs::write(folder.join("blocks-99999999"), "of a crash").expect("written");
@@ -216,23 +216,23 @@ fn unreferenced_files_are_deleted_by_the_next_sync() {
 
 #[test]
 fn a_folder_that_crashes_every_start_is_set_aside() {
-    let (home, folder) = home();
+    let (temp_dir, folder) = temp_folder();
     filled(&folder);
-    let opening = home.path().join("history.opening");
+    let opening = temp_dir.path().join("history.opening");
     fs::write(&opening, (OPENINGS_MAX - 1).to_string()).expect("written");
     assert_ne!(covered(&open(&folder, UNLIMITED, SMALL)), [], "one more try");
     assert!(!opening.exists());
     fs::write(&opening, OPENINGS_MAX.to_string()).expect("written");
     let history = open(&folder, UNLIMITED, SMALL);
     assert_eq!(covered(&history), []);
-    assert!(home.path().join("history.damaged-1").exists());
+    assert!(temp_dir.path().join("history.damaged-1").exists());
     assert!(!opening.exists());
 }
 
 #[test]
 fn a_missing_file_is_never_a_silent_loss() {
     for file in ["db", "conf", "snap", "blocks-"] {
-        let (_home, folder) = home();
+        let (_temp_dir, folder) = temp_folder();
         let (_, newest) = filled(&folder);
         for entry in fs::read_dir(&folder).expect("a folder") {
             let path = entry.expect("it is there").path();
@@ -240,7 +240,7 @@ fn a_missing_file_is_never_a_silent_loss() {
                 fs::remove_file(path).expect("it was there");
             }
         }
-        look_at(&folder, newest);
+        check_recovery(&folder, newest);
     }
 }
 
@@ -251,24 +251,24 @@ proptest! {
     /// missing at the next opening, and the history must report them as a gap, too.
     #[test]
     fn flipped_bytes_never_cause_a_wrong_answer_or_a_silent_loss(
-        places in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..4)
+        flips in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..4)
     ) {
         let original = original();
-        let (_home, folder) = home();
+        let (_temp_dir, folder) = temp_folder();
         copy(&original.folder, &folder);
-        original.flip(&folder, &places);
-        look_at(&folder, original.range.1);
+        original.flip(&folder, &flips);
+        check_recovery(&folder, original.range.1);
     }
 
     #[test]
     fn bytes_flipped_at_run_time_never_cause_a_wrong_answer(
-        places in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..40)
+        flips in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..40)
     ) {
         let original = original();
-        let (_home, folder) = home();
+        let (_temp_dir, folder) = temp_folder();
         copy(&original.folder, &folder);
         let history = open(&folder, UNLIMITED, SMALL);
-        original.flip(&folder, &places);
+        original.flip(&folder, &flips);
         read_all(&history, original.range.1);
         if history.check_enabled().is_ok() {
             assert_right(&history, original.range.1, 50);
@@ -280,13 +280,13 @@ proptest! {
         file: Index, length: Index,
     ) {
         let original = original();
-        let (_home, folder) = home();
+        let (_temp_dir, folder) = temp_folder();
         copy(&original.folder, &folder);
         let (name, bytes) =
             original.files.iter().nth(file.index(original.files.len())).expect("in range");
         let length = length.index(bytes.len());
         fs::write(folder.join(name), &bytes[..length]).expect("written");
-        look_at(&folder, original.range.1);
+        check_recovery(&folder, original.range.1);
     }
 }
 
@@ -359,7 +359,7 @@ prop_compose! {
 /// next sync wrote may be on the disk.
 fn power_cut(cut: PowerCut, strict: bool) {
     let PowerCut { in_blocks, left, cut, before, step, bytes_max } = cut;
-    let (_home, folder) = home();
+    let (_temp_dir, folder) = temp_folder();
     let limits = HistoryLimits { bytes_max, ..UNLIMITED };
     let mut history = open(&folder, limits, SMALL);
     for n in 0..before {
@@ -379,7 +379,7 @@ fn power_cut(cut: PowerCut, strict: bool) {
     let floor = covered(&history).first().map_or(0, |(from, _)| *from);
     let floor = if in_blocks { 0 } else { floor };
     let later = files(&folder);
-    let (_other_home, other) = home();
+    let (_other_temp_dir, other) = temp_folder();
     copy(&folder, &other);
     // Puts back the block files that the interrupted sync deleted: the history deletes a file only
     // after the removal of its index rows is synced.
@@ -411,10 +411,10 @@ fn power_cut(cut: PowerCut, strict: bool) {
         notes = history.take_log_messages();
     }
     let visible = assert_right(&history, newest, 50);
-    let said = notes.iter().any(|note| note.contains("an empty history was created"));
-    assert!(!said || (!strict && visible.is_empty()), "set aside: {notes:?}, {visible:?}");
-    assert!(said || notes.is_empty(), "{notes:?}");
-    for (from, upto) in promised.into_iter().filter(|_| !said) {
+    let was_reset = notes.iter().any(|note| note.contains("an empty history was created"));
+    assert!(!was_reset || (!strict && visible.is_empty()), "set aside: {notes:?}, {visible:?}");
+    assert!(was_reset || notes.is_empty(), "{notes:?}");
+    for (from, upto) in promised.into_iter().filter(|_| !was_reset) {
         let from = from.max(floor);
         assert!(
             visible.iter().any(|(first, last)| *first <= from && upto <= *last),
@@ -422,7 +422,7 @@ fn power_cut(cut: PowerCut, strict: bool) {
         );
     }
     drop(history);
-    let (_, after_more) = look_at(&other, newest);
+    let (_, after_more) = check_recovery(&other, newest);
     assert_eq!(after_more.last().map(|(_, upto)| *upto), Some(newest + 100), "it goes on");
 }
 
@@ -449,7 +449,7 @@ proptest! {
 
 #[test]
 fn changes_during_a_disabled_history_are_a_gap() {
-    let (_home, folder) = home();
+    let (_temp_dir, folder) = temp_folder();
     let history = open(&folder, UNLIMITED, SMALL);
     append(&history, 0, 50);
     history.sync(0).expect("it works");

@@ -83,13 +83,13 @@ impl Document {
             assert!(later || headers.contains_key(name), "{method} {path}: no {name}");
         }
         let content_type = headers.get("content-type").map_or("", |v| v.to_str().expect("text"));
-        let essence = content_type.split(';').next().unwrap_or_default();
+        let media_type = content_type.split(';').next().unwrap_or_default();
         if body.is_empty() && answer["content"].is_null() {
             return;
         }
-        let content = &answer["content"][essence];
-        assert!(!content.is_null(), "{method} {path}: {status} is not described as {essence}");
-        if essence == "application/problem+json" && method != "HEAD" {
+        let content = &answer["content"][media_type];
+        assert!(!content.is_null(), "{method} {path}: {status} is not described as {media_type}");
+        if media_type == "application/problem+json" && method != "HEAD" {
             let problem: Value = serde_json::from_slice(body).expect("a problem");
             let code = problem["code"].as_str().expect("a code");
             let described = content["schema"].to_string();
@@ -98,7 +98,8 @@ impl Document {
                 || content["schema"]["$ref"].is_string();
             assert!(known, "{method} {path}: {status} {code} is not described");
         }
-        if essence != "application/x-ndjson" && essence.ends_with("json") && method != "HEAD" {
+        if media_type != "application/x-ndjson" && media_type.ends_with("json") && method != "HEAD"
+        {
             let value: Value = serde_json::from_slice(body).expect("JSON");
             let fits = Schemas(&self.0).fits(&content["schema"], &value);
             fits.unwrap_or_else(|why| {
@@ -126,11 +127,11 @@ impl<'a> Operation<'a> {
         answers.keys().map(String::as_str)
     }
 
-    pub fn parameters(&self, place: &'a str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    pub fn parameters(&self, location: &'a str) -> impl Iterator<Item = &'a Value> + use<'a> {
         let document = self.document;
         let parameters = self.described["parameters"].as_array().into_iter().flatten();
         let resolved = parameters.map(|parameter| document.resolved(parameter));
-        resolved.filter(move |parameter| parameter["in"] == place)
+        resolved.filter(move |parameter| parameter["in"] == location)
     }
 }
 

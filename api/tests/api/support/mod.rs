@@ -358,8 +358,8 @@ impl Registry for SingleNode {
             let acked_epochs =
                 heartbeat.acked_epoch.map(|epoch| (key.app.clone(), epoch)).into_iter().collect();
             let target = HeartbeatTarget::Instance { key, incarnation: heartbeat.incarnation };
-            let beat = Heartbeat { acked_epochs, ..Heartbeat::of(target) };
-            match self.renew(&version.catalog, beat) {
+            let renewal = Heartbeat { acked_epochs, ..Heartbeat::of(target) };
+            match self.renew(&version.catalog, renewal) {
                 Ok(renewed) => {
                     summary.renewed(renewed.ttl_ms);
                     summary.add_stable_epochs(renewed.stable_epochs);

@@ -40,26 +40,34 @@ impl Schemas<'_> {
     fn keeps(self, rules: &Map<String, Value>, rule: &str, wanted: &Value, value: &Value) -> Fits {
         let each = || wanted.as_array().expect("schemas").iter();
         let fitting = || each().filter(|schema| self.fits(schema, value).is_ok()).count();
-        let shown = || short(value);
+        let describe = || short(value);
         match rule {
             "$ref" => {
                 let to = wanted.as_str().expect("a reference").trim_start_matches('#');
                 self.fits(self.0.pointer(to).expect("it is there"), value)
             }
             "allOf" => each().try_for_each(|schema| self.fits(schema, value)),
-            "anyOf" => check(fitting() > 0, shown),
-            "oneOf" => check(fitting() == 1, shown),
-            "const" => check(wanted == value, shown),
-            "enum" => check(each().any(|word| word == value), shown),
-            "type" => check(is_of_type(wanted, value), shown),
-            "minimum" => check(at_most(wanted, value), shown),
-            "maximum" => check(at_most(value, wanted), shown),
-            "minLength" => check(length(value).is_none_or(|count| count >= number(wanted)), shown),
-            "maxLength" => check(length(value).is_none_or(|count| count <= number(wanted)), shown),
-            "minItems" => check(items(value).is_none_or(|all| all.len() >= number(wanted)), shown),
-            "maxItems" => check(items(value).is_none_or(|all| all.len() <= number(wanted)), shown),
-            "uniqueItems" => check(items(value).is_none_or(|all| are_distinct(all)), shown),
-            "pattern" => check(matches(wanted, value), shown),
+            "anyOf" => check(fitting() > 0, describe),
+            "oneOf" => check(fitting() == 1, describe),
+            "const" => check(wanted == value, describe),
+            "enum" => check(each().any(|word| word == value), describe),
+            "type" => check(is_of_type(wanted, value), describe),
+            "minimum" => check(at_most(wanted, value), describe),
+            "maximum" => check(at_most(value, wanted), describe),
+            "minLength" => {
+                check(length(value).is_none_or(|count| count >= number(wanted)), describe)
+            }
+            "maxLength" => {
+                check(length(value).is_none_or(|count| count <= number(wanted)), describe)
+            }
+            "minItems" => {
+                check(items(value).is_none_or(|all| all.len() >= number(wanted)), describe)
+            }
+            "maxItems" => {
+                check(items(value).is_none_or(|all| all.len() <= number(wanted)), describe)
+            }
+            "uniqueItems" => check(items(value).is_none_or(|all| are_distinct(all)), describe),
+            "pattern" => check(matches(wanted, value), describe),
             "items" | "prefixItems" => self.items(rules, value),
             "required" => {
                 let Value::Object(members) = value else { return Ok(()) };
@@ -75,9 +83,9 @@ impl Schemas<'_> {
     fn items(self, rules: &Map<String, Value>, value: &Value) -> Fits {
         let first = rules.get("prefixItems").and_then(Value::as_array);
         let rest = rules.get("items").unwrap_or(&Value::Bool(true));
-        for (place, item) in items(value).into_iter().flatten().enumerate() {
-            let schema = first.and_then(|first| first.get(place)).unwrap_or(rest);
-            self.fits(schema, item).map_err(|why| format!("{place}: {why}"))?;
+        for (index, item) in items(value).into_iter().flatten().enumerate() {
+            let schema = first.and_then(|first| first.get(index)).unwrap_or(rest);
+            self.fits(schema, item).map_err(|why| format!("{index}: {why}"))?;
         }
         Ok(())
     }

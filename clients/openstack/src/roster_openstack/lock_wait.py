@@ -112,7 +112,7 @@ class WaitingRequest:
         self._owner = owner
         self._wait = wait
         self._started_at = time.monotonic()
-        self._over = threading.Event()
+        self._done = threading.Event()
         self._cancellation = Cancellation()
         self._acquired: Optional[AcquiredLock] = None
         self._error: Optional[BaseException] = None
@@ -124,15 +124,15 @@ class WaitingRequest:
         except BaseException as error:
             self._error = error
         finally:
-            self._over.set()
+            self._done.set()
 
     def ends_within(self, seconds: float) -> bool:
         """Waits up to this time for the response and returns whether it has arrived."""
-        return self._over.wait(max(seconds, 0.0))
+        return self._done.wait(max(seconds, 0.0))
 
     @property
     def is_over(self) -> bool:
-        return self._over.is_set()
+        return self._done.is_set()
 
     @property
     def ends_at(self) -> float:

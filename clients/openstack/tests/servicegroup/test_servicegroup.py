@@ -37,26 +37,26 @@ class Sampling:
         self._nova = nova
         self._host = host
         self._topic = topic
-        self._over = threading.Event()
-        self.questions = 0
+        self._stopped = threading.Event()
+        self.queries = 0
         self.answers: List[Any] = []
         self._thread = threading.Thread(target=self._ask, daemon=True)
         self._thread.start()
 
     def _ask(self) -> None:
-        while not self._over.is_set() and not self._nova.closed:
+        while not self._stopped.is_set() and not self._nova.closed:
             try:
                 answer: Any = self._nova.is_up(self._host, self._topic)
             except Exception as error:
                 answer = error
-            self.questions += 1
+            self.queries += 1
             if not self.answers or self.answers[-1] is not answer:
                 self.answers.append(answer)
             time.sleep(0.001)
 
     def stop(self) -> List[Any]:
         """Returns the answers, without repetitions."""
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
         return self.answers
 
@@ -145,8 +145,8 @@ def test_a_quick_restart_does_not_show_the_host_as_down(nova: Nova) -> None:
     samples = Sampling(nova, host)
     nova.kill(first)
     wait_until(lambda: old not in ids_of(nova, host), "the end of the old one")
-    asked = samples.questions
-    wait_until(lambda: samples.questions > asked + 10, "more questions")
+    asked = samples.queries
+    wait_until(lambda: samples.queries > asked + 10, "more queries")
     assert samples.stop() == [True]
     assert ids_of(nova, host) == [f"{host}/{second.pid}"]
 
@@ -439,26 +439,26 @@ def test_questions_send_no_requests_and_a_listing_sends_one(
     nova, host = nova_with_long_ttl, a_host()
     nova.api.join(host, "compute", service())
     wait_until(lambda: nova.is_up(host), "up")
-    mine: List[str] = []
+    own_calls: List[str] = []
     here, urlopen = threading.current_thread(), urllib3.HTTPConnectionPool.urlopen
 
     def counted(self: Any, method: str, url: str, *args: Any, **more: Any) -> Any:
         if threading.current_thread() is here:
-            mine.append(f"{method} {url}")
+            own_calls.append(f"{method} {url}")
         return urlopen(self, method, url, *args, **more)
 
     monkeypatch.setattr(urllib3.HTTPConnectionPool, "urlopen", counted)
     began = time.perf_counter()
     assert all(nova.is_up(host) for _ in range(10_000))
     each = (time.perf_counter() - began) / 10_000
-    assert mine == []
+    assert own_calls == []
     monkeypatch.setattr("roster_openstack.servicegroup.group._TIMES_SECONDS_MAX", 60)
     shared = nova.driver._process_state()
     shared._heartbeat_times.clear()
     monkeypatch.setattr(shared.heartbeat_times("compute"), "_interval", 60)
     for number in range(1_000):
         nova.api.get_updated_time(row(f"host-{number}"))
-    assert mine == ["GET /v1/apps/nova.compute/instances?limit=10000&heartbeats=true"]
+    assert own_calls == ["GET /v1/apps/nova.compute/instances?limit=10000&heartbeats=true"]
     print(f"\none question: {each * 1e6:.1f} us")
     nova.driver.leave(host, "compute")
 

@@ -141,7 +141,7 @@ def test_watching_another_group_does_not_hide_earlier_changes(
     assert recorder.members(MemberJoinedGroup) == [other._member_id]
 
 
-def test_joins_are_reported_before_departures(coordinators: Coordinators) -> None:
+def test_joins_are_reported_before_leaves(coordinators: Coordinators) -> None:
     driver, group = coordinators(), fresh("group")
     others = [coordinators() for _ in range(8)]
     driver.create_group(group).get()

@@ -159,8 +159,8 @@ def endpoint_from(nodes: Cluster, first: str) -> str:
     """Returns the addresses of all nodes, beginning with ``first``. Calls go to the first one while
     it answers."""
     addresses = nodes.endpoint.split(",")
-    place = nodes.nodes().index(first)
-    return ",".join(addresses[place:] + addresses[:place])
+    index = nodes.nodes().index(first)
+    return ",".join(addresses[index:] + addresses[:index])
 
 
 def answers(nodes: Cluster, node: str) -> bool:

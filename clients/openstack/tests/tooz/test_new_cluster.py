@@ -56,7 +56,7 @@ def test_agents_rejoin_and_one_of_them_gets_the_lock_with_a_larger_token(
     token = locks[0].fencing_token
     assert token is not None
 
-    nodes.begin_anew()
+    nodes.recreate()
     # Reconnect in reverse order: the agents that had the last sessions of the earlier cluster open
     # the first sessions of the new one. If session ids repeated, an agent would then mistake
     # another agent's new session for its own.
@@ -107,7 +107,7 @@ def test_registrations_watches_and_rings_go_on(nodes: Cluster) -> None:
         try:
             assert group.hosts()
 
-            nodes.begin_anew()
+            nodes.recreate()
             wait_for(lambda: keep.registered.incarnation != before, "the next registration")
             assert keep.registered.incarnation > before
             wait_for(

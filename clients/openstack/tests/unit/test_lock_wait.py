@@ -82,8 +82,8 @@ class Scripted(Client):
 
     def session(self, session: str, **named: Any) -> Dict[str, Any]:
         entry = self._status()
-        mine = [] if entry is None else [{"name": "lock", "owner": self.owner, **entry}]
-        return {"locks": [{"name": "other", "owner": self.owner, "fencing_token": 1}, *mine]}
+        own = [] if entry is None else [{"name": "lock", "owner": self.owner, **entry}]
+        return {"locks": [{"name": "other", "owner": self.owner, "fencing_token": 1}, *own]}
 
     def leave_lock_queue(self, name: str, session: str, owner: str = "") -> None:
         self.left_queue += 1

@@ -383,7 +383,8 @@ class Client:
         The lock has its own session, which a thread keeps alive. Raises :class:`LockHeld` if the
         lock was not free within ``wait`` seconds; by default there is no limit. Raises
         :class:`Unavailable` if the cluster became unreachable during the wait. After a crash of
-        this process, the next waiter gets the lock when ``ttl`` is over."""
+        this process, the next waiter gets the lock when ``ttl`` is over. Nodes end a wait after
+        10 minutes, so a longer one continues at the back of the queue."""
         return held_lock.lock(self, name, wait=wait, shared=shared, ttl=ttl)
 
     def acquire_lock(

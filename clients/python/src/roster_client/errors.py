@@ -12,7 +12,7 @@ from typing import Any, Dict, Mapping, Optional, Tuple, Type
 
 # Maximum number of characters that an error quotes from a response body that is not one of the
 # API's JSON errors (problem documents).
-_SHOWN_CHARS_MAX = 200
+_EXCERPT_CHARS_MAX = 200
 
 # HTTP statuses that mean a temporary failure, from a node as well as from a proxy.
 _TEMPORARY = (429, 502, 503, 504)
@@ -165,10 +165,10 @@ def refusal(
     kind = _BY_CODE.get(code, by_status)
     if "code" not in document and status not in _PROXY_STATUSES:
         return _not_roster(endpoint, status, body)
-    word = document.get("outcome")
-    nothing = word == "none" if isinstance(word, str) else status < 500
+    reported = document.get("outcome")
+    no_effect = reported == "none" if isinstance(reported, str) else status < 500
     retryable = document.get("retryable")
-    detail = _text(document.get("detail")) or _shown(body)
+    detail = _text(document.get("detail")) or _excerpt(body)
     if kind is Forbidden:
         detail = forbidden_detail(endpoint, detail)
     fields = document.get("errors")
@@ -176,7 +176,7 @@ def refusal(
         detail,
         code=code,
         status=status,
-        outcome=Outcome.NONE if nothing else Outcome.UNKNOWN,
+        outcome=Outcome.NONE if no_effect else Outcome.UNKNOWN,
         retryable=retryable if isinstance(retryable, bool) else status in _TEMPORARY,
         revision=_number(document.get("revision")),
         incarnation=_number(document.get("incarnation")),
@@ -192,7 +192,7 @@ def forbidden_detail(endpoint: str, why: str) -> str:
 
 
 def _not_roster(endpoint: str, status: int, body: bytes) -> UnexpectedAnswer:
-    detail = f"{endpoint} does not answer like a Roster node: status {status}, {_shown(body)}"
+    detail = f"{endpoint} does not answer like a Roster node: status {status}, {_excerpt(body)}"
     # Retryable, because the next endpoint may be a node.
     return UnexpectedAnswer(
         detail,
@@ -211,8 +211,8 @@ def _document(body: bytes) -> Dict[str, Any]:
     return document if isinstance(document, dict) else {}
 
 
-def _shown(body: bytes) -> str:
-    return body.decode("utf-8", "replace")[:_SHOWN_CHARS_MAX] or "response without a body"
+def _excerpt(body: bytes) -> str:
+    return body.decode("utf-8", "replace")[:_EXCERPT_CHARS_MAX] or "response without a body"
 
 
 def _text(value: object) -> Optional[str]:

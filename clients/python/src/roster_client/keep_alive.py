@@ -144,7 +144,7 @@ class KeepAlive:
         self._stop = threading.Event()
         # Interrupts the pause between heartbeats. Set by `stop` and `ack_epoch`.
         self._wake = threading.Event()
-        self._over = threading.Event()
+        self._done = threading.Event()
         sent_at = lease_now()
         if if_absent:
             registered = client.register(app, instance, registration, if_absent=True)
@@ -223,7 +223,7 @@ class KeepAlive:
 
     def wait_ended(self, timeout: Optional[float] = None) -> Optional[Ended]:
         """Waits until heartbeats have ended and returns the reason; ``None`` after ``timeout``."""
-        self._over.wait(timeout)
+        self._done.wait(timeout)
         return self._ended
 
     def stop(self) -> None:
@@ -283,7 +283,7 @@ class KeepAlive:
         finally:
             self._stop.set()
             self._set_lease(self._lease)
-            self._over.set()
+            self._done.set()
         if self._ended is Ended.REPLACED:
             _log.warning(
                 "another process has registered instance %s of app %s, so this one has stopped its "

@@ -121,8 +121,8 @@ class RingView:
 
     def owner(self, key: Key) -> Optional[str]:
         """Returns the worker that owns a key; ``None`` if there are no workers."""
-        place = self._owner(xxh64(key_bytes(key), self.seed))
-        return None if place is None else self.workers[place][0]
+        index = self._owner(xxh64(key_bytes(key), self.seed))
+        return None if index is None else self.workers[index][0]
 
     def owners(self, key: Key, replicas: Optional[int] = None) -> List[str]:
         """Returns the workers that hold replicas of a key, the owner first. If there are fewer
@@ -134,9 +134,9 @@ class RingView:
         owner = self._owner(h)
         if owner is None:
             return []
-        others = (place for place in range(len(self.workers)) if place != owner)
-        copies = heapq.nsmallest(wanted - 1, others, key=lambda place: self._rank(h, place))
-        return [self.workers[place][0] for place in (owner, *copies)]
+        others = (index for index in range(len(self.workers)) if index != owner)
+        copies = heapq.nsmallest(wanted - 1, others, key=lambda index: self._rank(h, index))
+        return [self.workers[index][0] for index in (owner, *copies)]
 
     def owns(self, worker_id: str, key: Key) -> bool:
         """Returns whether this worker is the owner of a key, not only the holder of another
@@ -158,15 +158,15 @@ class RingView:
             worker = self._slots[jump(number, len(self._slots))]
             if worker != _VACANT:
                 return worker
-        return min(range(len(self.workers)), key=lambda place: self._rank(h, place))
+        return min(range(len(self.workers)), key=lambda index: self._rank(h, index))
 
-    def _rank(self, h: int, place: int) -> Tuple[int, int]:
-        """Returns the sort key of the worker at index ``place`` for the key hash ``h`` (weighted
+    def _rank(self, h: int, index: int) -> Tuple[int, int]:
+        """Returns the sort key of the worker at index ``index`` for the key hash ``h`` (weighted
         rendezvous hashing). The highest score comes first, then the smallest id."""
-        base = self._hashes[place]
-        weight = self.workers[place][1]
+        base = self._hashes[index]
+        weight = self.workers[index][1]
         tokens = (mix64((base + _GAMMA * copy) & _MASK) for copy in range(weight))
-        return -max(mix64(h ^ token) for token in tokens), place
+        return -max(mix64(h ^ token) for token in tokens), index
 
 
 def checked_replicas(replicas: int) -> int:
@@ -229,11 +229,11 @@ def _slots(listed: object, workers: Tuple[Tuple[str, int], ...]) -> Tuple[int, .
     if len(listed) > SLOTS_MAX:
         raise _refused(f"{len(listed)} slots exceed the limit of {SLOTS_MAX}")
     held = [0] * len(workers)
-    for slot, place in enumerate(listed):
-        if not _is_number(place) or not _VACANT <= place < len(workers):
-            raise _refused(f"slot {slot} names worker {place!r} of {len(workers)}")
-        if place != _VACANT:
-            held[place] += 1
+    for slot, index in enumerate(listed):
+        if not _is_number(index) or not _VACANT <= index < len(workers):
+            raise _refused(f"slot {slot} names worker {index!r} of {len(workers)}")
+        if index != _VACANT:
+            held[index] += 1
     for (worker, weight), slots in zip(workers, held):
         if weight != slots:
             raise _refused(f"worker {worker!r} of weight {weight} holds {slots} slots")

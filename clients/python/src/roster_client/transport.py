@@ -516,8 +516,8 @@ class Transport:
         """Returns the node after ``failed`` and makes it the preferred node, unless another call
         has already moved the preference away from ``failed``."""
         with self._lock:
-            place = self.nodes.index(failed) + 1 if failed in self.nodes else 0
-            following = self.nodes[place % len(self.nodes)]
+            index = self.nodes.index(failed) + 1 if failed in self.nodes else 0
+            following = self.nodes[index % len(self.nodes)]
             if self._current is failed:
                 self._current = following
         return following

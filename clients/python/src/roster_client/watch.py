@@ -138,29 +138,30 @@ class WatchState:
         Raises :class:`StreamEnded`, :class:`CompactedByNode`, :class:`ForbiddenByNode`,
         :class:`OutOfOrder` and :class:`RevisionTooLarge`."""
         message = _parse_message(line)
-        word = message["event"]
-        if word in ("put", "delete"):
+        event_type = message["event"]
+        if event_type in ("put", "delete"):
             event = _event_of(message)
             if self._in_initial_state:
                 return [replace(event, listed=True)]
             return self._change(event, line)
-        if word == "initial-state-begin":
+        if event_type == "initial-state-begin":
             self.start_over()
             self._in_initial_state = True
             return [_event_of(message)]
-        if word == "initial-state-end":
+        if event_type == "initial-state-end":
             return self._end_initial_state(_event_of(message))
-        if word == "bookmark":
+        if event_type == "bookmark":
             return self._bookmark(_event_of(message))
-        if word in ("bye", "lagging"):
+        if event_type in ("bye", "lagging"):
             self._stop(_event_of(message).revision)
-            raise StreamEnded(f"{word}: {message.get('detail') or 'the node ended the stream'}")
-        if word == "compacted":
+            detail = message.get("detail") or "the node ended the stream"
+            raise StreamEnded(f"{event_type}: {detail}")
+        if event_type == "compacted":
             self.broken()
             restart_from = message.get("restart_from")
             known = restart_from if isinstance(restart_from, int) else None
-            raise CompactedByNode(known, str(message.get("detail") or word))
-        if word == "forbidden":
+            raise CompactedByNode(known, str(message.get("detail") or event_type))
+        if event_type == "forbidden":
             # The node may not have sent all changes up to this message's revision. So, unlike after
             # a `bye` message, the watch must not resume from that revision.
             self.broken()

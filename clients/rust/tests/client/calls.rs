@@ -14,11 +14,11 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::scripted::{
-    Act, HungServer, Scripted, client, endpoints, fast_options, problem, unused_address, within,
+    Action, HungServer, Scripted, client, endpoints, fast_options, problem, unused_address, within,
 };
 
-fn done() -> Act {
-    Act::Answer(200, json!({}))
+fn done() -> Action {
+    Action::Answer(200, json!({}))
 }
 
 fn put() -> Call {
@@ -27,7 +27,7 @@ fn put() -> Call {
 
 #[tokio::test]
 async fn a_put_of_unknown_outcome_is_sent_to_the_next_node() {
-    let first = Scripted::start([Act::Broken]).await;
+    let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(504, "timeout", "unknown")]).await;
     let third = Scripted::start([done()]).await;
     client(&[&first, &second, &third]).send(put()).await.expect("the third takes it");
@@ -46,7 +46,7 @@ async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect()
     let dead = listener.local_addr().expect("its address");
     let _queued = TcpStream::connect(dead).await.expect("one connection fits");
     let acquired = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
-    let node = Scripted::start([Act::Answer(200, acquired)]).await;
+    let node = Scripted::start([Action::Answer(200, acquired)]).await;
     let client = Client::new(&format!("{dead},{}", node.address)).expect("a client");
     let wait = Duration::from_secs(600);
     let acquiring = client.acquire_lock("db", "4", "", LockMode::Exclusive, wait);
@@ -57,7 +57,7 @@ async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect()
 async fn a_call_that_is_not_idempotent_is_not_retried_after_an_unknown_outcome() {
     let takeover = Registration { takeover: true, ..Registration::default() };
     for case in ["if-match", "if-none-match", "post", "takeover"] {
-        let first = Scripted::start([Act::Broken]).await;
+        let first = Scripted::start([Action::Broken]).await;
         let second = Scripted::start([done()]).await;
         let client = client(&[&first, &second]);
         let result = match case {
@@ -84,7 +84,7 @@ async fn any_call_is_retried_if_it_has_not_taken_effect() {
 
 #[tokio::test]
 async fn a_post_with_an_idempotency_key_is_retried_with_the_same_key() {
-    let first = Scripted::start([Act::Broken]).await;
+    let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([done()]).await;
     let call = Call::post("/v1/sessions".into()).idempotency_key("k-1").expect("a key");
     client(&[&first, &second]).send(call).await.expect("the second takes it");
@@ -95,7 +95,7 @@ async fn a_post_with_an_idempotency_key_is_retried_with_the_same_key() {
 
 #[tokio::test]
 async fn a_refusal_after_an_attempt_of_unknown_outcome_has_an_unknown_outcome() {
-    let first = Scripted::start([Act::Broken]).await;
+    let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(409, "app-not-empty", "none")]).await;
     let error = client(&[&first, &second]).send(put()).await.expect_err("a refusal");
     assert_eq!((error.code(), error.outcome()), ("app-not-empty", Outcome::Unknown));
@@ -103,7 +103,7 @@ async fn a_refusal_after_an_attempt_of_unknown_outcome_has_an_unknown_outcome() 
 
 #[tokio::test]
 async fn a_deregistration_succeeds_if_an_earlier_attempt_may_have_done_it() {
-    let first = Scripted::start([Act::Broken]).await;
+    let first = Scripted::start([Action::Broken]).await;
     let second = Scripted::start([problem(404, "unknown-instance", "none")]).await;
     let client_of_both = client(&[&first, &second]);
     client_of_both.deregister("pay", "a/b", Some(Incarnation(7))).await.expect("deregistered");
@@ -116,7 +116,7 @@ async fn a_deregistration_succeeds_if_an_earlier_attempt_may_have_done_it() {
 
 #[tokio::test]
 async fn a_call_fails_over_from_a_node_that_does_not_answer_in_time() {
-    let first = Scripted::start([Act::Silence]).await;
+    let first = Scripted::start([Action::Silence]).await;
     let second = Scripted::start([done(), done()]).await;
     let options = Options { call_timeout: Duration::from_secs(1), ..fast_options() };
     let client = Client::with(&endpoints(&[&first, &second]), options).expect("a client");
@@ -130,8 +130,8 @@ async fn a_hanging_node_leaves_time_for_the_others() {
     let hung = HungServer::start().await;
     let second = Scripted::start([problem(503, "no-leader", "none")]).await;
     let third = Scripted::start([done()]).await;
-    let impatient = Options { retry_timeout: Duration::ZERO, ..fast_options() };
-    let client = Client::with(&hung.before(&[&second, &third]), impatient).expect("a client");
+    let no_retries = Options { retry_timeout: Duration::ZERO, ..fast_options() };
+    let client = Client::with(&hung.before(&[&second, &third]), no_retries).expect("a client");
     within("an answer", client.send(put())).await.expect("the third takes it");
     assert_eq!((second.lines().len(), third.lines().len()), (1, 1));
 }
@@ -155,8 +155,8 @@ async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none(
     let list = hung.before(&[&second]);
     let error = async |call| {
         let call_timeout = Duration::from_millis(200);
-        let impatient = Options { call_timeout, retry_timeout: Duration::ZERO, ..fast_options() };
-        let client = Client::with(&list, impatient).expect("a client");
+        let no_retries = Options { call_timeout, retry_timeout: Duration::ZERO, ..fast_options() };
+        let client = Client::with(&list, no_retries).expect("a client");
         client.send(call).await.expect_err("one hangs, and the other knows no leader")
     };
     let (wrote, read) = (error(put()).await, error(Call::get("/v1/apps".into())).await);
@@ -171,8 +171,8 @@ async fn when_every_node_fails_a_refusal_is_reported_before_unreachable_nodes() 
     let node = Scripted::start([]).await;
     let (first, last) = (unused_address(), unused_address());
     let list = format!("{first},{},{last}", node.address);
-    let impatient = Options { retry_timeout: Duration::ZERO, ..fast_options() };
-    let client = Client::with(&list, impatient).expect("a client");
+    let no_retries = Options { retry_timeout: Duration::ZERO, ..fast_options() };
+    let client = Client::with(&list, no_retries).expect("a client");
     let error = client.send(Call::get("/v1/apps".into())).await.expect_err("no node serves");
     assert_eq!((error.code(), error.is_retryable()), ("not-ready", true));
     let expected = format!(
@@ -208,8 +208,8 @@ async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
     let dead = [unused_address(), dying_node(false).await, dying_node(true).await];
     let dead = dead.map(|address| address.to_string());
     let list = format!("{},{}", dead.join(","), node.address);
-    let impatient = Options { retry_timeout: Duration::ZERO, ..fast_options() };
-    let client = Client::with(&list, impatient).expect("a client");
+    let no_retries = Options { retry_timeout: Duration::ZERO, ..fast_options() };
+    let client = Client::with(&list, no_retries).expect("a client");
     let error = client.send(Call::get("/v1/apps".into())).await.expect_err("no node serves");
     let expected = format!(
         "not-ready: {}: said not-ready; not reached: {} (connection refused or closed)",
@@ -231,7 +231,7 @@ async fn a_final_refusal_does_not_mention_unreachable_nodes() {
 #[tokio::test]
 async fn an_answer_of_another_program_is_reported_as_such() {
     let moved = Response::builder().status(302).header("location", "http://127.0.0.1:1/");
-    let node = Scripted::start([Act::Raw(moved.body(Body::empty()).expect("a response"))]).await;
+    let node = Scripted::start([Action::Raw(moved.body(Body::empty()).expect("a response"))]).await;
     let options = Options { retry_timeout: Duration::ZERO, ..fast_options() };
     let client = Client::with(&endpoints(&[&node]), options).expect("a client");
     let error = client.send(Call::get("/v1/apps".into())).await.expect_err("a redirection");

@@ -14,7 +14,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::json;
 
-use crate::scripted::{Act, Scripted, Then, endpoints, fast_options, problem, stream, within};
+use crate::scripted::{Action, Scripted, Then, endpoints, fast_options, problem, stream, within};
 
 const BEGIN: &str = r#"{"event":"initial-state-begin","revision":4}"#;
 const END: &str = r#"{"event":"initial-state-end","revision":4}"#;
@@ -41,7 +41,7 @@ fn tokens(node: &Scripted) -> Vec<String> {
 #[tokio::test]
 async fn a_call_is_repeated_once_if_the_file_has_another_token() {
     let refused = || problem(401, "unauthenticated", "none");
-    let node = Scripted::start([refused(), Act::Answer(200, json!({})), refused()]).await;
+    let node = Scripted::start([refused(), Action::Answer(200, json!({})), refused()]).await;
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("token");
     write(&file, "rst_ci_1");
@@ -152,7 +152,7 @@ async fn an_endpoint_without_a_scheme_means_tls_with_a_token_or_a_ca_file() {
     let client = Client::with(&start_tls_node(&node).to_string(), options).expect("a client");
     client.send(Call::post("/v1/sessions".into())).await.expect("it uses TLS");
 
-    let plain = Scripted::start([Act::Answer(200, json!({}))]).await;
+    let plain = Scripted::start([Action::Answer(200, json!({}))]).await;
     let options = Options { token: Some(Token::Text("rst_ci_1".into())), ..fast_options() };
     assert_eq!(options.with_schemes("unix:///admin.sock"), "unix:///admin.sock");
     // Creating this TLS client fails on a machine without system CA certificates.
@@ -165,6 +165,6 @@ async fn an_endpoint_without_a_scheme_means_tls_with_a_token_or_a_ca_file() {
 #[test]
 fn a_token_in_place_of_a_path_is_not_shown() {
     let token = Token::File("rst_ci_secret".into());
-    let shown = format!("{token:?}: {}", token.header().expect_err("no such file"));
-    assert!(shown.contains("needs a path") && !shown.contains("secret"), "{shown}");
+    let output = format!("{token:?}: {}", token.header().expect_err("no such file"));
+    assert!(output.contains("needs a path") && !output.contains("secret"), "{output}");
 }

@@ -7,30 +7,30 @@ use roster_client::{Ended, Incarnation, Options, Outcome, Registration, Status};
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::scripted::{Act, Scripted, client, endpoints, fast_options, problem, within};
+use crate::scripted::{Action, Scripted, client, endpoints, fast_options, problem, within};
 
 /// Builds the response to a registration, with a heartbeat interval that is short enough for tests.
-fn registered(incarnation: u64) -> Act {
+fn registered(incarnation: u64) -> Action {
     let body = json!({
         "app": "pay", "id": "a", "incarnation": incarnation, "session": "1",
         "ttl": "30ms", "heartbeat_interval": "10ms", "revision": incarnation,
     });
-    Act::Answer(201, body)
+    Action::Answer(201, body)
 }
 
-fn renewed() -> Act {
-    Act::Answer(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 9}))
+fn renewed() -> Action {
+    Action::Answer(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 9}))
 }
 
-fn gone(code: &str) -> Act {
+fn gone(code: &str) -> Action {
     problem(404, code, "none")
 }
 
-fn stale() -> Act {
+fn stale() -> Action {
     let mut body = json!({"code": "stale-incarnation", "detail": "", "outcome": "none"});
     body["retryable"] = json!(false);
     body["incarnation"] = json!(42);
-    Act::Answer(409, body)
+    Action::Answer(409, body)
 }
 
 const REGISTER: &str = "PUT /v1/apps/pay/instances/a";
@@ -66,7 +66,7 @@ async fn a_heartbeat_that_one_node_refuses_goes_to_the_next_one() {
 #[tokio::test]
 async fn a_process_takes_over_from_the_one_that_has_its_id() {
     let refused = |code| problem(412, code, "none");
-    let read = |revision| Act::Answer(200, record(5, revision));
+    let read = |revision| Action::Answer(200, record(5, revision));
     let script = [
         refused("instance-exists"),
         read(5),
@@ -75,7 +75,7 @@ async fn a_process_takes_over_from_the_one_that_has_its_id() {
         // The response to the second `PUT …?takeover=true`, which replaces the live instance,
         // breaks off. The client retries with the same `If-Match`, so the retry cannot replace a
         // newer registration.
-        Act::Broken,
+        Action::Broken,
         registered(7),
     ];
     let node = Scripted::start(script).await;
@@ -111,8 +111,8 @@ fn record(incarnation: u64, revision: u64) -> serde_json::Value {
     })
 }
 
-fn page(revision: u64, next: Option<&str>) -> Act {
-    Act::Answer(200, json!({"instances": [record(7, revision)], "next_cursor": next}))
+fn page(revision: u64, next: Option<&str>) -> Action {
+    Action::Answer(200, json!({"instances": [record(7, revision)], "next_cursor": next}))
 }
 
 #[tokio::test]
@@ -140,14 +140,14 @@ async fn a_list_is_read_again_if_another_node_is_asked_for_its_next_page() {
 async fn changes_by_others_survive_an_expiry() {
     let mut changed = json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 9});
     changed["record_revision"] = json!(8);
-    let told = || Act::Answer(200, changed.clone());
+    let renewed_with_change = || Action::Answer(200, changed.clone());
     let script = [
         registered(7),
-        told(),
-        Act::Answer(200, record(6, 6)),
-        told(),
-        Act::Answer(200, record(7, 8)),
-        told(),
+        renewed_with_change(),
+        Action::Answer(200, record(6, 6)),
+        renewed_with_change(),
+        Action::Answer(200, record(7, 8)),
+        renewed_with_change(),
         gone("unknown-instance"),
         registered(10),
     ];
@@ -202,7 +202,7 @@ async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_repeated()
     let script = [
         registered(7),
         gone("unknown-instance"),
-        Act::Broken,
+        Action::Broken,
         taken(),
         taken(),
         registered(9),
@@ -254,12 +254,12 @@ async fn unacknowledged_heartbeats_are_reported_and_continue() {
 
 #[tokio::test]
 async fn leaving_deregisters_only_this_incarnation() {
-    let quiet = Act::Answer(
+    let quiet = Action::Answer(
         201,
         json!({"app": "pay", "id": "a", "incarnation": 7, "session": "1", "ttl": "3h",
             "heartbeat_interval": "1h", "revision": 7}),
     );
-    let node = Scripted::start([quiet, Act::Answer(200, json!({}))]).await;
+    let node = Scripted::start([quiet, Action::Answer(200, json!({}))]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
     within("the departure", kept.expect("registered").leave()).await.expect("left");
     let leave = "DELETE /v1/apps/pay/instances/a?incarnation=7".to_owned();
@@ -269,8 +269,8 @@ async fn leaving_deregisters_only_this_incarnation() {
 #[tokio::test]
 async fn leaving_waits_for_a_registration_in_flight() {
     let gate = Arc::new(Notify::new());
-    let late = Act::After(gate.clone(), Box::new(registered(8)));
-    let left = Act::Answer(200, json!({}));
+    let late = Action::After(gate.clone(), Box::new(registered(8)));
+    let left = Action::Answer(200, json!({}));
     let node = Scripted::start([registered(7), gone("unknown-instance"), late, left]).await;
     let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
     let kept = kept.expect("registered");
@@ -287,7 +287,7 @@ async fn leaving_waits_for_a_registration_in_flight() {
 
 #[tokio::test]
 async fn a_failed_first_registration_is_returned_as_an_error() {
-    let node = Scripted::start([Act::Broken]).await;
+    let node = Scripted::start([Action::Broken]).await;
     let options = Options { retry_timeout: Duration::ZERO, ..fast_options() };
     let client = roster_client::Client::with(&endpoints(&[&node]), options).expect("a client");
     let error = client.keep_alive("pay", "a", Registration::default()).await.expect_err("broken");

@@ -16,7 +16,7 @@ use roster_client::{
 use serde_json::{Value, json};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::scripted::{Act, Scripted, client, endpoints, fast_options, problem, within};
+use crate::scripted::{Action, Scripted, client, endpoints, fast_options, problem, within};
 
 /// Text by which the fake node recognizes long polls for a ring. List it before [`READS`] in
 /// `Scripted::on`: the first match wins, and `READS` matches long polls too.
@@ -34,8 +34,8 @@ fn ring(epoch: u64, slots: [i64; 2]) -> Value {
     })
 }
 
-fn answer(ring: Value) -> Act {
-    Act::Answer(200, ring)
+fn answer(ring: Value) -> Action {
+    Action::Answer(200, ring)
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn a_ring_is_read_as_messagepack_or_json() {
         .header("content-type", "application/msgpack")
         .body(Body::from(msgpack))
         .expect("a response");
-    let node = Scripted::start([Act::Raw(msgpack), answer(ring(7, [0, 1]))]).await;
+    let node = Scripted::start([Action::Raw(msgpack), answer(ring(7, [0, 1]))]).await;
     let client = client(&[&node]);
     for _ in 0..2 {
         let view = client.ring("pay").await.expect("a ring");
@@ -81,7 +81,7 @@ async fn a_malformed_ring_is_refused() {
 #[tokio::test]
 async fn a_follower_takes_newer_rings_and_never_goes_back() {
     let gates = [(); 2].map(|()| Arc::new(Notify::new()));
-    let later = |gate: usize, act: Act| Act::After(gates[gate].clone(), Box::new(act));
+    let later = |gate: usize, action: Action| Action::After(gates[gate].clone(), Box::new(action));
     let malformed = later(0, answer(json!({"v": 9})));
     let polls = vec![answer(ring(3, [1, 0])), malformed, later(1, answer(ring(9, [0, 1])))];
     let node = Scripted::on([(POLLS, polls), (READS, vec![answer(ring(5, [0, 1]))])]).await;
@@ -158,12 +158,12 @@ impl RingWork for Work {
     }
 }
 
-fn registered(ttl: &str) -> Act {
+fn registered(ttl: &str) -> Action {
     registered_as(4, ttl)
 }
 
-fn registered_as(incarnation: u64, ttl: &str) -> Act {
-    Act::Answer(
+fn registered_as(incarnation: u64, ttl: &str) -> Action {
+    Action::Answer(
         201,
         json!({"app": "pay", "id": "me", "incarnation": incarnation, "session": "1", "ttl": ttl,
             "heartbeat_interval": "50ms", "revision": incarnation}),
@@ -172,11 +172,11 @@ fn registered_as(incarnation: u64, ttl: &str) -> Act {
 
 /// Answers every heartbeat with success. The answer reports the current value of `stable_epoch` as
 /// the newest ring version that all workers have acknowledged.
-fn renewed(stable_epoch: &Arc<AtomicU64>) -> Act {
+fn renewed(stable_epoch: &Arc<AtomicU64>) -> Action {
     let stable_epoch = stable_epoch.clone();
-    Act::Always(Box::new(move || {
+    Action::Always(Box::new(move || {
         let stable_epoch = stable_epoch.load(Ordering::SeqCst);
-        Act::Answer(
+        Action::Answer(
             200,
             json!({"ttl": "60s", "heartbeat_interval": "50ms", "revision": 9,
                 "stable_epochs": {"pay": stable_epoch}}),
@@ -242,7 +242,7 @@ async fn a_member_acks_an_epoch_after_stopping_lost_keys_and_starts_new_keys_onc
 #[tokio::test]
 async fn a_member_without_acknowledged_heartbeats_stops_all_work() {
     let (first, _) = keys();
-    let heartbeats = Act::Always(Box::new(|| Act::Silence));
+    let heartbeats = Action::Always(Box::new(|| Action::Silence));
     let both = vec![answer(ring(5, [0, 1])), answer(ring(5, [0, 1]))];
     let topics = [
         (HEARTBEATS, vec![heartbeats]),
@@ -263,7 +263,7 @@ async fn a_member_without_acknowledged_heartbeats_stops_all_work() {
 /// Blocks its thread in `stop_lost` until the test permits it to go on.
 struct Blocking {
     begun: Notify,
-    go_on: Mutex<mpsc::Receiver<()>>,
+    resume: Mutex<mpsc::Receiver<()>>,
 }
 
 #[async_trait::async_trait]
@@ -271,7 +271,7 @@ impl RingWork for Blocking {
     async fn stop_lost(&self, _old: &RingView, _new: &RingView) {
         self.begun.notify_one();
         // Also returns when the test drops its end of the channel.
-        let _ = self.go_on.lock().recv();
+        let _ = self.resume.lock().recv();
     }
 
     async fn stop_all(&self) {}
@@ -281,11 +281,11 @@ impl RingWork for Blocking {
 async fn a_member_that_blocked_beyond_its_lease_starts_no_work_under_an_outdated_ring() {
     let (first, _) = keys();
     let gone = Arc::new(AtomicUsize::new(0));
-    let heartbeats = Act::Always(Box::new({
+    let heartbeats = Action::Always(Box::new({
         let gone = gone.clone();
         move || match gone.compare_exchange(1, 2, Ordering::SeqCst, Ordering::SeqCst) {
             Ok(_) => problem(404, "unknown-instance", "none"),
-            Err(_) => Act::Answer(
+            Err(_) => Action::Answer(
                 200,
                 json!({"ttl": "60s", "heartbeat_interval": "50ms", "revision": 9,
                     "stable_epochs": {"pay": 5}}),
@@ -300,8 +300,8 @@ async fn a_member_that_blocked_beyond_its_lease_starts_no_work_under_an_outdated
         (REGISTRATIONS, vec![registered("60s"), registered_as(20, "60s")]),
     ];
     let node = Scripted::on(topics).await;
-    let (go_on, waiting) = mpsc::channel();
-    let work = Arc::new(Blocking { begun: Notify::new(), go_on: Mutex::new(waiting) });
+    let (resume, waiting) = mpsc::channel();
+    let work = Arc::new(Blocking { begun: Notify::new(), resume: Mutex::new(waiting) });
     let client = client(&[&node]);
     let joining = client.join_ring("pay", "me", Registration::default(), work.clone());
     let mut member = joining.await.expect("a member");
@@ -313,14 +313,14 @@ async fn a_member_that_blocked_beyond_its_lease_starts_no_work_under_an_outdated
     node.wait_for_requests_with("incarnation=20", 1).await;
     assert!(!member.may_start(first.as_bytes()), "the state of the earlier incarnation is invalid");
     assert!(member.current().is_none() && !member.is_safe());
-    drop(go_on);
+    drop(resume);
     node.then(READS, answer(ring(12, [0, 1])));
-    let anew = async {
+    let restarted = async {
         while member.current().is_none_or(|view| view.epoch() < Revision(12)) {
             member.changed().await;
         }
     };
-    within("the ring under its new lease", anew).await;
+    within("the ring under its new lease", restarted).await;
     assert!(!member.may_start(first.as_bytes()), "epoch 12 is not stable");
 }
 
@@ -328,7 +328,7 @@ async fn a_member_that_blocked_beyond_its_lease_starts_no_work_under_an_outdated
 async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     let gate = Arc::new(Notify::new());
     let late = json!({"ttl": "500ms", "heartbeat_interval": "10ms", "revision": 9});
-    let late = Act::After(gate.clone(), Box::new(Act::Answer(200, late)));
+    let late = Action::After(gate.clone(), Box::new(Action::Answer(200, late)));
     let topics = [(HEARTBEATS, vec![late]), (REGISTRATIONS, vec![registered("500ms")])];
     let node = Scripted::on(topics).await;
     let options = Options { heartbeat_timeout_min: Duration::from_secs(20), ..fast_options() };

@@ -1,4 +1,4 @@
-//! A fake node that plays a script: each request gets the next act.
+//! A fake node that plays a script: each request gets the next action.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 pub const LIMIT: Duration = Duration::from_secs(20);
 
 /// The reaction to a request.
-pub enum Act {
+pub enum Action {
     /// A response with this status and JSON body.
     Answer(u16, serde_json::Value),
     /// A response that is sent exactly as given.
@@ -34,10 +34,10 @@ pub enum Act {
     Broken,
     /// No response on a connection that stays open.
     Silence,
-    /// The inner act, delayed until the test signals the `Notify`.
-    After(Arc<Notify>, Box<Act>),
+    /// The inner action, delayed until the test signals the `Notify`.
+    After(Arc<Notify>, Box<Action>),
     /// The result of this function, for this request and all later ones.
-    Always(Box<dyn Fn() -> Act + Send>),
+    Always(Box<dyn Fn() -> Action + Send>),
 }
 
 pub enum Then {
@@ -50,14 +50,14 @@ pub enum Then {
 }
 
 /// Builds a watch stream of these lines.
-pub fn stream(lines: &[&str], then: Then) -> Act {
-    Act::Stream(lines.iter().map(|line| format!("{line}\n")).collect(), then)
+pub fn stream(lines: &[&str], then: Then) -> Action {
+    Action::Stream(lines.iter().map(|line| format!("{line}\n")).collect(), then)
 }
 
 /// Builds an error response in the API's problem+json format.
-pub fn problem(status: u16, code: &str, outcome: &str) -> Act {
+pub fn problem(status: u16, code: &str, outcome: &str) -> Action {
     let retryable = [429, 503, 504].contains(&status);
-    Act::Answer(
+    Action::Answer(
         status,
         json!({"code": code, "detail": format!("said {code}"), "outcome": outcome, "retryable": retryable}),
     )
@@ -74,33 +74,34 @@ pub struct Received {
     pub body: String,
 }
 
-struct Stage {
-    script: Mutex<VecDeque<Act>>,
+struct NodeState {
+    script: Mutex<VecDeque<Action>>,
     /// Scripts by topic. A topic is a text, such as a path; its script answers the requests whose
     /// method, path and query contain that text. If a topic's script is used up, its requests wait
-    /// until the test adds an act.
-    topics: Mutex<Vec<(&'static str, VecDeque<Act>)>>,
+    /// until the test adds an action.
+    topics: Mutex<Vec<(&'static str, VecDeque<Action>)>>,
     received: Mutex<Vec<Received>>,
     arrival: Notify,
     more: Notify,
 }
 
-impl Stage {
+impl NodeState {
     fn has_topic(&self, line: &str) -> bool {
         self.topics.lock().iter().any(|(topic, _)| line.contains(topic))
     }
 
-    /// Returns the next act from the script of the first topic (a text) that occurs in the request
-    /// line `line`. Waits if that script is used up. Returns `None` if no topic occurs in `line`.
-    async fn of_topic(&self, line: &str) -> Option<Act> {
+    /// Returns the next action from the script of the first topic (a text) that occurs in the
+    /// request line `line`. Waits if that script is used up. Returns `None` if no topic occurs in
+    /// `line`.
+    async fn of_topic(&self, line: &str) -> Option<Action> {
         loop {
             let more = self.more.notified();
             {
                 let mut topics = self.topics.lock();
-                let (_, acts) = topics.iter_mut().find(|(topic, _)| line.contains(topic))?;
-                match acts.front() {
-                    Some(Act::Always(make)) => return Some(make()),
-                    Some(_) => return acts.pop_front(),
+                let (_, actions) = topics.iter_mut().find(|(topic, _)| line.contains(topic))?;
+                match actions.front() {
+                    Some(Action::Always(make)) => return Some(make()),
+                    Some(_) => return actions.pop_front(),
                     None => {}
                 }
             }
@@ -112,29 +113,29 @@ impl Stage {
 /// A fake node that plays its script, and answers 503 once the script is used up.
 pub struct Scripted {
     pub address: SocketAddr,
-    stage: Arc<Stage>,
+    state: Arc<NodeState>,
 }
 
 impl Scripted {
-    pub async fn start(script: impl IntoIterator<Item = Act>) -> Self {
+    pub async fn start(script: impl IntoIterator<Item = Action>) -> Self {
         Self::with_topics(script, []).await
     }
 
     /// Starts a node with a script for each topic. A topic is a text, such as a path. A request
-    /// gets the next act of the first topic that occurs in its method, path and query. If that
+    /// gets the next action of the first topic that occurs in its method, path and query. If that
     /// script is used up, the request waits.
-    pub async fn on(topics: impl IntoIterator<Item = (&'static str, Vec<Act>)>) -> Self {
+    pub async fn on(topics: impl IntoIterator<Item = (&'static str, Vec<Action>)>) -> Self {
         Self::with_topics([], topics).await
     }
 
     async fn with_topics(
-        script: impl IntoIterator<Item = Act>,
-        topics: impl IntoIterator<Item = (&'static str, Vec<Act>)>,
+        script: impl IntoIterator<Item = Action>,
+        topics: impl IntoIterator<Item = (&'static str, Vec<Action>)>,
     ) -> Self {
-        let topics = topics.into_iter().map(|(topic, acts)| (topic, acts.into()));
+        let topics = topics.into_iter().map(|(topic, actions)| (topic, actions.into()));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
-        let stage = Arc::new(Stage {
+        let state = Arc::new(NodeState {
             script: Mutex::new(script.into_iter().collect()),
             topics: Mutex::new(topics.collect()),
             received: Mutex::new(Vec::new()),
@@ -143,18 +144,18 @@ impl Scripted {
         });
         let routes = Router::new()
             .fallback(play)
-            .with_state(stage.clone())
+            .with_state(state.clone())
             .into_make_service_with_connect_info::<SocketAddr>();
         tokio::spawn(async move { axum::serve(listener, routes).await });
-        Self { address, stage }
+        Self { address, state }
     }
 
-    /// Adds an act to the script for the requests that contain `topic`; see [`Self::on`].
-    pub fn then(&self, topic: &'static str, act: Act) {
-        let mut topics = self.stage.topics.lock();
+    /// Adds an action to the script for the requests that contain `topic`; see [`Self::on`].
+    pub fn then(&self, topic: &'static str, action: Action) {
+        let mut topics = self.state.topics.lock();
         let known = topics.iter_mut().find(|(known, _)| *known == topic);
-        known.expect("a topic of this node").1.push_back(act);
-        self.stage.more.notify_waiters();
+        known.expect("a topic of this node").1.push_back(action);
+        self.state.more.notify_waiters();
     }
 
     /// Returns the requests so far whose line contains this text.
@@ -166,7 +167,7 @@ impl Scripted {
     pub async fn wait_for_requests_with(&self, text: &str, count: usize) {
         let enough = async {
             loop {
-                let arrival = self.stage.arrival.notified();
+                let arrival = self.state.arrival.notified();
                 if self.received_with(text).len() >= count {
                     return;
                 }
@@ -178,7 +179,7 @@ impl Scripted {
 
     /// Returns all requests so far.
     pub fn received(&self) -> Vec<Received> {
-        self.stage.received.lock().clone()
+        self.state.received.lock().clone()
     }
 
     /// Returns the method, path and query of all requests so far.
@@ -190,8 +191,8 @@ impl Scripted {
     pub async fn wait_for_requests(&self, count: usize) {
         let enough = async {
             loop {
-                let arrival = self.stage.arrival.notified();
-                if self.stage.received.lock().len() >= count {
+                let arrival = self.state.arrival.notified();
+                if self.state.received.lock().len() >= count {
                     return;
                 }
                 arrival.await;
@@ -202,7 +203,7 @@ impl Scripted {
 }
 
 async fn play(
-    State(stage): State<Arc<Stage>>,
+    State(state): State<Arc<NodeState>>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Result<Response, Infallible> {
@@ -217,28 +218,28 @@ async fn play(
     let line = received.line.clone();
     // Clients also read the list of nodes in the background. These requests are not part of a
     // script.
-    if line == "GET /v1/cluster" && !stage.has_topic(&line) {
+    if line == "GET /v1/cluster" && !state.has_topic(&line) {
         return Ok(answer(503, "application/json", Body::from("{}")));
     }
-    stage.received.lock().push(received);
-    stage.arrival.notify_waiters();
-    let act = match stage.of_topic(&line).await {
-        Some(act) => Some(act),
-        None => stage.script.lock().pop_front(),
+    state.received.lock().push(received);
+    state.arrival.notify_waiters();
+    let action = match state.of_topic(&line).await {
+        Some(action) => Some(action),
+        None => state.script.lock().pop_front(),
     };
-    let mut act = act.unwrap_or_else(|| problem(503, "not-ready", "none"));
-    while let Act::After(gate, then) = act {
+    let mut action = action.unwrap_or_else(|| problem(503, "not-ready", "none"));
+    while let Action::After(gate, then) = action {
         gate.notified().await;
-        act = *then;
+        action = *then;
     }
-    Ok(match act {
-        Act::Answer(status, body) => answer(status, "application/json", body.to_string().into()),
-        Act::Raw(response) => response,
-        Act::Stream(text, then) => answer(200, "application/x-ndjson", streamed(text, then)),
-        Act::Broken => answer(200, "application/json", broken(String::new())),
-        Act::Silence => std::future::pending().await,
-        Act::After(..) => unreachable!("waited for above"),
-        Act::Always(..) => unreachable!("made by its topic"),
+    Ok(match action {
+        Action::Answer(status, body) => answer(status, "application/json", body.to_string().into()),
+        Action::Raw(response) => response,
+        Action::Stream(text, then) => answer(200, "application/x-ndjson", streamed(text, then)),
+        Action::Broken => answer(200, "application/json", broken(String::new())),
+        Action::Silence => std::future::pending().await,
+        Action::After(..) => unreachable!("waited for above"),
+        Action::Always(..) => unreachable!("made by its topic"),
     })
 }
 

@@ -12,33 +12,33 @@ use roster_client::{
 use serde_json::{Value, json};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::scripted::{Act, Scripted, endpoints, fast_options, problem, within};
+use crate::scripted::{Action, Scripted, endpoints, fast_options, problem, within};
 
 const HEARTBEATS: &str = "heartbeat";
 const REGISTRATIONS: &str = "PUT /v1/apps/fetchers/instances/f1";
-const DEPARTURES: &str = "DELETE /v1/apps/fetchers/instances/f1";
+const DEREGISTRATIONS: &str = "DELETE /v1/apps/fetchers/instances/f1";
 const RELEASES: &str = "POST /v1/shard-sets/polling/workers/f1/release";
 /// Pattern that matches the long polls for a worker's shards. Pass it to `Scripted::on` before
 /// [`READS`], which matches these requests, too.
 const POLLS: &str = "workers/f1?index=";
 const READS: &str = "GET /v1/shard-sets/polling/workers/f1";
 
-fn registered(incarnation: u64, ttl: &str) -> Act {
-    Act::Answer(
+fn registered(incarnation: u64, ttl: &str) -> Action {
+    Action::Answer(
         201,
         json!({"app": "fetchers", "id": "f1", "incarnation": incarnation, "session": "1",
             "ttl": ttl, "heartbeat_interval": "50ms", "revision": incarnation}),
     )
 }
 
-fn renewed() -> Act {
+fn renewed() -> Action {
     let body = json!({"ttl": "60s", "heartbeat_interval": "50ms", "revision": 9});
-    Act::Answer(200, body)
+    Action::Answer(200, body)
 }
 
 /// Builds a node's answer that lists the worker's shards with their fencing tokens. A `!` marks a
 /// shard that is being revoked.
-fn view(epoch: u64, shards: &[(&str, u64)]) -> Act {
+fn view(epoch: u64, shards: &[(&str, u64)]) -> Action {
     let shards: Vec<Value> = shards
         .iter()
         .map(|(shard, fencing_token)| {
@@ -46,14 +46,14 @@ fn view(epoch: u64, shards: &[(&str, u64)]) -> Act {
             json!({"shard": shard.trim_end_matches('!'), "fencing_token": fencing_token, "revoking": release})
         })
         .collect();
-    Act::Answer(200, json!({"epoch": epoch, "worker": "f1", "shards": shards}))
+    Action::Answer(200, json!({"epoch": epoch, "worker": "f1", "shards": shards}))
 }
 
 /// Records the calls of `start` and `stop`. For some shards, `stop` returns only when the test
 /// permits it.
 struct Work {
     calls: Mutex<Vec<String>>,
-    news: Notify,
+    new_call: Notify,
     stops_wait: fn(&str) -> bool,
     may_return: Semaphore,
 }
@@ -71,24 +71,24 @@ fn all(_shard: &str) -> bool {
 impl Work {
     fn new(stops_wait: fn(&str) -> bool) -> Arc<Self> {
         let may_return = Semaphore::new(0);
-        Arc::new(Self { calls: Mutex::default(), news: Notify::new(), stops_wait, may_return })
+        Arc::new(Self { calls: Mutex::default(), new_call: Notify::new(), stops_wait, may_return })
     }
 
     fn record(&self, what: &str, ShardToken { shard, fencing_token }: &ShardToken) {
         self.calls.lock().push(format!("{what} {shard} {fencing_token}"));
-        self.news.notify_waiters();
+        self.new_call.notify_waiters();
     }
 
     /// Waits for a total of `count` calls and returns all of them.
     async fn calls(&self, count: usize) -> Vec<String> {
         let enough = async {
             loop {
-                let news = self.news.notified();
+                let new_call = self.new_call.notified();
                 let calls = self.calls.lock().clone();
                 if calls.len() >= count {
                     return calls;
                 }
-                news.await;
+                new_call.await;
             }
         };
         within(&format!("{count} starts and stops"), enough).await
@@ -123,11 +123,11 @@ async fn worker<W: ShardWork>(node: &Scripted, work: &Arc<W>) -> ShardWorker {
 
 /// Starts a fake node that acknowledges all heartbeats. It answers the first read of the worker's
 /// shards with `first`, long polls with `polls`, and releases with `releases`.
-async fn node(first: Act, polls: Vec<Act>, releases: Vec<Act>) -> Scripted {
+async fn node(first: Action, polls: Vec<Action>, releases: Vec<Action>) -> Scripted {
     Scripted::on([
-        (HEARTBEATS, vec![Act::Always(Box::new(renewed))]),
+        (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
         (REGISTRATIONS, vec![registered(7, "60s")]),
-        (DEPARTURES, vec![Act::Answer(200, json!({}))]),
+        (DEREGISTRATIONS, vec![Action::Answer(200, json!({}))]),
         (RELEASES, releases),
         (POLLS, polls),
         (READS, vec![first]),
@@ -148,7 +148,7 @@ async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_count
     let node = node(
         view(10, &[("pay/a", 3), ("pay/b", 4), ("pay/c", 5)]),
         vec![view(11, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 5)])],
-        vec![Act::Answer(200, released)],
+        vec![Action::Answer(200, released)],
     )
     .await;
     let work = Work::new(none);
@@ -193,9 +193,9 @@ async fn a_shard_whose_revocation_is_cancelled_while_it_stops_is_started_again()
 async fn an_unanswered_release_is_retried_and_the_shard_not_started_under_the_same_fencing_token() {
     let released = json!({"results": [{"shard": "pay/a"}], "revision": 12});
     let gate = Arc::new(Notify::new());
-    let late = Act::After(gate.clone(), Box::new(Act::Answer(200, released)));
+    let late = Action::After(gate.clone(), Box::new(Action::Answer(200, released)));
     let polls = vec![view(11, &[("pay/a!", 3)])];
-    let node = node(view(10, &[("pay/a", 3)]), polls, vec![Act::Broken, late]).await;
+    let node = node(view(10, &[("pay/a", 3)]), polls, vec![Action::Broken, late]).await;
     let work = Work::new(none);
     let worker = worker(&node, &work).await;
     node.wait_for_requests_with(RELEASES, 2).await;
@@ -212,11 +212,11 @@ async fn an_unanswered_release_is_retried_and_the_shard_not_started_under_the_sa
 
 #[tokio::test]
 async fn a_worker_without_acknowledged_heartbeats_stops_and_restarts_with_new_fencing_tokens() {
-    let heard = Arc::new(AtomicUsize::new(0));
-    let heartbeats = Act::Always(Box::new({
-        let heard = heard.clone();
-        move || match heard.load(Ordering::SeqCst) {
-            0 => Act::Silence,
+    let phase = Arc::new(AtomicUsize::new(0));
+    let heartbeats = Action::Always(Box::new({
+        let phase = phase.clone();
+        move || match phase.load(Ordering::SeqCst) {
+            0 => Action::Silence,
             1 => problem(404, "unknown-instance", "none"),
             _ => renewed(),
         }
@@ -235,9 +235,9 @@ async fn a_worker_without_acknowledged_heartbeats_stops_and_restarts_with_new_fe
     assert_eq!(calls, ["start pay/a 3", "start pay/b 4", "stop pay/a 3", "stop pay/b 4"]);
     assert!(!worker.is_safe(), "no heartbeat was acknowledged");
     assert_eq!(node.received_with("/v1/apps").len(), node.received_with(HEARTBEATS).len() + 1);
-    heard.store(1, Ordering::SeqCst);
+    phase.store(1, Ordering::SeqCst);
     node.wait_for_requests_with(REGISTRATIONS, node.received_with(HEARTBEATS).len() + 2).await;
-    heard.store(2, Ordering::SeqCst);
+    phase.store(2, Ordering::SeqCst);
     assert_eq!(work.calls(5).await[4], "start pay/a 21");
     assert!(worker.is_safe());
 }
@@ -279,10 +279,10 @@ async fn leaving_stops_all_work_before_it_deregisters() {
     let leaving = tokio::spawn(worker.leave());
     assert_eq!(work.calls(2).await[1], "stop pay/a 3");
     node.wait_for_requests_with(HEARTBEATS, node.received_with(HEARTBEATS).len() + 2).await;
-    assert!(node.received_with(DEPARTURES).is_empty(), "work goes on");
+    assert!(node.received_with(DEREGISTRATIONS).is_empty(), "work goes on");
     work.may_return.add_permits(1);
     within("the departure", leaving).await.expect("no panic").expect("left");
-    assert_eq!(node.received_with(DEPARTURES).len(), 1);
+    assert_eq!(node.received_with(DEREGISTRATIONS).len(), 1);
 }
 
 /// Waits until the worker has an error if `expected` is true, or none if it is false, and returns
@@ -301,12 +301,12 @@ async fn error_of(worker: &ShardWorker, node: &Scripted, expected: bool) -> Opti
 async fn a_hanging_stop_delays_only_its_own_shard_and_is_reported() {
     let renewed = || {
         let body = json!({"ttl": "2s", "heartbeat_interval": "20ms", "revision": 9});
-        Act::Answer(200, body)
+        Action::Answer(200, body)
     };
     let released =
-        |shard: &str| Act::Answer(200, json!({"results": [{"shard": shard}], "revision": 12}));
+        |shard: &str| Action::Answer(200, json!({"results": [{"shard": shard}], "revision": 12}));
     let node = Scripted::on([
-        (HEARTBEATS, vec![Act::Always(Box::new(renewed))]),
+        (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
         (REGISTRATIONS, vec![registered(7, "2s")]),
         (RELEASES, vec![released("pay/b"), released("pay/a")]),
         (POLLS, vec![view(11, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 11)])]),
@@ -338,7 +338,7 @@ async fn a_hanging_stop_delays_only_its_own_shard_and_is_reported() {
 #[tokio::test]
 async fn work_that_hangs_at_the_end_of_a_lease_is_not_restarted_before_it_has_stopped() {
     let deleted = Arc::new(AtomicUsize::new(0));
-    let heartbeats = Act::Always(Box::new({
+    let heartbeats = Action::Always(Box::new({
         let deleted = deleted.clone();
         move || match deleted.compare_exchange(1, 2, Ordering::SeqCst, Ordering::SeqCst) {
             Ok(_) => problem(404, "unknown-instance", "none"),
@@ -375,7 +375,7 @@ async fn work_that_hangs_at_the_end_of_a_lease_is_not_restarted_before_it_has_st
 struct Blocking {
     shard: &'static str,
     begun: Notify,
-    go_on: Mutex<mpsc::Receiver<()>>,
+    resume: Mutex<mpsc::Receiver<()>>,
     started: Mutex<Vec<String>>,
 }
 
@@ -386,7 +386,7 @@ impl ShardWork for Blocking {
         if shard == self.shard {
             self.begun.notify_one();
             // Also returns when the test drops its end of the channel.
-            let _ = self.go_on.lock().recv();
+            let _ = self.resume.lock().recv();
         }
     }
 
@@ -396,7 +396,7 @@ impl ShardWork for Blocking {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_worker_that_blocked_beyond_its_lease_is_not_safe_until_it_serves_the_next_one() {
     let deleted = Arc::new(AtomicUsize::new(0));
-    let heartbeats = Act::Always(Box::new({
+    let heartbeats = Action::Always(Box::new({
         let deleted = deleted.clone();
         move || match deleted.compare_exchange(1, 2, Ordering::SeqCst, Ordering::SeqCst) {
             Ok(_) => problem(404, "unknown-instance", "none"),
@@ -410,11 +410,11 @@ async fn a_worker_that_blocked_beyond_its_lease_is_not_safe_until_it_serves_the_
         (READS, vec![view(10, &[("pay/a", 3), ("pay/b", 4)]), view(22, &[("pay/b", 21)])]),
     ])
     .await;
-    let (go_on, waiting) = mpsc::channel();
+    let (resume, waiting) = mpsc::channel();
     let work = Arc::new(Blocking {
         shard: "pay/a",
         begun: Notify::new(),
-        go_on: Mutex::new(waiting),
+        resume: Mutex::new(waiting),
         started: Mutex::default(),
     });
     let worker = worker(&node, &work).await;
@@ -423,13 +423,13 @@ async fn a_worker_that_blocked_beyond_its_lease_is_not_safe_until_it_serves_the_
     deleted.store(1, Ordering::SeqCst);
     node.wait_for_requests_with("incarnation=20", 1).await;
     assert!(!worker.is_safe(), "what it works on was given to others");
-    go_on.send(()).expect("it waits");
-    let anew = async {
+    resume.send(()).expect("it waits");
+    let restarted = async {
         while !worker.is_safe() {
             node.wait_for_requests_with(HEARTBEATS, node.received_with(HEARTBEATS).len() + 1).await;
         }
     };
-    within("the next lease", anew).await;
+    within("the next lease", restarted).await;
     node.wait_for_requests_with(POLLS, 1).await;
     let started = work.started.lock().clone();
     assert!(!started.contains(&"pay/b 4".to_owned()), "of the lease before: {started:?}");

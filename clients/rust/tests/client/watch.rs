@@ -6,7 +6,7 @@ use roster_client::{Client, Error, Item, Options, Revision, Watch, WatchRequest}
 use serde_json::json;
 
 use crate::scripted::{
-    Act, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream,
+    Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream,
     unused_address, within,
 };
 
@@ -90,7 +90,7 @@ async fn an_interrupted_revision_is_delivered_once_and_complete() {
 #[tokio::test]
 async fn an_incomplete_line_is_ignored() {
     let text = format!("{}\n{}", put(5, "a"), put(6, "b"));
-    let first = Scripted::start([Act::Stream(text, Then::Close)]).await;
+    let first = Scripted::start([Action::Stream(text, Then::Close)]).await;
     let second = Scripted::start([stream(&[&put(6, "b")], Then::Stay)]).await;
     let mut watch = client(&[&first, &second]).watch(from(4));
     assert_eq!(items_until(&mut watch, "6 b").await, ["5 a", "interrupted", "resumed 5", "6 b"]);
@@ -158,7 +158,7 @@ async fn a_watch_survives_nodes_that_are_down_or_cannot_serve() {
     let script = [
         problem(503, "no-leader", "none"),
         problem(504, "timeout", "none"),
-        Act::Broken,
+        Action::Broken,
         stream(&[&put(6, "b")], Then::Stay),
     ];
     let second = Scripted::start(script).await;
@@ -172,7 +172,7 @@ async fn a_watch_survives_nodes_that_are_down_or_cannot_serve() {
 
 #[tokio::test]
 async fn changes_compacted_on_one_node_are_read_from_another() {
-    let gone = || Act::Answer(410, json!({"code": "compacted", "restart_from": 90}));
+    let gone = || Action::Answer(410, json!({"code": "compacted", "restart_from": 90}));
     let first = Scripted::start([gone()]).await;
     let second = Scripted::start([stream(&[&put(5, "a")], Then::Stay)]).await;
     let mut watch = client(&[&first, &second]).watch(from(4));
@@ -183,7 +183,8 @@ async fn changes_compacted_on_one_node_are_read_from_another() {
 async fn changes_compacted_on_every_node_end_the_watch() {
     let line = r#"{"event":"compacted","restart_from":90,"detail":"too old"}"#;
     let first = Scripted::start([stream(&[line], Then::Close)]).await;
-    let gone = Act::Answer(410, json!({"code": "compacted", "detail": "gone", "restart_from": 95}));
+    let gone =
+        Action::Answer(410, json!({"code": "compacted", "detail": "gone", "restart_from": 95}));
     let second = Scripted::start([gone]).await;
     let mut watch = client(&[&first, &second]).watch(from(4));
     let error = loop {
@@ -249,7 +250,7 @@ async fn a_watch_starts_and_resumes_despite_a_hanging_node() {
 }
 
 /// Builds a stream with revision 5, and a revision 6 that is too large to buffer.
-fn too_large() -> Act {
+fn too_large() -> Action {
     let pad = "x".repeat(3 * 1024 * 1024);
     let large = put_and_more(6, "b").replace('}', &format!(r#","pad":"{pad}"}}"#));
     let mut lines = vec![large.as_str(); 22];

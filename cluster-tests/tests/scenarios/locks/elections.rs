@@ -12,7 +12,7 @@ use crate::three_nodes;
 const PATH: &str = "/v1/elections/scheduler";
 
 /// Time limit for the eviction of a dead candidate, on a busy machine.
-const TOLD_WITHIN: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A candidate process. Dropping it kills the process.
 struct Candidate(Child);
@@ -80,9 +80,9 @@ async fn when_a_leader_dies_the_next_candidate_is_elected_in_the_same_revision()
             "node {node}"
         );
         let election = client.at(node).get(PATH).await.expect("an election").json();
-        let told = (&election["value"], &election["fencing_token"], &election["waiting"]);
-        assert_eq!(*told.0, "10.0.0.2:2", "node {node}");
-        assert_eq!((told.1.as_u64(), told.2.as_u64()), (Some(next.revision), Some(0)));
+        let reported = (&election["value"], &election["fencing_token"], &election["waiting"]);
+        assert_eq!(*reported.0, "10.0.0.2:2", "node {node}");
+        assert_eq!((reported.1.as_u64(), reported.2.as_u64()), (Some(next.revision), Some(0)));
     }
     drop(second);
     all_nodes_agree(&cluster, &client, "election=scheduler").await;
@@ -92,7 +92,7 @@ async fn when_a_leader_dies_the_next_candidate_is_elected_in_the_same_revision()
 async fn next_revision_events(stream: &mut Stream) -> Vec<Event> {
     let mut together = Vec::new();
     loop {
-        let line = stream.next_within(TOLD_WITHIN).await.expect("a line in time");
+        let line = stream.next_within(EVENT_TIMEOUT).await.expect("a line in time");
         match line.expect("the stream goes on") {
             Line::Event(event) => {
                 let more = event.more;

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use cluster_tests::client::Client;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::exclusive_work::LockFiles;
-use cluster_tests::ledger::{self, Entry, ProcessLog};
 use cluster_tests::locks::{all_nodes_agree, release};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use cluster_tests::work_log::{self, Entry, ProcessLog};
 use cluster_tests::workers::{TTL, Worker, WorkerSettings};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -26,7 +26,7 @@ const HANDOVERS: usize = 8;
 
 /// Time limit for [`HANDOVERS`] handovers. It may include the TTL of a dead holder and an election,
 /// on a busy machine.
-const GOES_ON_WITHIN: Duration = Duration::from_secs(40);
+const PROGRESS_WITHIN: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -54,11 +54,11 @@ async fn a_lock_never_has_two_holders_and_keeps_changing_hands_despite_failures(
     let mut scenario = Scenario::begin().await;
     scenario.wait_for_progress().await;
     let stale = scenario.stale_releases(&mut seed);
-    let mut turns = STEPS.to_vec();
-    while !turns.is_empty() {
-        let turn = turns.swap_remove(seed.below(turns.len()));
+    let mut steps = STEPS.to_vec();
+    while !steps.is_empty() {
+        let step = steps.swap_remove(seed.below(steps.len()));
         let begun = Instant::now();
-        match turn {
+        match step {
             Step::TheLeaderIsKilled => scenario.the_leader_is_killed().await,
             Step::TheLeaderIsPaused => scenario.the_leader_is_paused().await,
             Step::TheLeaderIsRestarted => scenario.the_leader_is_restarted().await,
@@ -67,12 +67,12 @@ async fn a_lock_never_has_two_holders_and_keeps_changing_hands_despite_failures(
             Step::TheHolderIsFrozen => scenario.the_holder_is_frozen().await,
         }
         scenario.wait_for_progress().await;
-        println!("{turn:?}: {} ms", begun.elapsed().as_millis());
+        println!("{step:?}: {} ms", begun.elapsed().as_millis());
     }
     stale.abort();
     let refused = stale.await.expect_err("it was ended").is_cancelled();
     assert!(refused, "a release with an outdated fencing token was accepted");
-    let checked = ledger::check(&scenario.ends());
+    let checked = work_log::check(&scenario.ends());
     println!("{checked:?}");
     assert!(checked.spans > STEPS.len() * HANDOVERS, "too few handovers: {checked:?}");
     all_nodes_agree(&scenario.cluster, &scenario.client, "lock=db").await;
@@ -84,7 +84,7 @@ struct Scenario {
     worker_settings: WorkerSettings,
     locks: LockFiles,
     holders: BTreeMap<String, Worker>,
-    lives: Vec<ProcessLog>,
+    process_logs: Vec<ProcessLog>,
     started: usize,
     folder: TempDir,
 }
@@ -111,7 +111,7 @@ impl Scenario {
             worker_settings,
             locks: LockFiles::in_folder(&marks),
             holders: BTreeMap::new(),
-            lives: Vec::new(),
+            process_logs: Vec::new(),
             started: 0,
             folder,
         };
@@ -132,15 +132,15 @@ impl Scenario {
     }
 
     fn begun(&self) -> usize {
-        let lives = self.lives.iter().map(|life| begins(&life.entries));
-        lives.chain(self.holders.values().map(|one| begins(&one.entries()))).sum()
+        let ended = self.process_logs.iter().map(|log| begins(&log.entries));
+        ended.chain(self.holders.values().map(|one| begins(&one.entries()))).sum()
     }
 
     /// Waits until the lock has changed hands [`HANDOVERS`] times; checks that no two processes
     /// held it at the same time.
     async fn wait_for_progress(&mut self) {
         let wanted = self.begun() + HANDOVERS;
-        until("the lock changes hands", GOES_ON_WITHIN, async || {
+        until("the lock changes hands", PROGRESS_WITHIN, async || {
             let now = self.begun();
             if now >= wanted { Ok(()) } else { Err(format!("{now} of {wanted} times")) }
         })
@@ -189,25 +189,25 @@ impl Scenario {
         self.cluster.leader().await;
     }
 
-    /// Calls `act` to freeze the process that holds the lock, and returns the id of the process. If
-    /// the process turns out to have just finished its work, calls `back` to resume it, and tries
-    /// again.
+    /// Calls `freeze` to freeze the process that holds the lock, and returns the id of the process.
+    /// If the process turns out to have just finished its work, calls `resume` to resume it, and
+    /// tries again.
     async fn stop_during_work(
         &mut self,
-        act: impl Fn(&mut Worker),
-        back: impl Fn(&mut Worker),
+        freeze: impl Fn(&mut Worker),
+        resume: impl Fn(&mut Worker),
     ) -> String {
         let (locks, holders) = (self.locks.clone(), &mut self.holders);
-        until("a holder is stopped during its work", GOES_ON_WITHIN, async || {
+        until("a holder is stopped during its work", PROGRESS_WITHIN, async || {
             let mark = locks.all().remove(LOCK).ok_or("nobody holds it")?;
             let holder = holders.iter_mut().find(|(_, one)| one.pid() == mark.pid);
             let (id, holder) = holder.ok_or("the holder is dead")?;
             locks.will_be_frozen(mark.pid);
-            act(holder);
+            freeze(holder);
             if is_at_work(&holder.entries(), mark.fencing_token) {
                 return Ok(id.clone());
             }
-            back(holder);
+            resume(holder);
             locks.has_resumed(mark.pid);
             Err("the holder had finished")
         })
@@ -234,7 +234,7 @@ impl Scenario {
         let id = self.stop_during_work(Worker::freeze, Worker::resume).await;
         let mut holder = self.holders.remove(&id).expect("it is there");
         holder.kill();
-        self.lives.push(holder.life());
+        self.process_logs.push(holder.process_log());
         self.start_holder();
     }
 
@@ -271,10 +271,10 @@ impl Scenario {
     fn ends(&mut self) -> Vec<ProcessLog> {
         while let Some((_, mut holder)) = self.holders.pop_first() {
             holder.kill();
-            self.lives.push(holder.life());
+            self.process_logs.push(holder.process_log());
         }
         assert!(self.folder.path().exists(), "the folder was removed too early");
-        std::mem::take(&mut self.lives)
+        std::mem::take(&mut self.process_logs)
     }
 }
 

@@ -79,16 +79,18 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
         let [holder, second, third] = &sessions[..] else { panic!("three sessions") };
         let fencing_token = acquire(&at, LOCK, holder, "0s").await.expect("it is free");
 
-        let goes = followers[0];
-        let mut second_wins = tokio::spawn(asks(asking_first(&cluster, goes), second.clone()));
+        let lost_node = followers[0];
+        let mut second_wins =
+            tokio::spawn(acquire_exclusive(client_preferring(&cluster, lost_node), second.clone()));
         wait_for_queue_length(&at, PATH, 1).await;
-        let mut third_wins = tokio::spawn(asks(asking_first(&cluster, leader), third.clone()));
+        let mut third_wins =
+            tokio::spawn(acquire_exclusive(client_preferring(&cluster, leader), third.clone()));
         wait_for_queue_length(&at, PATH, 2).await;
 
         let before = touched(&at, second).await.expect("it is there");
         match killed {
-            true => cluster.kill(goes),
-            false => cluster.stop(goes).await,
+            true => cluster.kill(lost_node),
+            false => cluster.stop(lost_node).await,
         }
         wait_for_new_request(&at, second, &before).await;
         wait_for_queue_length(&at, PATH, 2).await;
@@ -102,7 +104,7 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
         let third = third_wins.await.expect("no panic").expect("it wins");
         assert!(third.fencing_token > second.fencing_token);
         release(&at, LOCK, third.fencing_token.0).await.expect("released");
-        cluster.start(goes, &[]);
+        cluster.start(lost_node, &[]);
         cluster.ready().await;
     }
     all_nodes_agree(&cluster, &client, "lock=db").await;
@@ -123,7 +125,8 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
     let waiter = session(&at, "waiter", "10m").await;
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
     cluster.pause(hanging);
-    let wins = tokio::spawn(asks(asking_first(&cluster, hanging), waiter.clone()));
+    let wins =
+        tokio::spawn(acquire_exclusive(client_preferring(&cluster, hanging), waiter.clone()));
     wait_for_queue_length(&at, PATH, 1).await;
     cluster.resume_node(hanging);
     let returned = queue_events(&at, "lock=db", |events| {
@@ -154,7 +157,7 @@ async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
     let nodes = [leader, followers[0], followers[1]].map(|node| cluster.api(node).to_string());
     let waiting = Waiting::new(&nodes.join(",")).expect("a client");
-    let wins = tokio::spawn(asks(waiting, waiter.clone()));
+    let wins = tokio::spawn(acquire_exclusive(waiting, waiter.clone()));
     wait_for_queue_length(&at, PATH, 1).await;
     let before = touched(&at, &waiter).await.expect("it is there");
     cluster.pause(followers[0]);
@@ -243,10 +246,10 @@ async fn many_waiters_get_the_lock_once_each_in_the_order_of_their_requests() {
     let at = client.at(cluster.leader().await);
     let holder = session(&at, "holder", "10m").await;
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
-    let mut crowd = JoinSet::new();
+    let mut waiter_tasks = JoinSet::new();
     for number in 0..WAITERS {
         let (client, mut seed) = (client.clone(), seed.split());
-        crowd.spawn(async move {
+        waiter_tasks.spawn(async move {
             let mut any = || 1 + seed.below(3) as u64;
             let own = session(&client.at(any()), &format!("waiter {number}"), "10m").await;
             let fencing_token =
@@ -261,7 +264,7 @@ async fn many_waiters_get_the_lock_once_each_in_the_order_of_their_requests() {
     }
     wait_for_queue_length(&at, PATH, WAITERS as u64).await;
     release(&at, LOCK, fencing_token).await.expect("released");
-    let mut served = crowd.join_all().await;
+    let mut served = waiter_tasks.join_all().await;
     served.sort_by_key(|(_, fencing_token)| *fencing_token);
     let tokens: BTreeSet<_> = served.iter().map(|(_, fencing_token)| *fencing_token).collect();
     assert_eq!(tokens.len(), WAITERS, "two holders got the same fencing token");
@@ -275,20 +278,20 @@ async fn many_waiters_get_the_lock_once_each_in_the_order_of_their_requests() {
             .filter(move |one| one.what == "put" && one.fencing_token.is_some() == won);
         puts.map(|one| one.session.as_str()).filter(|session| *session != session_number(&holder))
     };
-    let (came, won): (Vec<_>, Vec<_>) = (puts(false).collect(), puts(true).collect());
-    assert_eq!(came.len(), WAITERS);
-    assert_eq!(won, came, "the lock was not granted in the order of the requests");
-    let heard: Vec<_> = served.iter().map(|(session, _)| session_number(session)).collect();
-    assert_eq!(heard, won, "the answers and the events name different holders");
+    let (queued, won): (Vec<_>, Vec<_>) = (puts(false).collect(), puts(true).collect());
+    assert_eq!(queued.len(), WAITERS);
+    assert_eq!(won, queued, "the lock was not granted in the order of the requests");
+    let answered: Vec<_> = served.iter().map(|(session, _)| session_number(session)).collect();
+    assert_eq!(answered, won, "the answers and the events name different holders");
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-async fn asks(client: Waiting, session: String) -> Result<AcquiredLock, Error> {
+async fn acquire_exclusive(client: Waiting, session: String) -> Result<AcquiredLock, Error> {
     client.acquire_lock(LOCK, &session, "", LockMode::Exclusive, LONG).await
 }
 
 /// Returns a client that tries this node first.
-fn asking_first(cluster: &Cluster, node: u64) -> Waiting {
+fn client_preferring(cluster: &Cluster, node: u64) -> Waiting {
     Waiting::new(&cluster.endpoints(node as usize - 1)).expect("a client")
 }
 

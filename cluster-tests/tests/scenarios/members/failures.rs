@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cluster_tests::client::{CallResult, Client, NodeClient};
 use cluster_tests::cluster::Cluster;
-use cluster_tests::history::{History, check_leaders, departures};
+use cluster_tests::history::{History, check_leaders, logged_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
@@ -25,7 +25,7 @@ use crate::three_nodes;
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 
 /// Time limit for the cluster to reach the expected members and voters after a failure has ended.
-const SETTLES_WITHIN: Duration = Duration::from_secs(60);
+const STABLE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Time limit for one node's answer to a request for a membership change.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
@@ -76,8 +76,8 @@ async fn grow_and_shrink(mut seed: Seed) {
         app: "pay".into(),
         writers: 2,
         readers: 2,
-        keepers: 5,
-        keepers_ttl: Duration::from_secs(3),
+        renewers: 5,
+        renewer_ttl: Duration::from_secs(3),
         lockers: 2,
     };
     let load = Load::start(&client, &history, &shape, &mut seed);
@@ -96,8 +96,8 @@ async fn grow_and_shrink(mut seed: Seed) {
     load.stop().await;
 
     let Scenario { cluster, client, members, .. } = scenario;
-    let departed = departures(&cluster);
-    assert!(departed.is_empty(), "all had heartbeats or a long TTL: {departed:?}");
+    let removals = logged_removals(&cluster);
+    assert!(removals.is_empty(), "all had heartbeats or a long TTL: {removals:?}");
     check_leaders(&cluster);
     let logs = cluster.ids().into_iter().flat_map(|id| cluster.logs(id));
     let completed = logs.map(|log| log.matches("completing a membership change").count());
@@ -152,7 +152,7 @@ impl Scenario {
         }
         let client = self.client.with_timeout(ANSWERS_WITHIN);
         let failed = async {
-            until("the change is in the log", SETTLES_WITHIN, async || {
+            until("the change is in the log", STABLE_WITHIN, async || {
                 let newest = newest_members(&self.cluster, observer);
                 if newest > earlier { Ok(()) } else { Err(format!("{newest:?}")) }
             })
@@ -164,11 +164,11 @@ impl Scenario {
             let (status, log) = self.cluster.ends(id, ENDS_WITHIN).await;
             assert_eq!(status.code(), USAGE, "{log}");
         }
-        self.settle().await;
+        self.wait_until_stable().await;
     }
 
     /// Waits until all members are ready, and the right number of them votes.
-    async fn settle(&mut self) {
+    async fn wait_until_stable(&mut self) {
         #[derive(Deserialize)]
         struct Answer {
             nodes: Vec<Member>,
@@ -180,7 +180,7 @@ impl Scenario {
         }
         self.cluster.ready().await;
         let asked = self.any_member(&[]);
-        until("the right nodes are members and vote", SETTLES_WITHIN, async || {
+        until("the right nodes are members and vote", STABLE_WITHIN, async || {
             let answer = self.client.at(asked).get("/v1/cluster").await;
             let Answer { nodes } = answer.map_err(|e| e.to_string())?.parse();
             let voters = nodes.iter().filter(|node| node.votes).count();
@@ -225,7 +225,7 @@ async fn request(client: &Client, change: Change) {
         }
     };
     let mut asked = client.ids().into_iter().cycle();
-    until(&format!("{change:?} is accepted"), SETTLES_WITHIN, async || {
+    until(&format!("{change:?} is accepted"), STABLE_WITHIN, async || {
         match send(client.at(asked.next().expect("a node"))).await {
             // An earlier request has removed the node, but its answer was lost.
             Err(refused) if refused.code() == "unknown-node" => Ok(()),

@@ -10,13 +10,13 @@ use cluster_tests::history::History;
 use cluster_tests::rings::{RingHistory, RingReaders, epoch_of};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
-use cluster_tests::watch::{Chronicle, EventRun, Form, Interest, Listener, Stream};
+use cluster_tests::watch::{EventRun, Form, Interest, Listener, Stream, WatchHistory};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::{owners_by, same_everywhere, switch_on};
+use super::{enable_ring, owners_by, same_everywhere};
 use crate::watches::reference;
 use crate::{newest_snapshot, three_nodes};
 
@@ -36,7 +36,7 @@ const DEATHS_MAX: u32 = 5;
 /// Number of entries that a node keeps in its Raft log although its snapshot already covers them.
 const LOG_KEPT: u64 = 5;
 
-/// Limits after which `RoamingWatch` moves to the next node: a number of received lines, or a time
+/// Limits after which `RotatingWatch` moves to the next node: a number of received lines, or a time
 /// without any line.
 const LINES_BEFORE_A_HOP: usize = 7;
 const HOPS_WITHOUT_A_LINE_FOR: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     let plan = three_nodes().snapshot_every(SNAPSHOT_EVERY, LOG_KEPT);
     let mut cluster = plan.start().await;
     let client = cluster.client();
-    let (chronicle, ring_history) = (Chronicle::new(), RingHistory::new());
+    let (watch_history, ring_history) = (WatchHistory::new(), RingHistory::new());
     let (leader, followers) = cluster.leader_and_followers().await;
     let [steady, behind] = [followers[0], followers[1]];
     let snapshots = cluster.data_dir(leader).join("snapshots");
@@ -58,13 +58,13 @@ async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     let mut begun = 0;
     for app in APPS {
         client.at(leader).put(&format!("/v1/apps/{app}"), &json!({})).await.expect("made");
-        begun = switch_on(&client.at(leader), app).await;
+        begun = enable_ring(&client.at(leader), app).await;
     }
     create_ring_with_vacant_slots(&client.at(leader)).await;
-    let reference = reference(&client, steady, &chronicle).await;
-    let roaming_watch = RoamingWatch::start(&client, &chronicle, begun);
+    let reference = reference(&client, steady, &watch_history).await;
+    let rotating_watch = RotatingWatch::start(&client, &watch_history, begun);
     let readers = RingReaders::start(&client, &ring_history, &APPS, 3, &mut seed);
-    let churn = Churn::start(&client, &chronicle, 4, &mut seed);
+    let churn = Churn::start(&client, &watch_history, 4, &mut seed);
 
     wait_for_new_epochs(&ring_history).await;
     until("the leader has a new snapshot to start with", READY_WITHIN, async || {
@@ -85,10 +85,10 @@ async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     let newest = check_order_of_vacant_slots(&cluster, &client).await;
     the_nodes_agree(&cluster, &client).await;
 
-    let told = roaming_watch.ends_at(newest).await;
-    check_epoch_events(&ring_history, &told);
+    let received = rotating_watch.ends_at(newest).await;
+    check_epoch_events(&ring_history, &received);
     reference.ends_at(newest).await;
-    let checked = chronicle.check();
+    let checked = watch_history.check();
     assert!(checked.covered.1 >= newest, "{checked:?}");
     println!("{} answers about rings compared", ring_history.answers());
 }
@@ -163,9 +163,9 @@ async fn the_nodes_agree(cluster: &Cluster, client: &Client) {
 /// three of z1 and the two of z2.
 async fn create_ring_with_vacant_slots(at: &NodeClient<'_>) {
     for (id, weight) in [("z0", 2), ("z1", 3), ("z2", 2), ("z3", 4)] {
-        at.put(&instance(QUIET, id), &weighing(weight)).await.expect("registered");
+        at.put(&instance(QUIET, id), &body_with_weight(weight)).await.expect("registered");
     }
-    switch_on(at, QUIET).await;
+    enable_ring(at, QUIET).await;
     for id in ["z3", "z1", "z2"] {
         at.delete(&instance(QUIET, id)).await.expect("left");
     }
@@ -179,7 +179,7 @@ async fn check_order_of_vacant_slots(cluster: &Cluster, client: &Client) -> u64 
     let before = same_everywhere(client, &cluster.ids(), QUIET).await;
     assert_eq!(before["slots"], json!([0, 0, -1, -1, -1, -1, -1, -1, -1, -1, -1]));
     let at = client.at(cluster.leader().await);
-    let joined = at.put(&instance(QUIET, "a"), &weighing(5)).await.expect("registered");
+    let joined = at.put(&instance(QUIET, "a"), &body_with_weight(5)).await.expect("registered");
     let after = same_everywhere(client, &cluster.ids(), QUIET).await;
     assert_eq!(
         epoch_of(&after),
@@ -190,7 +190,7 @@ async fn check_order_of_vacant_slots(cluster: &Cluster, client: &Client) -> u64 
     joined.revision
 }
 
-fn weighing(weight: u16) -> Value {
+fn body_with_weight(weight: u16) -> Value {
     json!({"ip": "192.0.2.1", "port": 1, "ttl": "10m", "weight": weight})
 }
 
@@ -198,7 +198,7 @@ fn weighing(weight: u16) -> Value {
 /// once. Also checks that the owners returned by the nodes match those computed from the ring
 /// descriptions.
 fn check_epoch_events(ring_history: &RingHistory, run: &EventRun) {
-    ring_history.told(run);
+    ring_history.record_run(run);
     ring_history.for_each_epoch(|description, named| {
         for (key, owners) in named {
             let computed = owners_by(description, &[(*key).to_owned()]);
@@ -221,18 +221,18 @@ fn check_epoch_events(ring_history: &RingHistory, run: &EventRun) {
 }
 
 /// A watch of all rings that moves from node to node.
-struct RoamingWatch {
+struct RotatingWatch {
     upto: watch::Sender<u64>,
     task: JoinHandle<EventRun>,
 }
 
-impl RoamingWatch {
-    fn start(client: &Client, chronicle: &Chronicle, after: u64) -> Self {
+impl RotatingWatch {
+    fn start(client: &Client, watch_history: &WatchHistory, after: u64) -> Self {
         let upto = watch::Sender::new(u64::MAX);
-        let roaming_task = RoamingTask {
+        let rotating_task = RotatingTask {
             client: client.clone(),
-            chronicle: chronicle.clone(),
-            told: EventRun {
+            watch_history: watch_history.clone(),
+            received: EventRun {
                 who: "the roaming watch".into(),
                 interest: Interest { kinds: ["ring".to_owned()].into(), ..Interest::default() },
                 after,
@@ -240,58 +240,58 @@ impl RoamingWatch {
                 revisions: BTreeMap::new(),
             },
         };
-        let task = tokio::spawn(roaming_task.wander(upto.subscribe()));
+        let task = tokio::spawn(rotating_task.run(upto.subscribe()));
         Self { upto, task }
     }
 
     /// Waits until the watch has reached this revision; returns all of its events.
     async fn ends_at(self, revision: u64) -> EventRun {
         self.upto.send_replace(revision);
-        let told = timeout(READY_WITHIN, self.task).await.expect("it gets there");
-        told.expect("the watch did not panic")
+        let received = timeout(READY_WITHIN, self.task).await.expect("it gets there");
+        received.expect("the watch did not panic")
     }
 }
 
-struct RoamingTask {
+struct RotatingTask {
     client: Client,
-    chronicle: Chronicle,
-    told: EventRun,
+    watch_history: WatchHistory,
+    received: EventRun,
 }
 
-impl RoamingTask {
-    async fn wander(mut self, upto: watch::Receiver<u64>) -> EventRun {
+impl RotatingTask {
+    async fn run(mut self, upto: watch::Receiver<u64>) -> EventRun {
         let mut nodes = self.client.ids().into_iter().cycle();
-        while self.told.upto < *upto.borrow() {
+        while self.received.upto < *upto.borrow() {
             let node = nodes.next().expect("they come again");
-            let (from, interest) = (self.told.upto, self.told.interest.clone());
+            let (from, interest) = (self.received.upto, self.received.interest.clone());
             let query = format!("wait=2s&from={from}{}", interest.query());
             match Stream::open(&self.client.at(node), &query, Form::Lines).await {
                 Ok(stream) => {
-                    let here = Listener::new(format!("node {node}"), interest, Some(from));
-                    self.hear(stream, here).await;
+                    let listener = Listener::new(format!("node {node}"), interest, Some(from));
+                    self.read_stream(stream, listener).await;
                 }
                 // The node is down, or it was restored from a snapshot and lacks earlier changes.
                 Err(_) => sleep(PAUSE).await,
             }
         }
-        self.told
+        self.received
     }
 
-    async fn hear(&mut self, mut stream: Stream, mut here: Listener) {
+    async fn read_stream(&mut self, mut stream: Stream, mut listener: Listener) {
         for _ in 0..LINES_BEFORE_A_HOP {
             match stream.next_within(HOPS_WITHOUT_A_LINE_FOR).await {
-                Some(Ok(line)) => here.take(line),
+                Some(Ok(line)) => listener.take(line),
                 Some(Err(end)) => {
-                    here.ended(&end);
+                    listener.ended(&end);
                     break;
                 }
                 None => break,
             }
         }
-        for run in here.clone().told().0 {
-            self.told.revisions.extend(run.revisions);
-            self.told.upto = run.upto;
+        for run in listener.clone().into_observations().0 {
+            self.received.revisions.extend(run.revisions);
+            self.received.upto = run.upto;
         }
-        self.chronicle.told(here);
+        self.watch_history.record(listener);
     }
 }

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::switch_on;
+use super::enable_ring;
 use crate::three_nodes;
 
 const APP: &str = "pollers";
@@ -32,10 +32,10 @@ const STOPPING_TAKES: Duration = Duration::from_millis(300);
 
 /// Records the rounds of all members, and the member that currently works on each key.
 #[derive(Clone, Debug, Default)]
-struct Board(Arc<Mutex<Marks>>);
+struct WorkTracker(Arc<Mutex<WorkState>>);
 
 #[derive(Debug, Default)]
-struct Marks {
+struct WorkState {
     rounds: Vec<Round>,
     /// The member that does the long-running work on each key. Unlike a poll, this work spans many
     /// rounds, and two members must never do it at once.
@@ -51,8 +51,8 @@ struct Round {
     polled: Vec<String>,
 }
 
-impl Board {
-    fn lock(&self) -> MutexGuard<'_, Marks> {
+impl WorkTracker {
+    fn lock(&self) -> MutexGuard<'_, WorkState> {
         self.0.lock().expect("no member panicked meanwhile")
     }
 
@@ -64,7 +64,7 @@ impl Board {
 /// Callbacks that stop a member's work on keys.
 struct Work {
     number: usize,
-    board: Board,
+    tracker: WorkTracker,
 }
 
 #[async_trait]
@@ -72,11 +72,11 @@ impl RingWork for Work {
     async fn stop_lost(&self, _old: &RingView, new: &RingView) {
         sleep(STOPPING_TAKES).await;
         let id = id_of(self.number);
-        self.board.free(self.number, |key| new.owner(key.as_bytes()) != Some(id.as_str()));
+        self.tracker.free(self.number, |key| new.owner(key.as_bytes()) != Some(id.as_str()));
     }
 
     async fn stop_all(&self) {
-        self.board.free(self.number, |_| true);
+        self.tracker.free(self.number, |_| true);
     }
 }
 
@@ -88,7 +88,7 @@ fn id_of(member: usize) -> String {
 struct Polling(JoinHandle<()>);
 
 impl Polling {
-    async fn start(cluster: &Cluster, board: &Board, number: usize) -> Self {
+    async fn start(cluster: &Cluster, tracker: &WorkTracker, number: usize) -> Self {
         let client = Member::new(&cluster.endpoints(number)).expect("a client");
         let registration = Registration {
             ip: "192.0.2.1".into(),
@@ -96,44 +96,44 @@ impl Polling {
             ttl: Some(TTL),
             ..Registration::default()
         };
-        let work = Arc::new(Work { number, board: board.clone() });
+        let work = Arc::new(Work { number, tracker: tracker.clone() });
         let member = client.join_ring(APP, &id_of(number), registration, work).await;
         let member = member.expect("it joins");
-        Self(tokio::spawn(poll(client, member, number, board.clone())))
+        Self(tokio::spawn(poll(client, member, number, tracker.clone())))
     }
 
     /// Simulates a crash: stops the member's heartbeats and work immediately, without deregistering
     /// it.
-    async fn crash(self, number: usize, board: &Board) {
+    async fn crash(self, number: usize, tracker: &WorkTracker) {
         self.0.abort();
         assert!(self.0.await.is_err_and(|why| why.is_cancelled()), "it ended by itself");
-        board.free(number, |_| true);
+        tracker.free(number, |_| true);
     }
 }
 
-async fn poll(client: Member, member: RingMember, number: usize, board: Board) {
+async fn poll(client: Member, member: RingMember, number: usize, tracker: WorkTracker) {
     let (keys, id) = (keys(KEYS), id_of(number));
     loop {
         let begun = Instant::now();
         // Fails while there is no leader; the next round follows soon.
         if let Ok(ring) = client.ring(APP).await {
-            let mine = |key: &&String| ring.owner(key.as_bytes()) == Some(id.as_str());
-            let polled = keys.iter().filter(mine).cloned().collect();
+            let is_owned = |key: &&String| ring.owner(key.as_bytes()) == Some(id.as_str());
+            let polled = keys.iter().filter(is_owned).cloned().collect();
             let round = Round { member: number, begun, epoch: ring.epoch().0, polled };
-            board.lock().rounds.push(round);
+            tracker.lock().rounds.push(round);
         }
-        start_allowed_work(&member, number, &keys, &board);
+        start_allowed_work(&member, number, &keys, &tracker);
         sleep(ROUND_EVERY).await;
     }
 }
 
-fn start_allowed_work(member: &RingMember, number: usize, keys: &[String], board: &Board) {
+fn start_allowed_work(member: &RingMember, number: usize, keys: &[String], tracker: &WorkTracker) {
     // Hold the mutex from the `may_start` check until the key is recorded. The `RingWork` callbacks
     // take the same mutex, so they cannot miss work that has just been allowed to start.
-    let mut marks = board.lock();
+    let mut state = tracker.lock();
     for key in keys {
         if member.may_start(key.as_bytes()) {
-            let before = marks.at_work.insert(key.clone(), number);
+            let before = state.at_work.insert(key.clone(), number);
             let alone = before.is_none_or(|by| by == number);
             assert!(alone, "{key} is worked on by {before:?} and by {number}");
         }
@@ -145,12 +145,12 @@ async fn of_two_members_with_one_id_only_the_newer_one_has_a_fencing_token_and_i
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     client.at(1).put(&format!("/v1/apps/{APP}"), &json!({})).await.expect("made");
-    switch_on(&client.at(1), APP).await;
+    enable_ring(&client.at(1), APP).await;
     let join = async || {
         let client = Member::new(&cluster.endpoints(0)).expect("a client");
         let ttl = Some(Duration::from_secs(10));
         let registration = Registration { ttl, takeover: true, ..Registration::default() };
-        let work = Arc::new(Work { number: 0, board: Board::default() });
+        let work = Arc::new(Work { number: 0, tracker: WorkTracker::default() });
         let member = client.join_ring(APP, &id_of(0), registration, work).await.expect("it joins");
         let has_token = async || member.fencing_token().ok_or("none");
         (until("it has a fencing token", READY_WITHIN, has_token).await, member)
@@ -172,30 +172,30 @@ async fn every_key_has_one_owner_from_the_first_round_after_a_crash() {
     let client = cluster.client();
     let leader = cluster.leader().await;
     client.at(leader).put(&format!("/v1/apps/{APP}"), &json!({})).await.expect("made");
-    switch_on(&client.at(leader), APP).await;
-    let board = Board::default();
+    enable_ring(&client.at(leader), APP).await;
+    let tracker = WorkTracker::default();
     let mut members = BTreeMap::new();
     for number in 0..MEMBERS {
-        members.insert(number, Polling::start(&cluster, &board, number).await);
+        members.insert(number, Polling::start(&cluster, &tracker, number).await);
     }
-    wait_until_all_keys_have_workers(&board, &members).await;
+    wait_until_all_keys_have_workers(&tracker, &members).await;
 
     let killed = seed.below(MEMBERS);
-    members.remove(&killed).expect("it is there").crash(killed, &board).await;
+    members.remove(&killed).expect("it is there").crash(killed, &tracker).await;
     let removed = is_removed(&client, leader, killed).await;
-    first_rounds_cover_all(&board, &members, removed).await;
-    wait_until_all_keys_have_workers(&board, &members).await;
+    first_rounds_cover_all(&tracker, &members, removed).await;
+    wait_until_all_keys_have_workers(&tracker, &members).await;
     println!("all keys have owners again {:?} after the eviction", removed.elapsed());
 
     // A change of the leader moves no keys, and the new leader can assign keys to a new member.
     cluster.kill(leader);
-    members.insert(MEMBERS, Polling::start(&cluster, &board, MEMBERS).await);
+    members.insert(MEMBERS, Polling::start(&cluster, &tracker, MEMBERS).await);
     let joined = Instant::now();
-    first_rounds_cover_all(&board, &members, joined).await;
-    wait_until_all_keys_have_workers(&board, &members).await;
-    each_epoch_gave_a_key_to_one(&board);
+    first_rounds_cover_all(&tracker, &members, joined).await;
+    wait_until_all_keys_have_workers(&tracker, &members).await;
+    each_epoch_gave_a_key_to_one(&tracker);
     for (number, member) in members {
-        member.crash(number, &board).await;
+        member.crash(number, &tracker).await;
     }
 }
 
@@ -213,12 +213,16 @@ async fn is_removed(client: &Client, node: u64, member: usize) -> Instant {
 
 /// Takes each member's first polling round after the time `after`, and checks that these rounds
 /// together polled each key exactly once.
-async fn first_rounds_cover_all(board: &Board, members: &BTreeMap<usize, Polling>, after: Instant) {
+async fn first_rounds_cover_all(
+    tracker: &WorkTracker,
+    members: &BTreeMap<usize, Polling>,
+    after: Instant,
+) {
     let rounds = until("each member has polled", READY_WITHIN, async || {
-        let marks = board.lock();
+        let state = tracker.lock();
         let first = |member: &usize| {
             let of_it = |round: &&Round| round.member == *member && round.begun > after;
-            marks.rounds.iter().find(of_it).cloned().ok_or(*member)
+            state.rounds.iter().find(of_it).cloned().ok_or(*member)
         };
         members.keys().map(first).collect::<Result<Vec<_>, _>>()
     })
@@ -233,22 +237,25 @@ async fn first_rounds_cover_all(board: &Board, members: &BTreeMap<usize, Polling
 
 /// Waits until each key has a member that works on it. `start_allowed_work` checks that no key has
 /// two.
-async fn wait_until_all_keys_have_workers(board: &Board, members: &BTreeMap<usize, Polling>) {
+async fn wait_until_all_keys_have_workers(
+    tracker: &WorkTracker,
+    members: &BTreeMap<usize, Polling>,
+) {
     until("each key is worked on", READY_WITHIN, async || {
         for (number, member) in members {
             assert!(!member.0.is_finished(), "member {number} has ended");
         }
-        let marks = board.lock();
-        let by: BTreeSet<_> = marks.at_work.values().collect();
-        let all = marks.at_work.len() == KEYS && by.len() == members.len();
-        if all { Ok(()) } else { Err(format!("{} keys by {by:?}", marks.at_work.len())) }
+        let state = tracker.lock();
+        let by: BTreeSet<_> = state.at_work.values().collect();
+        let all = state.at_work.len() == KEYS && by.len() == members.len();
+        if all { Ok(()) } else { Err(format!("{} keys by {by:?}", state.at_work.len())) }
     })
     .await;
 }
 
-fn each_epoch_gave_a_key_to_one(board: &Board) {
+fn each_epoch_gave_a_key_to_one(tracker: &WorkTracker) {
     let mut owners = BTreeMap::new();
-    for round in &board.lock().rounds {
+    for round in &tracker.lock().rounds {
         for key in &round.polled {
             let first = *owners.entry((round.epoch, key.clone())).or_insert(round.member);
             assert_eq!(first, round.member, "{key} was polled by two under one epoch: {round:?}");

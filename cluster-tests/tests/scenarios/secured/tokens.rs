@@ -52,7 +52,7 @@ async fn a_token_and_a_key_appear_nowhere() {
     let admin = admin.at(1);
     ci.register("pay", "a", "10m").await.expect("registered");
     let machine = "?app=pay&ip=192.0.2.1&port=8719";
-    let mut places = Vec::new();
+    let mut sources = Vec::new();
     // Allowed and refused requests, and requests with the token in a wrong place.
     for (method, path, token) in [
         (Method::PUT, format!("{}/heartbeat", instance("pay", "a")), CI.to_owned()),
@@ -61,30 +61,32 @@ async fn a_token_and_a_key_appear_nowhere() {
         (Method::GET, "/v1/apps/pay".into(), format!("{CI}-misspelt")),
         (Method::GET, "/v1/apps/pay".into(), SECRET.into()),
         (Method::GET, format!("/v1/apps/pay?token={CI}"), CI.into()),
+        (Method::GET, format!("/v1/apps/{CI}"), CI.into()),
+        (Method::DELETE, format!("/v1/tokens/{CI}"), CI.into()),
         (Method::GET, format!("/unknown/{CI}"), CI.into()),
         (Method::POST, format!("/registry/machine/{CI}{machine}"), CI.into()),
         (Method::POST, format!("/registry/machine/{CI}-misspelt{machine}"), CI.into()),
     ] {
         let answer = answer(&ci, method, &path, &token).await;
-        places.push((format!("the answer to {path}"), answer));
+        sources.push((format!("the answer to {path}"), answer));
     }
     for path in
         ["/metrics", "/v1/events", "/v1/events?kind=token", "/v1/tokens", "/v1/node/diagnostics"]
     {
-        places.push((path.into(), admin.get(path).await.expect("answered").text));
+        sources.push((path.into(), admin.get(path).await.expect("answered").text));
     }
     let backup = admin.begin(admin.request(Method::GET, "/v1/backup")).await.expect("it begins");
     let file = folder.path().join("backup");
     fs::write(&file, backup.bytes().await.expect("all of it")).expect("written");
     let state = Backup::open(&file).and_then(|backup| backup.read()).expect("it is sound");
-    places.push(("the backup".into(), format!("{:?}", Vec::from_iter(state.catalog.records()))));
-    places.push(("the log".into(), cluster.last_log(1)));
-    add_files(cluster.data_dir(1), &mut places);
+    sources.push(("the backup".into(), format!("{:?}", Vec::from_iter(state.catalog.records()))));
+    sources.push(("the log".into(), cluster.last_log(1)));
+    add_files(cluster.data_dir(1), &mut sources);
 
     let key = fs::read_to_string(folder.path().join("certs/1/tls.key")).expect("a key");
     let key = key.lines().nth(2).expect("a line of the private part");
-    for (place, text) in places {
-        assert!(!text.contains(SECRET) && !text.contains(key), "a secret is in {place}:\n{text}");
+    for (source, text) in sources {
+        assert!(!text.contains(SECRET) && !text.contains(key), "a secret is in {source}:\n{text}");
     }
 }
 
@@ -96,12 +98,12 @@ async fn answer(at: &NodeClient<'_>, method: Method, path: &str, token: &str) ->
 }
 
 /// Adds the path and the content of each file in a folder and its subfolders.
-fn add_files(folder: &Path, places: &mut Vec<(String, String)>) {
+fn add_files(folder: &Path, sources: &mut Vec<(String, String)>) {
     for path in files_in(folder) {
         if path.is_dir() {
-            add_files(&path, places);
+            add_files(&path, sources);
         } else if let Ok(bytes) = fs::read(&path) {
-            places.push((path.display().to_string(), String::from_utf8_lossy(&bytes).into()));
+            sources.push((path.display().to_string(), String::from_utf8_lossy(&bytes).into()));
         }
     }
 }

@@ -56,12 +56,12 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
     // Release three shards: one with an old fencing token, one that the worker does not hold, and
     // one with its valid fencing token.
     let [good, late] = [&asked[0], &asked[1]];
-    let told = [
+    let releases = [
         (&*late.shard, late.fencing_token - 1),
         ("pay/none", 1),
         (&*good.shard, good.fencing_token),
     ];
-    let results = release(&client.at(followers[1]), SET, "old", &told).await.expect("results");
+    let results = release(&client.at(followers[1]), SET, "old", &releases).await.expect("results");
     assert_eq!(results.len(), 3, "{results:?}");
     assert_eq!(results[0]["code"], "stale-fencing-token", "{results:?}");
     assert_eq!(results[0]["holder"], "old", "{results:?}");

@@ -30,7 +30,7 @@ const CALL_PARTS: u32 = 4;
 
 /// One incarnation of an instance.
 pub struct Member {
-    pub life: Incarnation,
+    pub incarnation: Incarnation,
     pub ttl: Duration,
     session: String,
     begun: Instant,
@@ -44,7 +44,7 @@ impl Member {
     fn new(registered: Registered, begun: Instant, sent: Instant) -> Self {
         let Registered { app, id, incarnation, session, ttl, .. } = registered;
         let member = Self {
-            life: Incarnation { app, id, incarnation },
+            incarnation: Incarnation { app, id, incarnation },
             ttl: humantime::parse_duration(&ttl).expect("a TTL"),
             session,
             begun,
@@ -86,7 +86,7 @@ pub struct NewInstance {
 pub struct Population {
     shared: Arc<Shared>,
     groups: Vec<Arc<HeartbeatGroup>>,
-    beating: Mutex<JoinSet<()>>,
+    heartbeat_tasks: Mutex<JoinSet<()>>,
 }
 
 struct Shared {
@@ -138,7 +138,8 @@ impl Population {
             acknowledged: AtomicU64::new(0),
             lost: Mutex::default(),
         });
-        let (mut groups, mut beating, mut registering) = (vec![], JoinSet::new(), JoinSet::new());
+        let (mut groups, mut heartbeat_tasks, mut registering) =
+            (vec![], JoinSet::new(), JoinSet::new());
         for (number, new_instances) in new_instances.chunks(group_size).enumerate() {
             let group = Arc::new(HeartbeatGroup {
                 members: Mutex::default(),
@@ -155,9 +156,9 @@ impl Population {
             });
         }
         while let Some(registered) = registering.join_next().await {
-            beating.spawn(registered.expect("it is registered").go_on());
+            heartbeat_tasks.spawn(registered.expect("it is registered").run());
         }
-        Self { shared, groups, beating: Mutex::new(beating) }
+        Self { shared, groups, heartbeat_tasks: Mutex::new(heartbeat_tasks) }
     }
 
     /// Returns all incarnations, including evicted ones.
@@ -166,7 +167,7 @@ impl Population {
     }
 
     /// Registers an evicted instance again and resumes its heartbeats.
-    pub async fn register_again(&self, life: &Incarnation, seed: &mut Seed) {
+    pub async fn register_again(&self, incarnation: &Incarnation, seed: &mut Seed) {
         let ttl = humantime::format_duration(self.shared.ttl).to_string();
         let client = self.shared.client.with_timeout(self.shared.ttl / CALL_PARTS);
         let (registered, sent) = loop {
@@ -174,7 +175,11 @@ impl Population {
             // attempt that succeeds comes later and renews the lease, so the TTL counts from
             // `sent`.
             let sent = Instant::now();
-            match client.at(any_node(&client, seed)).register(&life.app, &life.id, &ttl).await {
+            match client
+                .at(any_node(&client, seed))
+                .register(&incarnation.app, &incarnation.id, &ttl)
+                .await
+            {
                 Ok(registered) => break (registered, sent),
                 Err(_) => sleep(PAUSE).await,
             }
@@ -195,9 +200,10 @@ impl Population {
     }
 
     pub async fn stop(&self) {
-        let mut beating = std::mem::take(&mut *self.beating.lock().expect("a lock"));
-        beating.abort_all();
-        while let Some(ended) = beating.join_next().await {
+        let mut heartbeat_tasks =
+            std::mem::take(&mut *self.heartbeat_tasks.lock().expect("a lock"));
+        heartbeat_tasks.abort_all();
+        while let Some(ended) = heartbeat_tasks.join_next().await {
             assert!(!ended.is_err_and(|e| e.is_panic()), "a group's task panicked");
         }
     }
@@ -250,24 +256,25 @@ impl HeartbeatLoad {
     }
 
     /// Sends heartbeats until the task is aborted.
-    async fn go_on(mut self) {
-        let mut rhythm = HeartbeatSchedule::new(self.shared.ttl / 3);
+    async fn run(mut self) {
+        let mut schedule = HeartbeatSchedule::new(self.shared.ttl / 3);
         loop {
             let safe_for = self.shared.ttl.saturating_sub(self.heard.elapsed());
             let chance = self.seed.draw() as f64 / u64::MAX as f64;
-            sleep(rhythm.pause(safe_for, chance)).await;
-            let (members, sent) = (self.beating(), Instant::now());
+            sleep(schedule.pause(safe_for, chance)).await;
+            let (members, sent) = (self.live_members(), Instant::now());
             match self.heartbeat(&members).await {
                 Ok(answer) => {
                     self.answered(&members, &answer, sent);
-                    rhythm.answered(answer.every().unwrap_or(rhythm.interval()), sent.elapsed());
+                    schedule
+                        .answered(answer.every().unwrap_or(schedule.interval()), sent.elapsed());
                 }
-                Err(failed) => rhythm.failed(failed.problem().retry_after),
+                Err(failed) => schedule.failed(failed.problem().retry_after),
             }
         }
     }
 
-    fn beating(&self) -> Vec<Arc<Member>> {
+    fn live_members(&self) -> Vec<Arc<Member>> {
         let members = self.group.members.lock().expect("a lock");
         members.iter().filter(|member| !member.is_silent()).cloned().collect()
     }
@@ -278,9 +285,10 @@ impl HeartbeatLoad {
                 sessions: members.iter().map(|member| &*member.session).collect(),
                 instances: vec![],
             },
-            Names::Instances => {
-                Body { sessions: vec![], instances: members.iter().map(|m| &m.life).collect() }
-            }
+            Names::Instances => Body {
+                sessions: vec![],
+                instances: members.iter().map(|m| &m.incarnation).collect(),
+            },
         };
         let client = self.shared.client.with_timeout(self.shared.ttl / CALL_PARTS);
         let at = client.at(any_node(&client, &mut self.seed));
@@ -295,7 +303,7 @@ impl HeartbeatLoad {
         self.heard = sent;
         let failed: BTreeSet<_> = answer.failed.iter().map(FailedHeartbeat::name).collect();
         for member in members {
-            let Incarnation { app, id, .. } = &member.life;
+            let Incarnation { app, id, .. } = &member.incarnation;
             if !failed.contains(&(Some(&*member.session), None, None))
                 && !failed.contains(&(None, Some(&**app), Some(&**id)))
             {

@@ -54,9 +54,9 @@ impl EvictionWatch {
         Self { node, observed, task: tokio::spawn(follows) }
     }
 
-    pub fn observed<T>(&self, look: impl FnOnce(&ObservedEvictions) -> T) -> T {
+    pub fn observed<T>(&self, inspect: impl FnOnce(&ObservedEvictions) -> T) -> T {
         assert!(!self.task.is_finished(), "the watch at node {} failed", self.node);
-        look(&self.observed.lock().expect("a lock"))
+        inspect(&self.observed.lock().expect("a lock"))
     }
 }
 
@@ -152,13 +152,13 @@ impl Change {
             (Some("alarm"), "put") => Some(Self::SelfPreservationBegan),
             (Some("alarm"), _) => Some(Self::SelfPreservationEnded),
             (_, "delete") => {
-                let word = |word: &Option<String>| word.clone().unwrap_or_default();
-                let life = Incarnation {
-                    app: word(&line.app),
-                    id: word(&line.id),
+                let or_empty = |field: &Option<String>| field.clone().unwrap_or_default();
+                let incarnation = Incarnation {
+                    app: or_empty(&line.app),
+                    id: or_empty(&line.id),
                     incarnation: line.incarnation.unwrap_or_default(),
                 };
-                Some(Self::Removed(life, word(&line.reason)))
+                Some(Self::Removed(incarnation, or_empty(&line.reason)))
             }
             (_, _) => {
                 let state = line.value.as_ref().and_then(|value| value.state.as_deref());
@@ -174,15 +174,19 @@ impl ObservedEvictions {
             Change::Suspected => self.suspicions += 1,
             Change::SelfPreservationBegan => self.preserved_scopes.0 += 1,
             Change::SelfPreservationEnded => self.preserved_scopes.1 += 1,
-            Change::Removed(life, reason) => self.removed(life, Removal { revision, reason, seen }),
+            Change::Removed(incarnation, reason) => {
+                self.removed(incarnation, Removal { revision, reason, seen });
+            }
         }
     }
 
-    fn removed(&mut self, life: Incarnation, removal: Removal) {
-        if let Some(first) = self.removals.get(&life) {
-            return self.duplicates.push(format!("{life:?}: {first:?}, and then {removal:?}"));
+    fn removed(&mut self, incarnation: Incarnation, removal: Removal) {
+        if let Some(first) = self.removals.get(&incarnation) {
+            return self
+                .duplicates
+                .push(format!("{incarnation:?}: {first:?}, and then {removal:?}"));
         }
-        self.order.push(life.clone());
-        self.removals.insert(life, removal);
+        self.order.push(incarnation.clone());
+        self.removals.insert(incarnation, removal);
     }
 }

@@ -3,7 +3,7 @@
 
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::wait::until;
-use cluster_tests::watch::{Chronicle, Form, Interest, Line, Listener, Stream};
+use cluster_tests::watch::{Form, Interest, Line, Listener, Stream, WatchHistory};
 
 use super::{listen_up_to, next, put_many, reference, register};
 use crate::three_nodes;
@@ -54,8 +54,8 @@ async fn a_watch_from_a_compacted_revision_is_refused_or_gets_the_initial_state(
             assert!(matches!(first, Line::Compacted { .. }), "{first:?}");
             listener.take(first);
             assert!(listen_up_to(&mut stream, &mut listener, newest).await);
-            let shown = &listener.snapshots()[0].events;
-            let instances = shown.iter().filter(|e| e["kind"] == "instance").count();
+            let initial_events = &listener.snapshots()[0].events;
+            let instances = initial_events.iter().filter(|e| e["kind"] == "instance").count();
             assert_eq!(instances, 1 + 2 * KEPT, "node {node}");
         }
     }
@@ -68,8 +68,8 @@ async fn a_stalled_watch_ends_with_an_announcement_when_its_events_are_compacted
     let (writer, followers) = cluster.leader_and_followers().await;
     let watched = followers[0];
     let first = put_many(&client, writer, "pay", INSTANCES, BYTES, 0).await;
-    let chronicle = Chronicle::new();
-    let reference = reference(&client, writer, &chronicle).await;
+    let watch_history = WatchHistory::new();
+    let reference = reference(&client, writer, &watch_history).await;
 
     let address = cluster.api(watched);
     let mut ending = Stream::open_small(address, &format!("from={first}&wait=1m")).await;
@@ -87,19 +87,19 @@ async fn a_stalled_watch_ends_with_an_announcement_when_its_events_are_compacted
         "the stream should have been compacted"
     );
     assert!(listener.is_compacted());
-    chronicle.told(listener);
+    watch_history.record(listener);
 
     let mut listener = Listener::new("the restarted one", Interest::all(), Some(first));
     assert!(listen_up_to(&mut restarting, &mut listener, last).await, "the stream ended");
     assert_eq!(listener.snapshots().len(), 1, "there was no second initial state");
     let list = client.at(watched).get("/v1/apps/pay/instances?limit=10000").await.expect("listed");
-    chronicle.listed(watched, "pay", &list.json());
+    watch_history.listed(watched, "pay", &list.json());
     // The stream continues after the initial state.
     let end = register(&client, writer, "pay", "end").await;
     assert!(listen_up_to(&mut restarting, &mut listener, end).await, "the stream ended");
-    chronicle.told(listener);
+    watch_history.record(listener);
     reference.ends_at(end).await;
-    let checked = chronicle.check();
+    let checked = watch_history.check();
     assert!(checked.lists == 1 && checked.snapshots == 2, "{checked:?}");
     assert!(checked.covered.1 >= end, "{checked:?}");
 }
@@ -116,8 +116,8 @@ async fn truncating_the_history_never_hides_events_from_a_running_watch() {
     let (writer, followers) = cluster.leader_and_followers().await;
     let watched = followers[0];
     let first = put_many(&client, writer, "pay", INSTANCES, BYTES, 0).await;
-    let chronicle = Chronicle::new();
-    let reference = reference(&client, writer, &chronicle).await;
+    let watch_history = WatchHistory::new();
+    let reference = reference(&client, writer, &watch_history).await;
     for round in 1..ENTRIES {
         put_many(&client, writer, "pay", INSTANCES, BYTES, round).await;
     }
@@ -144,9 +144,9 @@ async fn truncating_the_history_never_hides_events_from_a_running_watch() {
     .await;
     for (mut stream, mut listener) in streams {
         let all = listen_up_to(&mut stream, &mut listener, last).await;
-        assert!(all || listener.was_told_the_end(), "the stream ended unannounced");
-        chronicle.told(listener);
+        assert!(all || listener.is_end_announced(), "the stream ended unannounced");
+        watch_history.record(listener);
     }
     reference.ends_at(last).await;
-    chronicle.check();
+    watch_history.check();
 }

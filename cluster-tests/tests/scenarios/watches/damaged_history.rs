@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::faults::{files_in, flip_a_bit};
 use cluster_tests::seed::Seed;
-use cluster_tests::watch::Chronicle;
+use cluster_tests::watch::WatchHistory;
 
 use super::{reference, register, resume_from_each_revision, written_to_history};
 use crate::three_nodes;
@@ -26,9 +26,9 @@ fn history_of(cluster: &Cluster, node: u64) -> PathBuf {
 #[tokio::test]
 async fn watches_resume_from_the_history_on_disk_also_after_a_restart() {
     let mut cluster = little_in_memory().start().await;
-    let (client, chronicle) = (cluster.client(), Chronicle::new());
+    let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
-    let reference = reference(&client, writer, &chronicle).await;
+    let reference = reference(&client, writer, &watch_history).await;
     let (mut first, mut last) = (0, 0);
     for i in 0..CHANGES {
         last = register(&client, writer, "pay", &format!("i{}", i % 9)).await;
@@ -42,25 +42,26 @@ async fn watches_resume_from_the_history_on_disk_also_after_a_restart() {
     reference.ends_at(last).await;
     cluster.converged().await;
     for node in [followers[0], writer] {
-        let refused = resume_from_each_revision(&client, node, first..=last, &chronicle).await;
+        let refused = resume_from_each_revision(&client, node, first..=last, &watch_history).await;
         assert_eq!(refused, 0, "node {node}");
     }
     cluster.stop(followers[0]).await;
     cluster.start(followers[0], &[]);
     cluster.ready().await;
-    let refused = resume_from_each_revision(&client, followers[0], first..=last, &chronicle).await;
+    let refused =
+        resume_from_each_revision(&client, followers[0], first..=last, &watch_history).await;
     assert_eq!(refused, 0, "after the restart");
-    chronicle.check();
+    watch_history.check();
 }
 
 #[tokio::test]
 async fn a_damaged_history_neither_stops_a_node_nor_hides_events() {
     let mut seed = Seed::from_env("a_damaged_history");
     let mut cluster = little_in_memory().start().await;
-    let (client, chronicle) = (cluster.client(), Chronicle::new());
+    let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
-    let hit = followers[0];
-    let reference = reference(&client, writer, &chronicle).await;
+    let victim = followers[0];
+    let reference = reference(&client, writer, &watch_history).await;
     let mut last = 0;
     for damage in ["deleted", "flipped", "cut"] {
         let first = register(&client, writer, "pay", damage).await;
@@ -68,25 +69,26 @@ async fn a_damaged_history_neither_stops_a_node_nor_hides_events() {
             last = register(&client, writer, "pay", &format!("i{}", i % 9)).await;
         }
         cluster.converged().await;
-        cluster.stop(hit).await;
-        do_damage(&history_of(&cluster, hit), damage, &mut seed);
-        cluster.start(hit, &[]);
+        cluster.stop(victim).await;
+        do_damage(&history_of(&cluster, victim), damage, &mut seed);
+        cluster.start(victim, &[]);
         cluster.ready().await;
-        let refused = resume_from_each_revision(&client, hit, first..=last, &chronicle).await;
+        let refused =
+            resume_from_each_revision(&client, victim, first..=last, &watch_history).await;
         println!("{damage}: {refused} of {} revisions refused", last - first + 1);
-        let log = cluster.last_log(hit);
-        let said: Vec<_> = log.lines().filter(|line| warns_about_history(line)).collect();
-        said.iter().for_each(|line| println!("  {line}"));
+        let log = cluster.last_log(victim);
+        let warnings: Vec<_> = log.lines().filter(|line| warns_about_history(line)).collect();
+        warnings.iter().for_each(|line| println!("  {line}"));
         match damage {
             "deleted" => assert!(
                 refused > CHANGES / 4,
                 "only {refused} requests for deleted events were refused"
             ),
-            _ => assert!(refused == 0 || !said.is_empty(), "{damage}: no warning in the log"),
+            _ => assert!(refused == 0 || !warnings.is_empty(), "{damage}: no warning in the log"),
         }
     }
     reference.ends_at(last).await;
-    chronicle.check();
+    watch_history.check();
 }
 
 fn do_damage(history: &Path, damage: &str, seed: &mut Seed) {
@@ -102,10 +104,10 @@ fn do_damage(history: &Path, damage: &str, seed: &mut Seed) {
     // Leave the first quarter of the file intact. A file without a valid beginning counts as empty
     // rather than damaged, so it would cause no warning.
     let written = written(&largest);
-    let place = written / 4 + seed.below(written * 3 / 4);
+    let offset = written / 4 + seed.below(written * 3 / 4);
     match damage {
-        "flipped" => flip_a_bit(&largest, place),
-        _ => cut_to(place as u64),
+        "flipped" => flip_a_bit(&largest, offset),
+        _ => cut_to(offset as u64),
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::wait::until;
-use cluster_tests::watch::{Chronicle, Form, Interest, Listener, Stream};
+use cluster_tests::watch::{Form, Interest, Listener, Stream, WatchHistory};
 
 use super::{listen_up_to, reference, register, resume_from_each_revision, watch_from_snapshot};
 use crate::{newest_snapshot, three_nodes};
@@ -24,12 +24,12 @@ const SLEEPS_MAX: usize = 5;
 #[tokio::test]
 async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_events() {
     let cluster = three_nodes().snapshot_every(40, 5).start().await;
-    let (client, chronicle) = (cluster.client(), Chronicle::new());
+    let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
     let (asleep, awake) = (followers[0], followers[1]);
     let before = register(&client, writer, "pay", "before").await;
     cluster.converged().await;
-    let reference = reference(&client, awake, &chronicle).await;
+    let reference = reference(&client, awake, &watch_history).await;
     let mut watches = Vec::new();
     for (query, interest) in [
         ("", Interest::all()),
@@ -53,13 +53,13 @@ async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_ev
         if !listen_up_to(&mut stream, &mut listener, upto).await {
             assert!(listener.is_compacted(), "the stream ended, but not because of compaction");
         }
-        chronicle.told(listener);
+        watch_history.record(listener);
     }
     // A new watch from any of these revisions must either deliver all later changes or be refused
     // as `compacted`.
-    let refused = resume_from_each_revision(&client, asleep, before..=after, &chronicle).await;
+    let refused = resume_from_each_revision(&client, asleep, before..=after, &watch_history).await;
     println!("{refused} of {} revisions were refused", after - before + 1);
-    let checked = chronicle.check();
+    let checked = watch_history.check();
     assert!(checked.covered.1 >= after, "{checked:?}");
 }
 
@@ -110,9 +110,9 @@ async fn write_until_there_is_another_snapshot(cluster: &Cluster, writer: u64) -
 #[tokio::test]
 async fn watchers_of_a_briefly_paused_node_get_every_event() {
     let cluster = three_nodes().start().await;
-    let (client, chronicle) = (cluster.client(), Chronicle::new());
+    let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
-    let reference = reference(&client, writer, &chronicle).await;
+    let reference = reference(&client, writer, &watch_history).await;
     let (mut stream, mut listener) = watch_from_snapshot(&client, followers[0]).await;
     cluster.pause(followers[0]);
     let mut last = 0;
@@ -125,6 +125,6 @@ async fn watchers_of_a_briefly_paused_node_get_every_event() {
     assert!(listen_up_to(&mut stream, &mut listener, last).await, "the stream ended");
     reference.ends_at(last).await;
     assert_eq!(listener.run().revisions.len(), 50);
-    chronicle.told(listener);
-    chronicle.check();
+    watch_history.record(listener);
+    watch_history.check();
 }

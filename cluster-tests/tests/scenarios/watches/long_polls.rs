@@ -71,10 +71,10 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
         // An operator's override changes the state of the instance.
         let known = client.at(node).get(&one).await.expect("read").revision;
         let reading = poll(&client, node, &one, known);
-        let word = if turn == 0 { "draining" } else { "maintenance" };
+        let state = if turn == 0 { "draining" } else { "maintenance" };
         let path = format!("{one}/override");
-        client.at(writer).put(&path, &json!({"state": word})).await.expect("put");
-        assert_eq!(answer(reading).await.expect("read").json()["state"], word);
+        client.at(writer).put(&path, &json!({"state": state})).await.expect("put");
+        assert_eq!(answer(reading).await.expect("read").json()["state"], state);
     }
 }
 

@@ -9,7 +9,7 @@ use cluster_tests::client::{CallError, Client};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
-use cluster_tests::watch::{Chronicle, Form, Interest, Listener, Stream};
+use cluster_tests::watch::{Form, Interest, Listener, Stream, WatchHistory};
 use roster_client::{Client as Resuming, Item, Watch, WatchRequest};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -33,50 +33,51 @@ async fn resumed_watches_deliver_one_history_despite_failures() {
     let mut cluster =
         three_nodes().set("--watch-cache-size", KEPT).snapshot_every(100, 20).start().await;
     let client = cluster.client();
-    let chronicle = Chronicle::new();
-    let watching = Watching::start(&cluster, &chronicle, &mut seed);
-    let churn = Churn::start(&client, &chronicle, 4, &mut seed);
+    let watch_history = WatchHistory::new();
+    let watching = Watching::start(&cluster, &watch_history, &mut seed);
+    let churn = Churn::start(&client, &watch_history, 4, &mut seed);
     for fault in 0..FAULTS {
-        wait_for_writes(&chronicle).await;
+        wait_for_writes(&watch_history).await;
         let leader = cluster.leader().await;
         let ids = cluster.ids();
         let any = ids[seed.below(ids.len())];
         // The first fault always kills the leader.
-        let (hit, gently) = if fault == 0 { (leader, false) } else { (any, seed.below(3) == 0) };
+        let (victim, graceful) =
+            if fault == 0 { (leader, false) } else { (any, seed.below(3) == 0) };
         println!(
-            "node {hit} is {}; the leader is {leader}",
-            if gently { "stopped" } else { "killed" }
+            "node {victim} is {}; the leader is {leader}",
+            if graceful { "stopped" } else { "killed" }
         );
-        match gently {
-            true => cluster.stop(hit).await,
-            false => cluster.kill(hit),
+        match graceful {
+            true => cluster.stop(victim).await,
+            false => cluster.kill(victim),
         }
-        wait_for_writes(&chronicle).await;
-        cluster.start(hit, &[]);
+        wait_for_writes(&watch_history).await;
+        cluster.start(victim, &[]);
         cluster.ready().await;
     }
-    wait_for_writes(&chronicle).await;
+    wait_for_writes(&watch_history).await;
     churn.stop().await;
     cluster.converged().await;
     for node in cluster.ids() {
         // The final state of each node has to match the history, too.
         let (_, listener) = watch_from_snapshot(&client, node).await;
-        chronicle.told(listener);
+        watch_history.record(listener);
     }
-    let upto = chronicle.newest();
+    let upto = watch_history.newest();
     let outcomes = watching.stop(upto).await;
     println!("{outcomes:?}");
-    let checked = chronicle.check();
+    let checked = watch_history.check();
     assert!(checked.covered.1 >= upto, "not all changes up to {upto} are known: {checked:?}");
     assert!(checked.lists > 20 && checked.runs > 40, "too little was compared: {checked:?}");
     let resumed = outcomes.resumed.load(Ordering::Relaxed);
     assert!(resumed > 20, "too few resumed watches: {outcomes:?}");
 }
 
-async fn wait_for_writes(chronicle: &Chronicle) {
-    let wanted = chronicle.writes() + WRITES_BETWEEN;
+async fn wait_for_writes(watch_history: &WatchHistory) {
+    let wanted = watch_history.writes() + WRITES_BETWEEN;
     until("writers make progress", Duration::from_secs(30), async || {
-        let writes = chronicle.writes();
+        let writes = watch_history.writes();
         if writes >= wanted { Ok(()) } else { Err(format!("{writes} of {wanted} writes")) }
     })
     .await;
@@ -91,7 +92,7 @@ struct Outcomes {
     too_early: AtomicUsize,
     unavailable: AtomicUsize,
     /// Streams whose end the node announced with a last message: `bye`, `lagging` or `compacted`.
-    told_the_end: AtomicUsize,
+    end_announced: AtomicUsize,
     broke: AtomicUsize,
 }
 
@@ -99,48 +100,48 @@ struct Outcomes {
 struct Watching {
     stop: Arc<AtomicBool>,
     outcomes: Arc<Outcomes>,
-    chronicle: Chronicle,
+    watch_history: WatchHistory,
     /// Clients that watch everything from the beginning. Their watches resume by themselves.
-    faithful: JoinSet<(Watch, Listener)>,
+    full_watches: JoinSet<(Watch, Listener)>,
     others: JoinSet<()>,
 }
 
 impl Watching {
-    fn start(cluster: &Cluster, chronicle: &Chronicle, seed: &mut Seed) -> Self {
+    fn start(cluster: &Cluster, watch_history: &WatchHistory, seed: &mut Seed) -> Self {
         let (stop, outcomes) = (Arc::<AtomicBool>::default(), Arc::<Outcomes>::default());
-        let mut faithful = JoinSet::new();
+        let mut full_watches = JoinSet::new();
         for first in 0..2 {
             let client = Resuming::new(&cluster.endpoints(first)).expect("a client");
-            faithful.spawn(follow(client, stop.clone()));
+            full_watches.spawn(follow(client, stop.clone()));
         }
         let mut others = JoinSet::new();
         let mut random_reader = || RandomReader {
             client: cluster.client(),
-            chronicle: chronicle.clone(),
+            watch_history: watch_history.clone(),
             seed: seed.split(),
             stop: stop.clone(),
             outcomes: outcomes.clone(),
         };
         for _ in 0..4 {
-            others.spawn(random_reader().wander());
+            others.spawn(random_reader().watch_randomly());
         }
         others.spawn(random_reader().list());
-        Self { stop, outcomes, chronicle: chronicle.clone(), faithful, others }
+        Self { stop, outcomes, watch_history: watch_history.clone(), full_watches, others }
     }
 
-    /// Stops the readers. Waits until the watches in `faithful` have reached `revision`, and
+    /// Stops the readers. Waits until the watches in `full_watches` have reached `revision`, and
     /// records what they received.
     async fn stop(mut self, revision: u64) -> Arc<Outcomes> {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.others.join_next().await {
             ended.expect("no reader panicked");
         }
-        while let Some(ended) = self.faithful.join_next().await {
+        while let Some(ended) = self.full_watches.join_next().await {
             let (mut watch, mut listener) = ended.expect("no reader panicked");
             while listener.upto().is_none_or(|upto| upto < revision) {
                 take(&mut watch, &mut listener).await;
             }
-            self.chronicle.told(listener);
+            self.watch_history.record(listener);
         }
         self.outcomes
     }
@@ -167,7 +168,7 @@ async fn take(watch: &mut Watch, listener: &mut Listener) {
 
 struct RandomReader {
     client: Client,
-    chronicle: Chronicle,
+    watch_history: WatchHistory,
     seed: Seed,
     stop: Arc<AtomicBool>,
     outcomes: Arc<Outcomes>,
@@ -184,11 +185,11 @@ impl RandomReader {
     }
 
     /// Opens one stream after the other, each from a random revision on a random node.
-    async fn wander(mut self) {
+    async fn watch_randomly(mut self) {
         while self.is_running() {
             let node = self.any_node();
             // The newest revision that any client has seen; `from` may be later.
-            let known = self.chronicle.newest();
+            let known = self.watch_history.newest();
             let from = self.any_revision();
             let interest = Interest::draw(&mut self.seed, &APPS);
             let form = if self.seed.below(3) == 0 { Form::Sse } else { Form::Lines };
@@ -217,7 +218,7 @@ impl RandomReader {
     /// Returns a random revision to resume from: mostly a recent one, sometimes an arbitrarily old
     /// or a future one. `None` means that the watch begins with the initial state.
     fn any_revision(&mut self) -> Option<u64> {
-        let newest = self.chronicle.newest() as usize;
+        let newest = self.watch_history.newest() as usize;
         match self.seed.below(8) {
             0 => None,
             1..=4 => Some((newest - self.seed.below(KEPT / 2).min(newest)) as u64),
@@ -228,12 +229,12 @@ impl RandomReader {
 
     async fn listen(&mut self, mut stream: Stream, mut listener: Listener) {
         for _ in 0..20 + self.seed.below(400) {
-            let patience = Duration::from_millis(100);
-            match stream.next_within(patience).await {
+            let read_timeout = Duration::from_millis(100);
+            match stream.next_within(read_timeout).await {
                 Some(Ok(line)) => listener.take(line),
                 Some(Err(end)) => {
                     listener.ended(&end);
-                    if !listener.was_told_the_end() {
+                    if !listener.is_end_announced() {
                         self.outcomes.broke.fetch_add(1, Ordering::Relaxed);
                     }
                     break;
@@ -241,10 +242,10 @@ impl RandomReader {
                 None => break,
             }
         }
-        if listener.was_told_the_end() {
-            self.outcomes.told_the_end.fetch_add(1, Ordering::Relaxed);
+        if listener.is_end_announced() {
+            self.outcomes.end_announced.fetch_add(1, Ordering::Relaxed);
         }
-        self.chronicle.told(listener);
+        self.watch_history.record(listener);
     }
 
     /// Counts a refusal; panics if the error is not one of the documented ones. `known` is the
@@ -281,7 +282,7 @@ impl RandomReader {
             let (node, app) = (self.any_node(), APPS[self.seed.below(APPS.len())]);
             let list = client.at(node).get(&format!("/v1/apps/{app}/instances?limit=10000")).await;
             if let Ok(list) = list {
-                self.chronicle.listed(node, app, &list.json());
+                self.watch_history.listed(node, app, &list.json());
             }
             sleep(Duration::from_millis(20)).await;
         }

@@ -2,7 +2,7 @@
 //! learn that they missed some.
 
 use cluster_tests::cluster::Plan;
-use cluster_tests::watch::{Chronicle, Interest, Listener, Stream};
+use cluster_tests::watch::{Interest, Listener, Stream, WatchHistory};
 use futures::future::join_all;
 
 use super::{listen_up_to, put_many, reference, register, written_to_history};
@@ -37,7 +37,7 @@ fn small_queues() -> Plan {
 #[tokio::test]
 async fn stalled_watchers_cost_little_memory_and_learn_that_they_missed_events() {
     let cluster = small_queues().set("--watch-cache-mib", 1).set("--history-mib", 0).start().await;
-    let (client, chronicle) = (cluster.client(), Chronicle::new());
+    let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
     let (watched, unwatched) = (followers[0], followers[1]);
     let mut first = 0;
@@ -45,7 +45,7 @@ async fn stalled_watchers_cost_little_memory_and_learn_that_they_missed_events()
         first = put_many(&client, writer, "pay", INSTANCES, BYTES, round).await;
     }
     cluster.converged().await;
-    let reference = reference(&client, writer, &chronicle).await;
+    let reference = reference(&client, writer, &watch_history).await;
     let mut readers = Vec::new();
     for _ in 0..READERS {
         readers.push(Stream::open_small(cluster.api(watched), &format!("from={first}")).await);
@@ -75,31 +75,31 @@ async fn stalled_watchers_cost_little_memory_and_learn_that_they_missed_events()
         if listen_up_to(&mut stream, &mut listener, end).await {
             complete += 1;
         } else {
-            assert!(listener.was_told_the_end(), "the stream ended unannounced");
+            assert!(listener.is_end_announced(), "the stream ended unannounced");
         }
-        chronicle.told(listener);
+        watch_history.record(listener);
     }
     println!("{complete} of {READERS} received everything");
     reference.ends_at(end).await;
-    assert!(chronicle.check().covered.1 >= end);
+    assert!(watch_history.check().covered.1 >= end);
 }
 
 #[tokio::test]
 async fn a_watcher_that_resumes_reading_in_time_gets_everything_from_the_cache() {
-    comes_back_in_time(small_queues().set("--history-mib", 0), false).await;
+    resume_reading_in_time(small_queues().set("--history-mib", 0), false).await;
 }
 
 #[tokio::test]
 async fn a_watcher_that_resumes_reading_in_time_gets_everything_from_the_history() {
-    comes_back_in_time(small_queues().set("--watch-cache-size", SMALL_CHANGES / 2), true).await;
+    resume_reading_in_time(small_queues().set("--watch-cache-size", SMALL_CHANGES / 2), true).await;
 }
 
-async fn comes_back_in_time(plan: Plan, has_history: bool) {
+async fn resume_reading_in_time(plan: Plan, has_history: bool) {
     let cluster = plan.start().await;
-    let (client, chronicle) = (cluster.client(), Chronicle::new());
+    let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
     let first = put_many(&client, writer, "pay", INSTANCES, BYTES, 0).await;
-    let reference = reference(&client, writer, &chronicle).await;
+    let reference = reference(&client, writer, &watch_history).await;
     let address = cluster.api(followers[0]);
     let mut stream = Stream::open_small(address, &format!("from={first}&wait=10s")).await;
     for round in 1..=LARGE_CHANGES {
@@ -119,7 +119,7 @@ async fn comes_back_in_time(plan: Plan, has_history: bool) {
     let mut listener = Listener::new("the slow reader", Interest::all(), Some(first));
     assert!(listen_up_to(&mut stream, &mut listener, end).await, "the node ended the stream");
     assert_eq!(listener.run().revisions.len(), LARGE_CHANGES + SMALL_CHANGES);
-    chronicle.told(listener);
+    watch_history.record(listener);
     reference.ends_at(end).await;
-    chronicle.check();
+    watch_history.check();
 }

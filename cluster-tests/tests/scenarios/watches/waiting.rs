@@ -5,10 +5,10 @@ use std::time::Duration;
 use cluster_tests::client::Client;
 use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::wait::until;
-use cluster_tests::watch::{Chronicle, Form, Interest, Line, Listener, Stream};
+use cluster_tests::watch::{Form, Interest, Line, Listener, Stream, WatchHistory};
 
 use super::{
-    COMES_WITHIN, is_put_of, listen_up_to, next, register, watch_after, watch_from_snapshot,
+    LINE_TIMEOUT, is_put_of, listen_up_to, next, register, watch_after, watch_from_snapshot,
 };
 use crate::{newest_snapshot, three_nodes};
 
@@ -63,8 +63,8 @@ async fn a_watch_at_a_node_that_lags_behind_waits_for_its_revision() {
     let after = register(&client, leader, "pay", "after").await;
     let mut listener = Listener::new(format!("node {behind}"), Interest::all(), Some(from));
     assert!(listen_up_to(&mut stream, &mut listener, after).await);
-    let told: Vec<_> = listener.run().revisions.keys().copied().collect();
-    assert_eq!(told, [after]);
+    let received: Vec<_> = listener.run().revisions.keys().copied().collect();
+    assert_eq!(received, [after]);
 }
 
 async fn open(client: Client, node: u64, query: String) -> Stream {
@@ -126,33 +126,33 @@ async fn a_stopping_node_ends_its_watches_and_another_node_resumes_them() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let chronicle = Chronicle::new();
+    let watch_history = WatchHistory::new();
     for stopped in [followers[0], leader] {
         let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != stopped).collect();
-        let (mut reference, mut witness) = watch_from_snapshot(&client, others[0]).await;
+        let (mut reference, mut reference_listener) = watch_from_snapshot(&client, others[0]).await;
         let (mut stream, mut listener) = watch_from_snapshot(&client, stopped).await;
         let before = register(&client, others[1], "pay", &format!("before-{stopped}")).await;
         assert!(listen_up_to(&mut stream, &mut listener, before).await);
 
         cluster.stop(stopped).await;
-        while let Some(Ok(line)) = stream.next_within(COMES_WITHIN).await {
+        while let Some(Ok(line)) = stream.next_within(LINE_TIMEOUT).await {
             listener.take(line);
         }
         assert!(listener.is_over(), "the end was not announced");
         let position = listener.upto().expect("it has a position");
-        chronicle.told(listener);
+        watch_history.record(listener);
 
         cluster.leader().await;
         let after = register(&client, others[1], "pay", &format!("after-{stopped}")).await;
         let (mut resumed, mut listener) = watch_after(&client, others[1], position).await;
         assert!(listen_up_to(&mut resumed, &mut listener, after).await);
-        assert!(listen_up_to(&mut reference, &mut witness, after).await);
-        chronicle.told(listener);
-        chronicle.told(witness);
+        assert!(listen_up_to(&mut reference, &mut reference_listener, after).await);
+        watch_history.record(listener);
+        watch_history.record(reference_listener);
         cluster.start(stopped, &[]);
         cluster.ready().await;
     }
-    chronicle.check();
+    watch_history.check();
 }
 
 /// Uses Server-Sent Events. A browser's `EventSource` sends `Last-Event-ID` when it reconnects.
@@ -168,13 +168,13 @@ async fn after_a_crash_of_the_watched_node_last_event_id_resumes_at_another() {
         listener.take(next(&mut stream).await);
     }
     let seen = register(&client, writer, "pay", "seen").await;
-    let mut shown = false;
+    let mut delivered = false;
     while listener.upto() < Some(seen) {
         let line = next(&mut stream).await;
-        shown |= is_put_of(&line, "seen");
+        delivered |= is_put_of(&line, "seen");
         listener.take(line);
     }
-    assert!(shown, "no event for a registration at another node");
+    assert!(delivered, "no event for a registration at another node");
 
     cluster.kill(watched);
     let mut missed = Vec::new();
@@ -190,9 +190,9 @@ async fn after_a_crash_of_the_watched_node_last_event_id_resumes_at_another() {
     let mut resumed = resumed.expect("a stream");
     let mut listener = Listener::new(format!("node {third}"), Interest::all(), Some(last_id));
     assert!(listen_up_to(&mut resumed, &mut listener, missed[19]).await);
-    let told: Vec<_> = listener.run().revisions.keys().copied().collect();
+    let received: Vec<_> = listener.run().revisions.keys().copied().collect();
     missed.retain(|revision| *revision > last_id);
-    assert_eq!(told, missed, "not exactly the missed events");
+    assert_eq!(received, missed, "not exactly the missed events");
 
     // `Last-Event-ID` takes precedence over `from`, which a browser repeats from the first request.
     let again = Stream::open_after(&client.at(third), "from=1", Form::Sse, Some(missed[18])).await;

@@ -59,6 +59,10 @@ class ServiceTest {
 
     @Test
     void rules_apply_from_the_first_call_on_and_the_last_good_ones_stay() throws Exception {
+        // These documents fill the first page of a list with the default limit.
+        for (int number = 0; number < 500; number++) {
+            cluster.putDocument("shop", "a-" + number, "0");
+        }
         cluster.putDocument("shop", "flow", "[{'resource':'checkout','count':7}]".replace('\'', '"'));
         try (SampleProcess service = new SampleProcess("shop", cluster.nodes())) {
             assertEquals(7, limit(service));

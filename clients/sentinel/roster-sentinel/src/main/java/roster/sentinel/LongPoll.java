@@ -52,7 +52,8 @@ final class LongPoll implements Closeable {
 
     private boolean poll() {
         try {
-            String query = revision == null ? "" : "?index=" + revision + "&wait=" + WAIT_SECONDS + "s";
+            String separator = path.contains("?") ? "&" : "?";
+            String query = revision == null ? "" : separator + "index=" + revision + "&wait=" + WAIT_SECONDS + "s";
             int timeout = TIMEOUT_MS + (revision == null ? 0 : WAIT_SECONDS * 1000);
             Nodes.Response response = nodes.send("GET", path + query, timeout);
             if (closed) {

@@ -28,8 +28,10 @@ public final class RosterRules implements InitFunc {
     public void init() {
         Nodes nodes = Settings.nodes();
         if (nodes != null && Settings.appliesRules()) {
+            // An app cannot have more documents than this limit, so one page has all of them.
+            String path = "/v1/apps/" + Nodes.encode(AppNameUtil.getAppName()) + "/documents?limit=10000";
             // Nothing stops this long poll: it runs until the process exits.
-            new LongPoll(nodes, "/v1/apps/" + Nodes.encode(AppNameUtil.getAppName()) + "/documents", this::update);
+            new LongPoll(nodes, path, this::update);
         }
     }
 

@@ -44,7 +44,7 @@ final class Poller {
      * Time without a heartbeat after which this dashboard sends heartbeats on behalf of a machine that still answers
      * polls. Such a machine has probably lost the connection to its node.
      */
-    private static final long VOUCH_AFTER_MS = 20_000;
+    private static final long PROXY_HEARTBEAT_AFTER_MS = 20_000;
     private static final int TIMEOUT_MS = 3_000;
     private static final Set<String> NO_RESOURCES = new HashSet<>(Arrays.asList(
         Constants.TOTAL_IN_RESOURCE_NAME, Constants.SYSTEM_LOAD_RESOURCE_NAME, Constants.CPU_USAGE_RESOURCE_NAME));
@@ -63,8 +63,8 @@ final class Poller {
      * The other dashboards' progress in each machine's metric log, as they last reported it. The entries outlive a
      * dashboard that dies, so that this dashboard can take over from it.
      */
-    private final Map<String, MetricLog> theirs = new ConcurrentHashMap<>();
-    private volatile boolean canVouch = true;
+    private final Map<String, MetricLog> peerProgress = new ConcurrentHashMap<>();
+    private volatile boolean canProxyHeartbeats = true;
     private boolean isAskingForHeartbeats;
     private long takeoverCheckedAt;
     private final ScheduledExecutorService thread = daemon("roster-poller");
@@ -120,7 +120,7 @@ final class Poller {
     void evicted() {
         thread.execute(() -> {
             assigned.clear();
-            theirs.putAll(progress);
+            peerProgress.putAll(progress);
             progress.clear();
             metrics.clear();
         });
@@ -134,9 +134,9 @@ final class Poller {
     /** Reads when each machine last sent a heartbeat, and when it last answered a dashboard. */
     private void refresh() {
         machines.refreshHeartbeats();
-        theirs.putAll(others.progress());
+        peerProgress.putAll(others.progress());
         Map<String, Long> answers = new HashMap<>();
-        for (Map<String, MetricLog> logs : Arrays.asList(theirs, progress)) {
+        for (Map<String, MetricLog> logs : Arrays.asList(peerProgress, progress)) {
             logs.forEach((key, log) -> answers.merge(key, log.until, Math::max));
         }
         machines.setAnswers(answers);
@@ -145,7 +145,7 @@ final class Poller {
     private void tick() {
         long now = System.currentTimeMillis();
         progress.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
-        theirs.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
+        peerProgress.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
         noticeTakeover(now);
         followAssignments(now);
         Set<Long> alive = worker.incarnations();
@@ -184,7 +184,7 @@ final class Poller {
                 newest.forEach((key, heartbeat) -> {
                     Assigned machine = assigned.get(key);
                     if (machine != null) {
-                        delivery.heard(machine, heartbeat, now, System.currentTimeMillis());
+                        delivery.recordHeartbeat(machine, heartbeat, now, System.currentTimeMillis());
                     }
                 });
             }));
@@ -247,7 +247,8 @@ final class Poller {
         if (!added.isEmpty()) {
             Map<String, MetricLog> present = others.progress();
             for (String key : added) {
-                MetricLog log = MetricLog.later(MetricLog.later(theirs.get(key), present.get(key)), progress.get(key));
+                MetricLog log =
+                    MetricLog.later(MetricLog.later(peerProgress.get(key), present.get(key)), progress.get(key));
                 assigned.put(key, new Assigned(key, records.get(key), log == null ? new MetricLog() : log, now));
             }
         }
@@ -296,7 +297,7 @@ final class Poller {
             machine.log.stored(self, window, alive);
             progress.put(machine.key, machine.log);
             metrics.add(machine.app(), found);
-            vouch(machine);
+            proxyHeartbeat(machine);
             delivery.check(machine);
         }, thread);
     }
@@ -328,9 +329,10 @@ final class Poller {
      * Sends a heartbeat for a machine that answers, but whose own heartbeats reach no node, so that it stays
      * registered.
      */
-    private void vouch(Assigned machine) {
-        boolean isSilent = System.currentTimeMillis() - machines.lastHeartbeat(machine) > VOUCH_AFTER_MS;
-        if (!canVouch || !isSilent) {
+    private void proxyHeartbeat(Assigned machine) {
+        boolean isSilent =
+            System.currentTimeMillis() - machines.lastHeartbeat(machine) > PROXY_HEARTBEAT_AFTER_MS;
+        if (!canProxyHeartbeats || !isSilent) {
             return;
         }
         String path = "/v1/apps/" + Nodes.encode(machine.app()) + "/instances/" + Nodes.encode(machine.address())
@@ -339,10 +341,10 @@ final class Poller {
             try {
                 if (nodes.send("PUT", path, TIMEOUT_MS).status == 400) {
                     LOG.info("These Roster nodes are too old to accept heartbeats on behalf of machines");
-                    canVouch = false;
+                    canProxyHeartbeats = false;
                 }
             } catch (IOException e) {
-                LOG.debug("Not vouched for {}: {}", machine.address(), e.toString());
+                LOG.debug("Cannot send a heartbeat on behalf of {}: {}", machine.address(), e.toString());
             }
         }));
     }

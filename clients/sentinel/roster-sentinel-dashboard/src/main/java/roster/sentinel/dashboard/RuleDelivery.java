@@ -84,7 +84,7 @@ final class RuleDelivery {
      *
      * @param askedAt time in ms at which a node was asked for the heartbeat
      */
-    void heard(Assigned machine, long heartbeat, long askedAt, long now) {
+    void recordHeartbeat(Assigned machine, long heartbeat, long askedAt, long now) {
         boolean isNew = machine.heartbeat != 0 && heartbeat > machine.heartbeat + SAME_MS;
         if (isNew && now - machine.heartbeatAskedAt < JUST_NOW_MS) {
             machine.isRecognized = true;

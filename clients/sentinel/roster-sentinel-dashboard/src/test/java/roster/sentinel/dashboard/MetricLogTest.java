@@ -45,11 +45,11 @@ class MetricLogTest {
     @Test
     void another_dashboard_recognizes_a_machine_whose_heartbeats_reach_no_node() {
         readProvedLog();
-        MetricLog told = asSent();
-        assertEquals(15_000, told.overlap(60_000));
-        told.fail(70_000);
-        assertTrue(told.read(lines(15, 75), 12_000, 76_000));
-        assertTrue(told.provesIdentity());
+        MetricLog copy = asSent();
+        assertEquals(15_000, copy.overlap(60_000));
+        copy.fail(70_000);
+        assertTrue(copy.read(lines(15, 75), 12_000, 76_000));
+        assertTrue(copy.provesIdentity());
     }
 
     @Test
@@ -79,15 +79,15 @@ class MetricLogTest {
         log.stored(1, 6_000, all);
         log.stored(2, 12_000, all);
         log.stored(3, 18_000, all);
-        MetricLog told = asSent();
-        assertEquals(18_000, told.missingFrom(all));
+        MetricLog copy = asSent();
+        assertEquals(18_000, copy.missingFrom(all));
 
         Set<Long> alive = Set.of(1L, 3L);
-        assertEquals(6_000, told.missingFrom(alive));
+        assertEquals(6_000, copy.missingFrom(alive));
         assertEquals(List.of(6_000, 11_000, 18_000),
-            Stream.of(5_000, 6_000, 11_000, 12_000, 17_000, 18_000).filter(at -> told.isMissing(at, alive)).toList());
-        told.stored(3, 24_000, alive);
-        assertEquals(24_000, told.missingFrom(alive));
+            Stream.of(5_000, 6_000, 11_000, 12_000, 17_000, 18_000).filter(at -> copy.isMissing(at, alive)).toList());
+        copy.stored(3, 24_000, alive);
+        assertEquals(24_000, copy.missingFrom(alive));
     }
 
     @Test

@@ -40,18 +40,18 @@ class RuleDeliveryTest {
     @Test
     void an_idle_machine_gets_its_rules_just_after_a_heartbeat() {
         delivery.deliver(machine, 10_000);
-        delivery.heard(machine, 7_000, 10_100, 10_110);
-        delivery.heard(machine, 7_001, 10_600, 10_610);
+        delivery.recordHeartbeat(machine, 7_000, 10_100, 10_110);
+        delivery.recordHeartbeat(machine, 7_001, 10_600, 10_610);
         assertEquals(Map.of(), machine.applied);
-        delivery.heard(machine, 11_050, 11_100, 11_110);
+        delivery.recordHeartbeat(machine, 11_050, 11_100, 11_110);
         assertEquals(Map.of(RuleKind.FLOW, 7L), machine.applied);
     }
 
     @Test
     void another_app_that_may_have_started_at_the_address_since_the_last_heartbeat_gets_no_rules() {
         delivery.deliver(machine, 10_000);
-        delivery.heard(machine, 7_000, 10_100, 10_110);
-        delivery.heard(machine, 11_050, 14_100, 14_110);
+        delivery.recordHeartbeat(machine, 7_000, 10_100, 10_110);
+        delivery.recordHeartbeat(machine, 11_050, 14_100, 14_110);
         assertEquals(Map.of(), machine.applied);
     }
 }

@@ -70,7 +70,7 @@ use roster_registry::names::{AppName, DocumentName, InstanceKey, LockKey, LockKi
 use roster_registry::shards::scaling::ScalingPolicy;
 use smol_str::SmolStr;
 
-pub enum Act {
+pub enum Action {
     Command(Box<Command>),
     /// Advances the cluster time by this many milliseconds. That is the replicated clock by which
     /// overrides, idempotency keys and cool-downs expire.
@@ -83,18 +83,18 @@ pub enum Act {
 }
 
 /// Parses the commands of one block of a `.script` file, which are the lines before its `---`.
-pub fn parse(text: &str) -> Result<Vec<Act>, String> {
-    let mut acts: Vec<Act> = Vec::new();
+pub fn parse(text: &str) -> Result<Vec<Action>, String> {
+    let mut actions: Vec<Action> = Vec::new();
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
         let words = Words::new(line);
-        let act = if line.starts_with(' ') {
-            words.item().and_then(|item| add_to_batch(&mut acts, item)).map(|()| None)
+        let action = if line.starts_with(' ') {
+            words.item().and_then(|item| add_to_batch(&mut actions, item)).map(|()| None)
         } else {
-            words.act().map(Some)
+            words.action().map(Some)
         };
-        acts.extend(act.map_err(|e| format!("{e} in: {line}"))?);
+        actions.extend(action.map_err(|e| format!("{e} in: {line}"))?);
     }
-    Ok(acts)
+    Ok(actions)
 }
 
 fn parsed_key(text: &str) -> Result<InstanceKey, String> {
@@ -102,8 +102,8 @@ fn parsed_key(text: &str) -> Result<InstanceKey, String> {
     Ok(InstanceKey::new(parsed(app)?, parsed(id)?))
 }
 
-fn add_to_batch(acts: &mut [Act], item: BatchItem) -> Result<(), String> {
-    if let Some(Act::Command(command)) = acts.last_mut()
+fn add_to_batch(actions: &mut [Action], item: BatchItem) -> Result<(), String> {
+    if let Some(Action::Command(command)) = actions.last_mut()
         && let Command::Batch(batch) = command.as_mut()
     {
         batch.items.push(item);
@@ -133,15 +133,15 @@ impl<'a> Words<'a> {
         Self { verb, plain, pairs }
     }
 
-    fn act(&self) -> Result<Act, String> {
+    fn action(&self) -> Result<Action, String> {
         Ok(match self.verb {
-            "tick" => Act::Tick(self.plain.first().map_or(Ok(0), |by| signed_ms(by))?),
-            "term" => Act::Term(parsed(self.first()?)?),
-            "restore" => Act::Restore(Revision(parsed(self.first()?)?)),
-            "show" if self.has("shard-sets") => Act::ShowShardSets,
-            "show" if self.has("locks") => Act::ShowLocks,
-            "show" => Act::Show,
-            _ => Act::Command(Box::new(self.command()?)),
+            "tick" => Action::Tick(self.plain.first().map_or(Ok(0), |by| signed_ms(by))?),
+            "term" => Action::Term(parsed(self.first()?)?),
+            "restore" => Action::Restore(Revision(parsed(self.first()?)?)),
+            "show" if self.has("shard-sets") => Action::ShowShardSets,
+            "show" if self.has("locks") => Action::ShowLocks,
+            "show" => Action::Show,
+            _ => Action::Command(Box::new(self.command()?)),
         })
     }
 

@@ -19,12 +19,12 @@ pub enum Entry {
 
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (word, (shard, fencing_token, at_us)) = match self {
+        let (kind, (shard, fencing_token, at_us)) = match self {
             Self::Begin { shard, fencing_token, at_us } => ("begin", (shard, fencing_token, at_us)),
             Self::End { shard, fencing_token, at_us } => ("end", (shard, fencing_token, at_us)),
             Self::Work { shard, fencing_token, at_us } => ("work", (shard, fencing_token, at_us)),
         };
-        write!(f, "{word} {} {fencing_token} {at_us}", escaped(shard))
+        write!(f, "{kind} {} {fencing_token} {at_us}", escaped(shard))
     }
 }
 
@@ -32,12 +32,12 @@ impl Entry {
     /// Parses a line; returns `None` for a line that was not written completely.
     pub fn parse(line: &str) -> Option<Self> {
         let words: Vec<_> = line.strip_suffix('\n')?.split(' ').collect();
-        let [word, shard, fencing_token, at_us] = words[..] else {
+        let [kind, shard, fencing_token, at_us] = words[..] else {
             panic!("not an entry: {line:?}")
         };
         let (shard, fencing_token, at_us) =
             (unescaped(shard), number(fencing_token), number(at_us));
-        Some(match word {
+        Some(match kind {
             "begin" => Self::Begin { shard, fencing_token, at_us },
             "end" => Self::End { shard, fencing_token, at_us },
             "work" => Self::Work { shard, fencing_token, at_us },
@@ -61,7 +61,7 @@ pub struct ProcessLog {
 /// Uninterrupted work on one shard under one fencing token.
 #[derive(Clone, Debug)]
 struct Span {
-    life: usize,
+    log_index: usize,
     fencing_token: u64,
     begun_us: u64,
     /// `u64::MAX` while the work still goes on.
@@ -80,10 +80,10 @@ pub struct Checked {
 }
 
 /// Compares the logs of all workers; panics if two worked on one shard at the same time.
-pub fn check(lives: &[ProcessLog]) -> Checked {
+pub fn check(logs: &[ProcessLog]) -> Checked {
     let mut by_shard: BTreeMap<String, Vec<Span>> = BTreeMap::new();
-    for (number, life) in lives.iter().enumerate() {
-        for (shard, span) in spans(number, life) {
+    for (number, log) in logs.iter().enumerate() {
+        for (shard, span) in spans(number, log) {
             by_shard.entry(shard).or_default().push(span);
         }
     }
@@ -94,7 +94,7 @@ pub fn check(lives: &[ProcessLog]) -> Checked {
         checked.pieces += spans.iter().map(|span| span.worked_us.len()).sum::<usize>();
         for (at, span) in spans.iter().enumerate() {
             checked.frozen +=
-                usize::from(overlaps_after_freeze(lives, shard, span, &spans[at + 1..]));
+                usize::from(overlaps_after_freeze(logs, shard, span, &spans[at + 1..]));
         }
     }
     checked
@@ -103,11 +103,11 @@ pub fn check(lives: &[ProcessLog]) -> Checked {
 /// Returns true if another worker began work on the shard before `span` ended. Such an overlap is
 /// legal only if the worker of `span` was frozen (paused by the test) and stopped working when it
 /// resumed. Panics on any other overlap.
-fn overlaps_after_freeze(lives: &[ProcessLog], shard: &str, span: &Span, later: &[Span]) -> bool {
-    let who = &lives[span.life].who;
+fn overlaps_after_freeze(logs: &[ProcessLog], shard: &str, span: &Span, later: &[Span]) -> bool {
+    let who = &logs[span.log_index].who;
     for next in later.iter().filter(|next| next.fencing_token == span.fencing_token) {
         assert_eq!(
-            next.life, span.life,
+            next.log_index, span.log_index,
             "two workers of {shard} had one fencing token: {who} {span:?}, {next:?}"
         );
         assert!(
@@ -120,8 +120,8 @@ fn overlaps_after_freeze(lives: &[ProcessLog], shard: &str, span: &Span, later: 
     if next.begun_us >= span.ended_us {
         return false;
     }
-    let successor = &lives[next.life].who;
-    let frozen = lives[span.life]
+    let successor = &logs[next.log_index].who;
+    let frozen = logs[span.log_index]
         .frozen
         .iter()
         .find(|(from_us, _)| (span.begun_us..=next.begun_us).contains(from_us));
@@ -137,30 +137,30 @@ fn overlaps_after_freeze(lives: &[ProcessLog], shard: &str, span: &Span, later: 
     true
 }
 
-fn spans(number: usize, life: &ProcessLog) -> Vec<(String, Span)> {
-    let end = life.killed_us.unwrap_or(u64::MAX);
+fn spans(number: usize, log: &ProcessLog) -> Vec<(String, Span)> {
+    let end = log.killed_us.unwrap_or(u64::MAX);
     let mut open: BTreeMap<String, Span> = BTreeMap::new();
     let mut done = Vec::new();
-    for entry in &life.entries {
+    for entry in &log.entries {
         match entry {
             Entry::Begin { shard, fencing_token, at_us } => {
                 let span = Span {
-                    life: number,
+                    log_index: number,
                     fencing_token: *fencing_token,
                     begun_us: *at_us,
                     ended_us: end,
                     worked_us: Vec::new(),
                 };
                 let before = open.insert(shard.clone(), span);
-                assert!(before.is_none(), "{} began {shard} twice: {before:?}", life.who);
+                assert!(before.is_none(), "{} began {shard} twice: {before:?}", log.who);
             }
             Entry::Work { shard, fencing_token, at_us } => {
                 let span = open.get_mut(shard).filter(|span| span.fencing_token == *fencing_token);
-                span.unwrap_or_else(|| panic!("{}: {entry}", life.who)).worked_us.push(*at_us);
+                span.unwrap_or_else(|| panic!("{}: {entry}", log.who)).worked_us.push(*at_us);
             }
             Entry::End { shard, fencing_token, at_us } => {
                 let span = open.remove(shard).filter(|span| span.fencing_token == *fencing_token);
-                let mut span = span.unwrap_or_else(|| panic!("{}: {entry}", life.who));
+                let mut span = span.unwrap_or_else(|| panic!("{}: {entry}", log.who));
                 span.ended_us = *at_us;
                 done.push((shard.clone(), span));
             }

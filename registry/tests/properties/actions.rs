@@ -41,7 +41,7 @@ const SETS: [&str; 2] = ["S", "T"];
 /// A randomly generated log entry. [`World::step`] turns it into a command by filling in values
 /// from the current state.
 #[derive(Clone, Debug)]
-pub struct Act {
+pub struct Action {
     kind: Kind,
     /// Milliseconds by which cluster time (the replicated clock) advances from the previous entry.
     pass_ms: u64,
@@ -250,13 +250,13 @@ impl World {
         Self { catalog: catalog.expect("the records fit each other"), at }
     }
 
-    /// Returns the next log entry: the act, adapted to the state. The caller applies it.
-    pub fn step(&mut self, act: &Act) -> Step {
+    /// Returns the next log entry: the action, adapted to the state. The caller applies it.
+    pub fn step(&mut self, action: &Action) -> Step {
         self.at.revision.0 += 1;
-        self.at.term += u64::from(act.new_term || self.at.term == 0);
-        let cluster_ms = self.at.stamp.cluster_ms + act.pass_ms;
+        self.at.term += u64::from(action.new_term || self.at.term == 0);
+        let cluster_ms = self.at.stamp.cluster_ms + action.pass_ms;
         self.at.stamp = Stamp { cluster_ms, wall_ms: cluster_ms + 1_000_000 };
-        Step { at: self.at, command: self.command(&act.kind) }
+        Step { at: self.at, command: self.command(&action.kind) }
     }
 
     fn command(&self, kind: &Kind) -> Command {
@@ -637,29 +637,38 @@ pub fn short_lived(app: AppName) -> PutApp {
 /// Generates up to `most` entries for an empty catalogue. A third of the sequences first set up
 /// rings and shard sets for all apps, then mostly send commands that affect them. Another third
 /// first open sessions, then mostly send lock commands. The rest are fully random.
-pub fn acts(most: usize) -> impl Strategy<Value = Vec<Act>> {
-    let any = vec(act(kind()), 0..most);
+pub fn actions(most: usize) -> impl Strategy<Value = Vec<Action>> {
+    let any = vec(action(kind()), 0..most);
     let remaining = most.saturating_sub(beginning().len()).max(1);
-    let at_work = vec(act(prop_oneof![1 => kind(), 3 => kind_at_work()]), 0..remaining);
-    let at_work = at_work.prop_map(|acts| beginning().into_iter().chain(acts).collect());
+    let with_workers =
+        vec(action(prop_oneof![1 => kind(), 3 => kind_of_rings_and_shard_sets()]), 0..remaining);
+    let with_workers =
+        with_workers.prop_map(|actions| beginning().into_iter().chain(actions).collect());
     let sessions = || (0..4).map(|_| alone(Kind::Open { request: None }));
-    let locked =
-        vec(act(prop_oneof![1 => kind(), 4 => kind_of_locks()]), 0..most.saturating_sub(4).max(1));
-    let locked = locked.prop_map(move |acts| sessions().chain(acts).collect());
-    prop_oneof![any, at_work, locked]
+    let locked = vec(
+        action(prop_oneof![1 => kind(), 4 => kind_of_locks()]),
+        0..most.saturating_sub(4).max(1),
+    );
+    let locked = locked.prop_map(move |actions| sessions().chain(actions).collect());
+    prop_oneof![any, with_workers, locked]
 }
 
-fn act(kind: impl Strategy<Value = Kind>) -> impl Strategy<Value = Act> {
+fn action(kind: impl Strategy<Value = Kind>) -> impl Strategy<Value = Action> {
     let pass_ms = prop_oneof![4 => 0..100_u64, 2 => 1_000..20_000_u64, 1 => Just(IDEMPOTENCY_MS)];
-    let act = (kind, pass_ms, 0..30_000_u64, prop::bool::weighted(0.05));
-    act.prop_map(|(kind, pass_ms, back_ms, new_term)| Act { kind, pass_ms, back_ms, new_term })
+    let action = (kind, pass_ms, 0..30_000_u64, prop::bool::weighted(0.05));
+    action.prop_map(|(kind, pass_ms, back_ms, new_term)| Action {
+        kind,
+        pass_ms,
+        back_ms,
+        new_term,
+    })
 }
 
 /// Registers all instances, with a ring for each app and shard sets in which each app works on the
 /// other one's shards.
-fn beginning() -> Vec<Act> {
-    let everybody = APPS.iter().flat_map(|app| IDS.iter().map(move |name| (app, name)));
-    let items = everybody.map(|(app, name)| Item::Register {
+fn beginning() -> Vec<Action> {
+    let all_instances = APPS.iter().flat_map(|app| IDS.iter().map(move |name| (app, name)));
+    let items = all_instances.map(|(app, name)| Item::Register {
         key: InstanceKey::new(app_name(app), id(name)),
         session: Pick::None,
         ttl_ms: None,
@@ -685,8 +694,8 @@ fn beginning() -> Vec<Act> {
     kinds.into_iter().map(alone).collect()
 }
 
-fn alone(kind: Kind) -> Act {
-    Act { kind, pass_ms: 1, back_ms: 0, new_term: false }
+fn alone(kind: Kind) -> Action {
+    Action { kind, pass_ms: 1, back_ms: 0, new_term: false }
 }
 
 fn kind() -> impl Strategy<Value = Kind> {
@@ -736,8 +745,8 @@ fn kind() -> impl Strategy<Value = Kind> {
 }
 
 /// Commands that affect rings and shard sets.
-fn kind_at_work() -> impl Strategy<Value = Kind> {
-    let come = (key(), any::<bool>()).prop_map(|(key, takeover)| Item::Register {
+fn kind_of_rings_and_shard_sets() -> impl Strategy<Value = Kind> {
+    let registration = (key(), any::<bool>()).prop_map(|(key, takeover)| Item::Register {
         key,
         session: Pick::None,
         ttl_ms: None,
@@ -745,7 +754,7 @@ fn kind_at_work() -> impl Strategy<Value = Kind> {
         create_app: true,
         condition: Pick::None,
     });
-    let go = key().prop_map(|key| Item::Deregister {
+    let deregistration = key().prop_map(|key| Item::Deregister {
         key,
         incarnation: Pick::None,
         condition: Pick::None,
@@ -758,8 +767,8 @@ fn kind_at_work() -> impl Strategy<Value = Kind> {
         condition: Pick::None,
     });
     prop_oneof![
-        6 => come.prop_map(Kind::Item),
-        3 => go.prop_map(Kind::Item),
+        6 => registration.prop_map(Kind::Item),
+        3 => deregistration.prop_map(Kind::Item),
         2 => weight,
         2 => (key(), prop::option::of(0..10_000_u64))
             .prop_map(|(key, expires_in_ms)| Kind::PutOverride { key, expires_in_ms }),
@@ -961,10 +970,11 @@ fn condition_pick() -> impl Strategy<Value = Pick> {
 
 /// Random bytes, and encoded commands that are truncated or have one byte changed.
 pub fn garbage() -> impl Strategy<Value = Vec<u8>> {
-    let damaged =
-        (acts(2), any::<u16>(), any::<u8>(), any::<bool>()).prop_map(|(acts, at, byte, cut)| {
+    let damaged = (actions(2), any::<u16>(), any::<u8>(), any::<bool>()).prop_map(
+        |(actions, at, byte, cut)| {
             let mut world = World::default();
-            let command = acts.first().map_or(Command::Tick, |act| world.step(act).command);
+            let command =
+                actions.first().map_or(Command::Tick, |action| world.step(action).command);
             let encoded = EncodedCommand::new(&command).expect("small");
             let wrapped = rmp_serde::to_vec(&encoded).expect("encodes");
             let bytes: serde_bytes::ByteBuf = rmp_serde::from_slice(&wrapped).expect("bytes");
@@ -975,6 +985,7 @@ pub fn garbage() -> impl Strategy<Value = Vec<u8>> {
                 bytes.truncate(at);
             }
             bytes
-        });
+        },
+    );
     prop_oneof![vec(any::<u8>(), 0..200), damaged]
 }

@@ -63,7 +63,7 @@ return pale;
 
 
 @pytest.fixture(scope="module", autouse=True)
-def company(cluster: Cluster) -> None:
+def sample_data(cluster: Cluster) -> None:
     """Creates enough data that each page shows all of its colours."""
     for number in range(30):
         cluster.register("pay", f"pay-{number:02}", zone=f"z{number % 3}", version="2.1.0", metadata={"build": str(number)})
@@ -138,9 +138,9 @@ def test_all_texts_have_enough_contrast(cluster: Cluster, browser: Browser, sche
 
 def test_the_letter_of_a_shard_being_revoked_has_a_plain_background(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base("1"), "shards", "poll")
-    plates = browser.run("""
+    markers = browser.run("""
         return [...document.querySelectorAll('.cell-revoking')].map(cell => [
             getComputedStyle(cell, '::before').backgroundColor === getComputedStyle(cell).backgroundColor,
             getComputedStyle(cell, '::before').content !== 'none'])
     """)
-    assert plates and all(all(plate) for plate in plates)
+    assert markers and all(all(marker) for marker in markers)

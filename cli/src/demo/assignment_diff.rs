@@ -7,12 +7,12 @@ pub(super) type Holders = BTreeMap<String, String>;
 
 /// Two assignments of shards to workers, for comparison. Shards that are only in `before` were
 /// deleted and do not count as moved.
-pub(super) struct Ledger<'a> {
+pub(super) struct AssignmentDiff<'a> {
     pub before: &'a Holders,
     pub after: &'a Holders,
 }
 
-impl Ledger<'_> {
+impl AssignmentDiff<'_> {
     /// Returns the number of shards whose holder has changed.
     pub fn moved(&self) -> usize {
         let elsewhere =
@@ -23,7 +23,7 @@ impl Ledger<'_> {
     /// Returns the minimum number of shards that must move to get from `before` to a balanced
     /// assignment, in which the shard counts of `workers` differ by at most one. Assumes that all
     /// workers have the same weight.
-    pub fn fewest(&self, workers: &[String]) -> usize {
+    pub fn min_moves(&self, workers: &[String]) -> usize {
         let shards = self.after.len();
         let (quota, extra) = (shards / workers.len().max(1), shards % workers.len().max(1));
         let had = workers.iter().map(|worker| {
@@ -62,18 +62,18 @@ mod tests {
     fn the_fewest_moves_are_unassigned_and_excess_shards() {
         let before = holders(&[("1", "a"), ("2", "a"), ("3", "a"), ("4", "b"), ("5", "c")]);
         let after = holders(&[("1", "a"), ("2", "a"), ("3", "b"), ("4", "b"), ("5", "a")]);
-        let ledger = Ledger { before: &before, after: &after };
+        let diff = AssignmentDiff { before: &before, after: &after };
         let workers = ["a", "b"].map(String::from);
-        assert_eq!(ledger.fewest(&workers), 1, "5 must go somewhere; 3 may stay");
-        assert_eq!(ledger.moved(), 2);
-        assert_eq!(ledger.of("a"), (3, 3, 2));
+        assert_eq!(diff.min_moves(&workers), 1, "5 must go somewhere; 3 may stay");
+        assert_eq!(diff.moved(), 2);
+        assert_eq!(diff.of("a"), (3, 3, 2));
     }
 
     #[test]
     fn deleted_shards_do_not_count_as_moved() {
         let before = holders(&[("1", "a"), ("2", "b"), ("3", "b")]);
         let after = holders(&[("1", "a"), ("2", "b")]);
-        let ledger = Ledger { before: &before, after: &after };
-        assert_eq!((ledger.moved(), ledger.fewest(&["a".into(), "b".into()])), (0, 0));
+        let diff = AssignmentDiff { before: &before, after: &after };
+        assert_eq!((diff.moved(), diff.min_moves(&["a".into(), "b".into()])), (0, 0));
     }
 }

@@ -90,7 +90,7 @@ export class RecentChanges {
   }
 
   /** Returns the app with these fields added: `all`, the number of its instances; `changedAt`, if known; `lost`, the
-   *  number of instances that expired in the last ten minutes; `trouble`, a text or null; `severity`, from 0 (no
+   *  number of instances that expired in the last ten minutes; `problem`, a text or null; `severity`, from 0 (no
    *  problem) to 4. */
   assess(app) {
     const last = this.lastEvents.get(app.app);
@@ -102,17 +102,17 @@ export class RecentChanges {
     // probably no longer in use.
     const isDown = all > 0 ? app.counts.up === 0 : last?.reason === 'expired';
     const states = STATES.filter((each) => each !== 'up' && app.counts[each] > 0).map((each) => `${number(app.counts[each])} ${each === 'maintenance' ? 'in maintenance' : each}`);
-    const troubles = [
+    const problems = [
       isDown ? ['none up', ...states].join(', ') : app.counts.suspect > 0 && `${number(app.counts.suspect)} suspect`,
       lost > 0 && `${number(lost)} expired in the last 10 min${back > 0 ? `, ${back === lost ? 'all' : number(back)} back` : ''}`,
       unstable && `${escaped(unstable.id)} expired ${number(unstable.times)} times: its process stalls, or its TTL is too short`,
     ];
     const severity = [lost > 0, lost > back, app.counts.suspect > 0, isDown].lastIndexOf(true) + 1;
-    return { ...app, all, changedAt: last?.time, lost, severity, trouble: troubles.filter(Boolean).join('; ') || null };
+    return { ...app, all, changedAt: last?.time, lost, severity, problem: problems.filter(Boolean).join('; ') || null };
   }
 }
 
 /** Compares two results of `assess`: the app with the worst problem comes first. */
-export function byTrouble(one, other) {
+export function bySeverity(one, other) {
   return other.severity - one.severity || other.lost - one.lost || (one.app < other.app ? -1 : 1);
 }

@@ -15,7 +15,7 @@ use super::{EventRun, Interest, Listener, Snapshot};
 
 /// Collects the observations of all clients of a test. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Chronicle(Arc<Mutex<Seen>>);
+pub struct WatchHistory(Arc<Mutex<Seen>>);
 
 #[derive(Debug, Default)]
 struct Seen {
@@ -45,7 +45,7 @@ pub struct Write {
     pub event: &'static str,
 }
 
-/// Statistics of [`Chronicle::check`]: the number of observations of each kind that it compared.
+/// Statistics of [`WatchHistory::check`]: the number of observations of each kind that it compared.
 #[derive(Clone, Debug, Default)]
 pub struct Checked {
     /// Range of revisions `(after, up to]` for which all changes are known.
@@ -58,7 +58,7 @@ pub struct Checked {
     pub writes: usize,
 }
 
-impl Chronicle {
+impl WatchHistory {
     pub fn new() -> Self {
         Self::default()
     }
@@ -67,8 +67,8 @@ impl Chronicle {
         self.0.lock().expect("no test task panicked meanwhile")
     }
 
-    pub fn told(&self, listener: Listener) {
-        let (runs, snapshots) = listener.told();
+    pub fn record(&self, listener: Listener) {
+        let (runs, snapshots) = listener.into_observations();
         let mut seen = self.lock();
         let newest = runs.iter().map(|run| run.upto).max().unwrap_or(0);
         seen.newest = seen.newest.max(newest);
@@ -108,7 +108,7 @@ impl Chronicle {
             seen.runs.iter().partition(|run| run.interest.is_all());
         let mut changes = Changes::default();
         full.iter().for_each(|run| changes.take(run));
-        narrow.iter().for_each(|run| changes.hold_against(run));
+        narrow.iter().for_each(|run| changes.check_run(run));
         let first = seen.snapshots.iter().filter(|snapshot| snapshot.interest.is_all());
         let first = first.min_by_key(|snapshot| snapshot.revision).expect("a full snapshot");
         let upto = changes.covered_from(first.revision);
@@ -124,7 +124,7 @@ impl Chronicle {
             .writes
             .iter()
             .filter(|write| (first.revision + 1..=upto).contains(&write.revision))
-            .inspect(|write| changes.has(write))
+            .inspect(|write| changes.check_write(write))
             .count();
         println!("one history: {checked:?}");
         checked
@@ -141,7 +141,7 @@ struct Changes {
 
 impl Changes {
     fn take(&mut self, run: &EventRun) {
-        self.hold_against(run);
+        self.check_run(run);
         self.revisions.extend(run.revisions.clone());
         self.covered.push((run.after, run.upto));
         self.covered.sort_unstable();
@@ -157,14 +157,14 @@ impl Changes {
 
     /// Checks that the events that one stream delivered (`run`) equal the events already known for
     /// the same revisions.
-    fn hold_against(&self, run: &EventRun) {
+    fn check_run(&self, run: &EventRun) {
         for (after, upto) in &self.covered {
             let (from, to) = ((*after).max(run.after), (*upto).min(run.upto));
             if from >= to {
                 continue;
             }
             let within = (Excluded(from), Included(to));
-            let told: BTreeSet<u64> = run.revisions.range(within).map(|(at, _)| *at).collect();
+            let reported: BTreeSet<u64> = run.revisions.range(within).map(|(at, _)| *at).collect();
             for (revision, events) in self.revisions.range(within) {
                 let wanted: Vec<_> = events.iter().filter(|e| run.interest.wants(e)).collect();
                 let events: Vec<_> = run.revisions.get(revision).into_iter().flatten().collect();
@@ -174,7 +174,7 @@ impl Changes {
                     run.who, run.after, run.upto
                 );
             }
-            let unknown = told.iter().find(|revision| !self.revisions.contains_key(revision));
+            let unknown = reported.iter().find(|revision| !self.revisions.contains_key(revision));
             assert_eq!(
                 unknown, None,
                 "S10: {} reported a revision that no other stream has",
@@ -189,15 +189,15 @@ impl Changes {
         range.map_or(revision, |(_, upto)| *upto)
     }
 
-    fn has(&self, write: &Write) {
-        let told = self.revisions.get(&write.revision).into_iter().flatten();
+    fn check_write(&self, write: &Write) {
+        let reported = self.revisions.get(&write.revision).into_iter().flatten();
         let same = |e: &&Value| {
             e["kind"] == "instance"
                 && e["event"] == write.event
                 && e["app"] == *write.app
                 && e["id"] == *write.id
         };
-        assert!(told.clone().any(|e| same(&e)), "S10: no event for the acknowledged {write:?}");
+        assert!(reported.clone().any(|e| same(&e)), "S10: no event for the acknowledged {write:?}");
     }
 }
 
@@ -214,7 +214,7 @@ fn replay(seen: &Seen, changes: &Changes, first: &Snapshot, checked: &mut Checke
     (checked.lists, checked.snapshots) = (lists.len(), snapshots.len());
 
     let mut state = State::default();
-    first.events.iter().for_each(|event| state.stands(event));
+    first.events.iter().for_each(|event| state.insert_initial(event));
     let mut stops: BTreeSet<u64> = lists.iter().map(|list| list.revision).collect();
     stops.extend(snapshots.iter().map(|snapshot| snapshot.revision));
     let (mut lists, mut snapshots) =
@@ -226,10 +226,10 @@ fn replay(seen: &Seen, changes: &Changes, first: &Snapshot, checked: &mut Checke
         }
         at = stop;
         while let Some(list) = lists.next_if(|list| list.revision == stop) {
-            state.is_listed(list);
+            state.check_list(list);
         }
         while let Some(snapshot) = snapshots.next_if(|snapshot| snapshot.revision == stop) {
-            state.is_shown(snapshot);
+            state.check_snapshot(snapshot);
         }
     }
     for event in changes.revisions.range((Excluded(at), Included(upto))).flat_map(|(_, e)| e) {
@@ -243,47 +243,47 @@ struct State(BTreeMap<(String, String, String), Value>);
 
 impl State {
     fn key(event: &Value) -> (String, String, String) {
-        let word = |name: &str| event[name].as_str().unwrap_or_default().to_owned();
+        let str_field = |name: &str| event[name].as_str().unwrap_or_default().to_owned();
         // A lock or election has one object per holder or waiter. The session and the owner tell
         // these objects apart.
         let id = match event["kind"].as_str() {
             Some("lock") => {
                 let (session, owner) = (&event["value"]["session"], &event["value"]["owner"]);
-                format!("{} {} {session} {owner}", word("lock"), word("id"))
+                format!("{} {} {session} {owner}", str_field("lock"), str_field("id"))
             }
-            Some(_) | None => word("id"),
+            Some(_) | None => str_field("id"),
         };
-        (word("app"), word("kind"), id)
+        (str_field("app"), str_field("kind"), id)
     }
 
-    fn stands(&mut self, event: &Value) {
+    fn insert_initial(&mut self, event: &Value) {
         let before = self.0.insert(Self::key(event), event.clone());
         assert_eq!(before, None, "twice in an initial state: {event}");
     }
 
     fn apply(&mut self, event: &Value) {
         let key = Self::key(event);
-        let life = |event: &Value| event["incarnation"].clone();
+        let incarnation = |event: &Value| event["incarnation"].clone();
         if event["event"] == "put" {
             if let Some(before) = self.0.insert(key, event.clone()) {
                 assert_eq!(
-                    life(&before),
-                    life(event),
+                    incarnation(&before),
+                    incarnation(event),
                     "S6: {before} was not deleted before {event}"
                 );
             }
             return;
         }
-        let gone =
+        let deleted =
             self.0.remove(&key).unwrap_or_else(|| panic!("S6: deleted, but never put: {event}"));
         assert_eq!(
-            life(&gone),
-            life(event),
+            incarnation(&deleted),
+            incarnation(event),
             "S6: deleted another incarnation than the present one: {event}"
         );
     }
 
-    fn is_listed(&self, list: &List) {
+    fn check_list(&self, list: &List) {
         let of_app = |key: &(String, String, String)| key.0 == list.app && key.1 == "instance";
         let expected: Vec<_> = self
             .0
@@ -307,16 +307,16 @@ impl State {
         );
     }
 
-    fn is_shown(&self, snapshot: &Snapshot) {
+    fn check_snapshot(&self, snapshot: &Snapshot) {
         let values = |events: &mut dyn Iterator<Item = &Value>| -> BTreeMap<_, _> {
             events.map(|event| (Self::key(event), event["value"].clone())).collect()
         };
         let wanted = |event: &&Value| snapshot.interest.wants(event);
         let expected = values(&mut self.0.values().filter(wanted));
-        let shown = values(&mut snapshot.events.iter());
+        let actual = values(&mut snapshot.events.iter());
         let Snapshot { who, revision, .. } = snapshot;
         assert_eq!(
-            shown, expected,
+            actual, expected,
             "{who}: initial state at revision {revision} (left) differs from the events (right)"
         );
     }

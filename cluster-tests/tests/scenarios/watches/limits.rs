@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::client::Client;
 use cluster_tests::wait::until;
-use cluster_tests::watch::{Chronicle, Form, Interest, Listener, Stream};
+use cluster_tests::watch::{Form, Interest, Listener, Stream, WatchHistory};
 use reqwest::Method;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -13,14 +13,15 @@ use super::{listen_up_to, next, register, watch_from_snapshot};
 use crate::three_nodes;
 
 /// Number of instances on one session, which are removed in one log entry.
-const DEPARTING: usize = 2_000;
+const REMOVED_INSTANCES: usize = 2_000;
 
-/// Bytes of metadata per instance. Chosen so that the metadata of all `DEPARTING` instances exceeds
-/// the buffers of a connection.
+/// Bytes of metadata per instance. Chosen so that the metadata of all `REMOVED_INSTANCES` instances
+/// exceeds the buffers of a connection.
 const BYTES: usize = 1_700;
 
-/// Number of registrations that run concurrently with the removal of the `DEPARTING` instances.
-const BESIDE: usize = 100;
+/// Number of registrations that run concurrently with the removal of the `REMOVED_INSTANCES`
+/// instances.
+const CONCURRENT_WRITES: usize = 100;
 
 #[tokio::test]
 async fn watches_above_the_limit_are_refused_until_others_end() {
@@ -90,7 +91,7 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
     let session = at.post_once("/v1/sessions", "s", &json!({"ttl": "10m"})).await;
     let session = session.expect("opened").json()["session"].as_str().expect("text").to_owned();
     let text = "x".repeat(BYTES);
-    let items: Vec<_> = (0..DEPARTING)
+    let items: Vec<_> = (0..REMOVED_INSTANCES)
         .map(|i| {
             json!({"op": "register", "app": "pay", "id": format!("i{i}"), "ip": "192.0.2.1",
                    "port": 1, "session": session, "metadata": {"text": text}})
@@ -98,7 +99,7 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
         .collect();
     at.post_once("/v1/instances:batch", "b", &json!({"items": items})).await.expect("put");
 
-    let chronicle = Chronicle::new();
+    let watch_history = WatchHistory::new();
     let mut watches = Vec::new();
     for node in cluster.ids() {
         watches.push(watch_from_snapshot(&client, node).await);
@@ -110,7 +111,7 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
     // Concurrent writes make the nodes apply several log entries at once. The events of these
     // entries are more than a watcher's queue holds.
     let mut writes = JoinSet::new();
-    for i in 0..BESIDE {
+    for i in 0..CONCURRENT_WRITES {
         let client = client.clone();
         writes.spawn(async move { register(&client, writer, "orders", &format!("i{i}")).await });
     }
@@ -120,8 +121,12 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
     for (mut stream, mut listener) in watches {
         assert!(listen_up_to(&mut stream, &mut listener, last).await, "the node ended the stream");
         let largest = listener.run().revisions.values().map(Vec::len).max();
-        assert_eq!(largest, Some(2 * DEPARTING), "each instance with its shard, in one revision");
-        chronicle.told(listener);
+        assert_eq!(
+            largest,
+            Some(2 * REMOVED_INSTANCES),
+            "each instance with its shard, in one revision"
+        );
+        watch_history.record(listener);
     }
-    chronicle.check();
+    watch_history.check();
 }

@@ -11,7 +11,7 @@ pub const IDS: [&str; 8] =
     ["a", "b", "ab", "é", "\u{ffee}", "\u{1f600}", "fetcher-00001@10.20.0.1:8719", "0"];
 
 #[derive(Clone, Debug)]
-pub enum Act {
+pub enum Action {
     Join(&'static str, u16),
     Leave(&'static str),
     Compact,
@@ -30,45 +30,45 @@ pub fn any_weight() -> impl Strategy<Value = u16> {
     prop_oneof![8 => 1_u16..4, 3 => 4_u16..12, 1 => prop::sample::select(vec![0, 1025, u16::MAX])]
 }
 
-pub fn any_act() -> impl Strategy<Value = Act> {
+pub fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        12 => (any_id(), any_weight()).prop_map(|(id, weight)| Act::Join(id, weight)),
-        10 => any_id().prop_map(Act::Leave),
-        1 => Just(Act::Compact),
-        1 => (0_u8..20).prop_map(Act::Replicas),
+        12 => (any_id(), any_weight()).prop_map(|(id, weight)| Action::Join(id, weight)),
+        10 => any_id().prop_map(Action::Leave),
+        1 => Just(Action::Compact),
+        1 => (0_u8..20).prop_map(Action::Replicas),
     ]
 }
 
-pub fn acts(count: usize) -> impl Strategy<Value = Vec<Act>> {
-    prop::collection::vec(any_act(), 0..count)
+pub fn actions(count: usize) -> impl Strategy<Value = Vec<Action>> {
+    prop::collection::vec(any_action(), 0..count)
 }
 
 /// Generates a ring by random operations, so that it may have vacant slots: hash buckets whose
 /// workers have left.
 pub fn any_ring() -> impl Strategy<Value = Ring> {
-    (0_u64..3, 1_u8..4, acts(40)).prop_map(|(seed, replicas, acts)| {
+    (0_u64..3, 1_u8..4, actions(40)).prop_map(|(seed, replicas, actions)| {
         let mut ring = Ring::new(seed, replicas);
-        for act in &acts {
-            perform(&mut ring, act);
+        for action in &actions {
+            perform(&mut ring, action);
         }
         ring
     })
 }
 
 /// Performs an operation and returns whether it changed anything.
-pub fn perform(ring: &mut Ring, act: &Act) -> bool {
-    match act {
-        Act::Join(name, weight) => ring.join(&id(name), *weight) == Joined::Changed,
-        Act::Leave(name) => ring.leave(&id(name)),
-        Act::Compact => ring.compact(),
-        Act::Replicas(replicas) => ring.set_replicas(*replicas),
+pub fn perform(ring: &mut Ring, action: &Action) -> bool {
+    match action {
+        Action::Join(name, weight) => ring.join(&id(name), *weight) == Joined::Changed,
+        Action::Leave(name) => ring.leave(&id(name)),
+        Action::Compact => ring.compact(),
+        Action::Replicas(replicas) => ring.set_replicas(*replicas),
     }
 }
 
-/// Performs `acts` in order, as the log entry at `index` would. If any of them changes the ring,
+/// Performs `actions` in order, as the log entry at `index` would. If any of them changes the ring,
 /// sets its epoch (the revision of its last change) to `index`. Returns whether the ring changed.
-pub fn apply(ring: &mut Ring, index: u64, acts: &[Act]) -> bool {
-    let changes = acts.iter().filter(|act| perform(ring, act)).count();
+pub fn apply(ring: &mut Ring, index: u64, actions: &[Action]) -> bool {
+    let changes = actions.iter().filter(|action| perform(ring, action)).count();
     if changes > 0 {
         ring.set_epoch(Revision(index));
     }

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use cluster_tests::client::{Client, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::exclusive_work::{LockEntry, LockFiles};
-use cluster_tests::ledger::{self, Entry, ProcessLog};
 use cluster_tests::seed::Seed;
 use cluster_tests::sets::{SetShard, put_set, shards};
 use cluster_tests::wait::until;
+use cluster_tests::work_log::{self, Entry, ProcessLog};
 use cluster_tests::workers::{TTL, Worker, WorkerSettings};
 use roster_client::{Client as Registering, KeepAlive, Registration};
 use serde_json::Value;
@@ -57,23 +57,23 @@ async fn every_shard_has_exactly_one_worker_despite_failures() {
     let mut seed = Seed::from_env("every_shard_has_exactly_one_worker");
     let mut scenario = Scenario::begin(&mut seed).await;
     scenario.wait_until_balanced().await;
-    for turn in shuffled(&STEPS, &mut seed) {
+    for step in shuffled(&STEPS, &mut seed) {
         let begun = Instant::now();
-        match turn {
+        match step {
             Step::AWorkerIsKilled => scenario.a_worker_is_killed(&mut seed).await,
             Step::AWorkerStops => scenario.a_worker_stops(&mut seed).await,
             Step::AWorkerIsFrozen => scenario.a_worker_is_frozen(&mut seed).await,
             Step::TheLeaderIsKilled => scenario.the_leader_is_killed().await,
             Step::TransportsComeAndGo => scenario.transports_come_and_go(&mut seed).await,
         }
-        println!("{turn:?}: {} ms", begun.elapsed().as_millis());
+        println!("{step:?}: {} ms", begun.elapsed().as_millis());
         scenario.check_no_violation();
     }
     scenario.wait_until_balanced().await;
     scenario.check_lock_files().await;
     scenario.check_nodes_agree().await;
     scenario.each_departed_shard_was_deleted_once().await;
-    let checked = ledger::check(&scenario.ends());
+    let checked = work_log::check(&scenario.ends());
     println!("{checked:?}");
     assert!(checked.spans > TRANSPORTS && checked.pieces > 1_000, "too little work: {checked:?}");
 }
@@ -96,12 +96,12 @@ fn lock_files_reveal_two_workers_on_a_shard_unless_the_former_one_is_frozen() {
     assert_eq!(locks.all()["b"], next);
 }
 
-fn shuffled(turns: &[Step], seed: &mut Seed) -> Vec<Step> {
-    let mut turns = turns.to_vec();
-    for at in (1..turns.len()).rev() {
-        turns.swap(at, seed.below(at + 1));
+fn shuffled(steps: &[Step], seed: &mut Seed) -> Vec<Step> {
+    let mut steps = steps.to_vec();
+    for at in (1..steps.len()).rev() {
+        steps.swap(at, seed.below(at + 1));
     }
-    turns
+    steps
 }
 
 /// The cluster of a test, its workers, and the instances that are their shards (`transports`).
@@ -116,9 +116,9 @@ struct Scenario {
     /// Removed registrations by app, id and incarnation.
     departed: BTreeSet<(String, String, u64)>,
     /// Logs of the processes that have ended.
-    lives: Vec<ProcessLog>,
+    process_logs: Vec<ProcessLog>,
     started: usize,
-    made: usize,
+    transports_created: usize,
     folder: TempDir,
 }
 
@@ -129,7 +129,7 @@ impl Scenario {
         let cluster = three_nodes().set("--self-preservation-min-instances", "1000").start().await;
         let client = cluster.client();
         let folder = TempDir::with_prefix("roster-workers-").expect("a folder");
-        let [locks, logs] = ["locks", "logs"].map(|name| made(folder.path().join(name)));
+        let [locks, logs] = ["locks", "logs"].map(|name| create_folder(folder.path().join(name)));
         let worker_settings = WorkerSettings {
             binary: env!("CARGO_BIN_EXE_shard-worker").into(),
             nodes: cluster.endpoints(seed.below(3)),
@@ -150,9 +150,9 @@ impl Scenario {
             workers: BTreeMap::new(),
             transports: BTreeMap::new(),
             departed: BTreeSet::new(),
-            lives: Vec::new(),
+            process_logs: Vec::new(),
             started: 0,
-            made: 0,
+            transports_created: 0,
             folder,
             cluster,
         };
@@ -187,7 +187,7 @@ impl Scenario {
 
     fn has_ended(&mut self, id: &str) {
         let worker = self.workers.remove(id).expect("a worker");
-        self.lives.push(worker.life());
+        self.process_logs.push(worker.process_log());
     }
 
     /// Kills a worker. Checks, by the shards' lock files, that no other worker starts on its shards
@@ -307,9 +307,9 @@ impl Scenario {
     }
 
     async fn add_transport(&mut self) {
-        let app = APPS[self.made % APPS.len()].to_owned();
-        let id = format!("10.0.0.{}:8719", self.made);
-        self.made += 1;
+        let app = APPS[self.transports_created % APPS.len()].to_owned();
+        let id = format!("10.0.0.{}:8719", self.transports_created);
+        self.transports_created += 1;
         let registration = Registration {
             ip: "192.0.2.2".into(),
             port: 8719,
@@ -358,15 +358,15 @@ impl Scenario {
         let at = self.client.at(leader);
         until("all shards are assigned", PLANNED_WITHIN * 2, async || {
             let now = shards(&at, SET).await.map_err(|e| e.to_string())?;
-            let rests =
+            let is_stable =
                 |shard: &SetShard| shard.holder.is_some() && shard.next.is_none() && !shard.deleted;
-            if now.len() == wanted && now.iter().all(rests) && are_balanced(&now, workers) {
+            if now.len() == wanted && now.iter().all(is_stable) && are_balanced(&now, workers) {
                 return Ok(());
             }
             let is_known = |shard: &SetShard| {
                 self.transports.contains_key(&(shard.app.clone(), shard.instance.clone()))
             };
-            let wrong: Vec<_> = now.iter().filter(|shard| !rests(shard) || !is_known(shard)).collect();
+            let wrong: Vec<_> = now.iter().filter(|shard| !is_stable(shard) || !is_known(shard)).collect();
             let count = now.len();
             Err(format!(
                 "{count} shards, {wanted} wanted, of each worker {:?}; moving, or of a removed transport: \
@@ -422,8 +422,11 @@ impl Scenario {
         for node in self.cluster.ids() {
             let deletes = until("the history has all deleted shards", READY_WITHIN, async || {
                 let deletes = self.deletes_at(node).await;
-                let missing = self.departed.iter().find(|life| !deletes.contains_key(life));
-                missing.map_or(Ok(deletes.clone()), |life| Err(format!("{life:?} is not deleted")))
+                let missing =
+                    self.departed.iter().find(|incarnation| !deletes.contains_key(incarnation));
+                missing.map_or(Ok(deletes.clone()), |incarnation| {
+                    Err(format!("{incarnation:?} is not deleted"))
+                })
             })
             .await;
             let first = first.get_or_insert_with(|| deletes.clone());
@@ -443,8 +446,9 @@ impl Scenario {
             let app = event["app"].as_str().expect("an app");
             let id = event["id"].as_str().and_then(|id| id.strip_prefix(&format!("{app}/")));
             let number = |name: &str| event[name].as_u64().expect("a number");
-            let life = (app.to_owned(), id.expect("its id").to_owned(), number("incarnation"));
-            let before = deletes.insert(life, number("revision"));
+            let incarnation =
+                (app.to_owned(), id.expect("its id").to_owned(), number("incarnation"));
+            let before = deletes.insert(incarnation, number("revision"));
             assert_eq!(before, None, "node {node} has two events: {event}");
         }
         deletes
@@ -454,14 +458,14 @@ impl Scenario {
     fn ends(&mut self) -> Vec<ProcessLog> {
         while let Some((_, mut worker)) = self.workers.pop_first() {
             worker.kill();
-            self.lives.push(worker.life());
+            self.process_logs.push(worker.process_log());
         }
         assert!(self.folder.path().exists(), "the folder was removed too early");
-        std::mem::take(&mut self.lives)
+        std::mem::take(&mut self.process_logs)
     }
 }
 
-fn made(folder: PathBuf) -> PathBuf {
+fn create_folder(folder: PathBuf) -> PathBuf {
     fs::create_dir(&folder).expect("a folder");
     folder
 }

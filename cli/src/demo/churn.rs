@@ -22,11 +22,11 @@ const WAVE: f64 = 0.4;
 const WAVE_EVERY: Duration = Duration::from_secs(120);
 
 /// Divisor that limits the size of the demo's random changes: each one registers or deregisters at
-/// most `--instances / TOGETHER` instances, or one if that is zero.
-const TOGETHER: usize = 25;
+/// most `--instances / BATCH_DIVISOR` instances, or one if that is zero.
+const BATCH_DIVISOR: usize = 25;
 
 /// Maximum number of instances whose crash the demo simulates at the same time.
-const DIE_TOGETHER: usize = 3;
+const CRASH_BATCH_MAX: usize = 3;
 
 /// Maximum number of simulated crashes of instances and workers within [`DEATHS_WITHIN`]. If more
 /// than 10 instances of one app expired, self-preservation would slow evictions down.
@@ -54,10 +54,10 @@ pub(super) struct ChangeRate {
     pub seed: u64,
 }
 
-pub(super) struct Life<'a> {
+pub(super) struct Churn<'a> {
     fleet: &'a mut Fleet,
     pause: Duration,
-    chance: fastrand::Rng,
+    rng: fastrand::Rng,
     begun: Instant,
     drained: Vec<Drained>,
     /// Times of the recent simulated crashes of instances and workers.
@@ -72,12 +72,12 @@ struct Drained {
     until: Instant,
 }
 
-impl<'a> Life<'a> {
+impl<'a> Churn<'a> {
     pub fn of(fleet: &'a mut Fleet, change_rate: ChangeRate) -> Self {
         Self {
             fleet,
             pause: Duration::from_secs(60) / u32::from(change_rate.rate.max(1)),
-            chance: fastrand::Rng::with_seed(change_rate.seed),
+            rng: fastrand::Rng::with_seed(change_rate.seed),
             begun: Instant::now(),
             drained: Vec::new(),
             // The demo's scripted part has just simulated some crashes. Start as if `DEATHS_MAX`
@@ -93,7 +93,7 @@ impl<'a> Life<'a> {
         self.print_change(ring)?;
         loop {
             sleep(self.pause).await;
-            let happened = self.act().await;
+            let happened = self.make_change().await;
             self.print_change(happened)?;
             self.happened += 1;
             if self.happened.is_multiple_of(SUMMARY_EVERY) {
@@ -110,15 +110,15 @@ impl<'a> Life<'a> {
         print(&format!("   {:>2}:{:02}  {text}", seconds / 60, seconds % 60))
     }
 
-    async fn act(&mut self) -> Result<String, Error> {
+    async fn make_change(&mut self) -> Result<String, Error> {
         if let Some(over) = self.drained.iter().position(|one| one.until <= Instant::now()) {
             let drained = self.drained.swap_remove(over);
             return self.resume(drained).await;
         }
-        match self.chance.u8(0..100) {
+        match self.rng.u8(0..100) {
             0..50 => self.move_services().await,
             50..70 => self.scale_workers().await,
-            70..88 => self.turn_ring().await,
+            70..88 => self.change_ring().await,
             _ => self.drain().await,
         }
     }
@@ -143,13 +143,13 @@ impl<'a> Life<'a> {
     /// Registers a few instances if there are fewer than [`Self::wave`] asks for. Otherwise
     /// deregisters a few, or simulates their crash.
     async fn move_services(&mut self) -> Result<String, Error> {
-        let together = (self.fleet.services_wanted / TOGETHER).max(1);
-        let count = self.chance.usize(1..=together);
+        let batch_max = (self.fleet.services_wanted / BATCH_DIVISOR).max(1);
+        let count = self.rng.usize(1..=batch_max);
         if self.fleet.services.len() < self.wave() {
-            return self.arrive(count).await;
+            return self.register_services(count).await;
         }
-        let dying = count.min(DIE_TOGETHER);
-        if self.chance.u8(0..3) == 0 && self.may_die(dying) {
+        let dying = count.min(CRASH_BATCH_MAX);
+        if self.rng.u8(0..3) == 0 && self.may_die(dying) {
             return self.die(dying);
         }
         self.leave(count).await
@@ -165,26 +165,26 @@ impl<'a> Life<'a> {
         self.deaths.extend(std::iter::repeat_n(Instant::now(), count));
     }
 
-    async fn arrive(&mut self, count: usize) -> Result<String, Error> {
-        let came = self.fleet.register_more(count).await?;
-        let text = named(&came);
-        self.fleet.services.extend(came);
+    async fn register_services(&mut self, count: usize) -> Result<String, Error> {
+        let registered = self.fleet.register_more(count).await?;
+        let text = named(&registered);
+        self.fleet.services.extend(registered);
         Ok(format!("{text} registered; each one adds a shard"))
     }
 
     fn pick_services(&mut self, count: usize) -> Vec<Service> {
         let mut picked = Vec::new();
         while picked.len() < count && !self.fleet.services.is_empty() {
-            let at = self.chance.usize(0..self.fleet.services.len());
+            let at = self.rng.usize(0..self.fleet.services.len());
             picked.push(self.fleet.services.swap_remove(at));
         }
         picked
     }
 
     async fn leave(&mut self, count: usize) -> Result<String, Error> {
-        let going = self.pick_services(count);
-        let text = format!("{} deregistered; their shards are deleted", named(&going));
-        for instance in going {
+        let leaving = self.pick_services(count);
+        let text = format!("{} deregistered; their shards are deleted", named(&leaving));
+        for instance in leaving {
             instance.leave().await?;
         }
         Ok(text)
@@ -202,13 +202,13 @@ impl<'a> Life<'a> {
     async fn scale_workers(&mut self) -> Result<String, Error> {
         let scaling = self.fleet.scaling().await?;
         let wanted = scaling["desired"].as_u64().unwrap_or(0) as usize;
-        let there = self.fleet.workers.len();
-        let signal = format!("{wanted} workers desired, {there} running");
-        if there < wanted {
+        let running = self.fleet.workers.len();
+        let signal = format!("{wanted} workers desired, {running} running");
+        if running < wanted {
             let id = self.fleet.start_worker().await?;
             return Ok(format!("{signal}: {id} joined and gets its share"));
         }
-        if there > wanted {
+        if running > wanted {
             // `victims` lists the workers that the cluster recommends stopping first, because
             // stopping them moves the fewest shards.
             let victims = scaling["victims"].as_array().into_iter().flatten();
@@ -224,7 +224,7 @@ impl<'a> Life<'a> {
             return self.move_services().await;
         }
         let ids: Vec<String> = self.fleet.workers.keys().cloned().collect();
-        let Some(id) = self.chance.choice(&ids) else {
+        let Some(id) = self.rng.choice(&ids) else {
             return Ok(format!("{signal}: no worker is running"));
         };
         drop(self.fleet.workers.remove(id));
@@ -233,17 +233,17 @@ impl<'a> Life<'a> {
         Ok(format!("{id} died; the others take over its shards in {} s", TTL.as_secs()))
     }
 
-    async fn turn_ring(&mut self) -> Result<String, Error> {
-        let there = self.fleet.caches.len();
-        let grows = there <= CACHES_MIN || (there < CACHES_MAX && self.chance.bool());
+    async fn change_ring(&mut self) -> Result<String, Error> {
+        let running = self.fleet.caches.len();
+        let grows = running <= CACHES_MIN || (running < CACHES_MAX && self.rng.bool());
         if grows {
             let id = self.fleet.start_cache().await?;
             return Ok(format!("{id} joined the ring and took over some keys"));
         }
         let ids: Vec<String> = self.fleet.caches.keys().cloned().collect();
-        let id = &ids[self.chance.usize(0..ids.len())];
-        if self.chance.u8(0..3) == 0 {
-            return self.weigh(id).await;
+        let id = &ids[self.rng.usize(0..ids.len())];
+        if self.rng.u8(0..3) == 0 {
+            return self.change_weight(id).await;
         }
         if let Some(cache) = self.fleet.caches.remove(id) {
             cache.leave().await?;
@@ -251,8 +251,8 @@ impl<'a> Life<'a> {
         Ok(format!("{id} left the ring; only its keys move"))
     }
 
-    async fn weigh(&mut self, id: &str) -> Result<String, Error> {
-        let weight = self.chance.u16(1..=4);
+    async fn change_weight(&mut self, id: &str) -> Result<String, Error> {
+        let weight = self.rng.u16(1..=4);
         let app = self.fleet.caches_app();
         let call = Call::patch(path(&["v1", "apps", &app, "instances", id])?);
         self.fleet.client(0).send(call.json(&json!({"weight": weight}))?).await?;
@@ -279,16 +279,16 @@ impl<'a> Life<'a> {
         if self.drained.len() >= DRAINED_MAX {
             return None;
         }
-        let (app, ids): (String, Vec<&String>) = match self.chance.u8(0..3) {
+        let (app, ids): (String, Vec<&String>) = match self.rng.u8(0..3) {
             0 => (self.fleet.workers_app(), self.fleet.workers.keys().collect()),
             1 => (self.fleet.caches_app(), self.fleet.caches.keys().collect()),
             _ => {
                 let all = &self.fleet.services;
-                let at = self.chance.usize(0..all.len().max(1));
+                let at = self.rng.usize(0..all.len().max(1));
                 return all.get(at).map(|one| (one.app.clone(), one.id.clone()));
             }
         };
-        let at = self.chance.usize(0..ids.len().max(1));
+        let at = self.rng.usize(0..ids.len().max(1));
         let id = ids.get(at).map(|id| (*id).clone())?;
         (!self.drained.iter().any(|one| one.id == id)).then_some((app, id))
     }

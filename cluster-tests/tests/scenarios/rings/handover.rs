@@ -8,7 +8,7 @@ use cluster_tests::rings::{epoch_of, keys, owners, ring};
 use cluster_tests::wait::until;
 use serde_json::{Value, json};
 
-use super::switch_on;
+use super::enable_ring;
 use crate::three_nodes;
 
 const APP: &str = "fetchers";
@@ -112,7 +112,7 @@ async fn owners_of_keys(client: &Client, node: u64) -> Vec<Value> {
 async fn a_stable_pair(cluster: &Cluster, client: &Client) -> (Member, Member) {
     let leader = cluster.leader().await;
     let mut a = Member::join(client, leader, "a").await;
-    switch_on(&client.at(leader), APP).await;
+    enable_ring(&client.at(leader), APP).await;
     let mut b = Member::join(client, leader, "b").await;
     let first = epoch(client, leader).await;
     a.ack_epoch_with_retries(client, leader, first).await;

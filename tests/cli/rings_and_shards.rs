@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::commands::output;
-use crate::scripted::{Act, Scripted, problem};
+use crate::scripted::{Action, Scripted, problem};
 
 fn ring() -> Value {
     json!({
@@ -16,7 +16,7 @@ fn ring() -> Value {
 /// errors and requests.
 async fn run(
     arguments: &[&str],
-    answers: Vec<Act>,
+    answers: Vec<Action>,
 ) -> (Option<i32>, String, String, Vec<(String, Value)>) {
     let node = Scripted::start(answers).await;
     let (code, out, error) = output(arguments, &[&node]).await;
@@ -26,8 +26,8 @@ async fn run(
     (code, out, error, received.collect())
 }
 
-fn answer(body: Value) -> Vec<Act> {
-    vec![Act::Answer(200, body)]
+fn answer(body: Value) -> Vec<Action> {
+    vec![Action::Answer(200, body)]
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn a_simulation_shows_the_keys_that_would_move() {
 async fn rings_are_created_compacted_and_deleted() {
     let changed = json!({"app": "fetchers", "epoch": 50, "revision": 51});
     let create = ["ring", "create", "fetchers", "--seed", "7", "--replicas", "3"];
-    let (_, out, _, received) = run(&create, vec![Act::Answer(201, changed.clone())]).await;
+    let (_, out, _, received) = run(&create, vec![Action::Answer(201, changed.clone())]).await;
     assert_eq!(out, "the ring of fetchers was created; epoch 50\n");
     assert_eq!(received[0].1, json!({"seed": 7, "replicas": 3}));
     let (_, _, _, received) = run(&["ring", "compact", "fetchers"], answer(changed.clone())).await;
@@ -122,7 +122,7 @@ async fn rings_are_created_compacted_and_deleted() {
 
 #[tokio::test]
 async fn creating_an_existing_ring_changes_only_the_given_settings() {
-    let there = || vec![problem(412, "ring-exists", "none"), Act::Answer(200, ring())];
+    let there = || vec![problem(412, "ring-exists", "none"), Action::Answer(200, ring())];
     let create = ["ring", "create", "fetchers"];
     let (code, out, error, received) = run(&create, there()).await;
     assert_eq!(code, Some(0), "{error}");
@@ -148,13 +148,13 @@ async fn creating_an_existing_ring_changes_only_the_given_settings() {
 
 #[tokio::test]
 async fn a_ring_that_changed_since_it_was_read_is_read_again_before_it_is_changed() {
-    let there = || vec![problem(412, "ring-exists", "none"), Act::Answer(200, ring())];
+    let there = || vec![problem(412, "ring-exists", "none"), Action::Answer(200, ring())];
     let mut others = ring();
     (others["epoch"], others["replicas"]) = (json!(43), json!(5));
     let conflict =
         [problem(412, "precondition-failed", "none"), problem(412, "ring-exists", "none")];
-    let changed = Act::Answer(200, json!({"app": "fetchers", "epoch": 50, "revision": 50}));
-    let answers = there().into_iter().chain(conflict).chain([Act::Answer(200, others), changed]);
+    let changed = Action::Answer(200, json!({"app": "fetchers", "epoch": 50, "revision": 50}));
+    let answers = there().into_iter().chain(conflict).chain([Action::Answer(200, others), changed]);
     let node = Scripted::start(answers).await;
     let create = ["ring", "create", "fetchers", "--replicas", "3"];
     let (_, out, error) = output(&create, &[&node]).await;
@@ -190,8 +190,8 @@ fn shard(name: &str, holder: Option<&str>, fencing_token: u64) -> Value {
         "holder": holder, "fencing_token": fencing_token, "next": null, "deleted": false})
 }
 
-fn page(shards: &[Value], next: Option<&str>) -> Act {
-    Act::Answer(200, json!({"shards": shards, "next_cursor": next, "revision": 9}))
+fn page(shards: &[Value], next: Option<&str>) -> Action {
+    Action::Answer(200, json!({"shards": shards, "next_cursor": next, "revision": 9}))
 }
 
 #[tokio::test]
@@ -224,7 +224,7 @@ async fn a_release_reads_the_fencing_tokens_first_and_reports_failures() {
     ], "revision": 12});
     let held =
         [shard("pay/a", Some("f1"), 4), shard("pay/b", Some("f1"), 5), shard("pay/c", None, 0)];
-    let answers = vec![page(&held, None), Act::Answer(200, results)];
+    let answers = vec![page(&held, None), Action::Answer(200, results)];
     let release = ["shards", "release", "polling", "pay/a", "pay/b", "pay/c"];
     let (code, out, error, received) = run(&release, answers).await;
     let lines = [
@@ -278,7 +278,7 @@ async fn shard_sets_are_created_shown_and_deleted() {
         "90s",
     ];
     let changed = json!({"set": "polling", "revision": 7});
-    let (_, out, error, received) = run(&create, vec![Act::Answer(201, changed.clone())]).await;
+    let (_, out, error, received) = run(&create, vec![Action::Answer(201, changed.clone())]).await;
     assert_eq!(out, "shard set polling was created at revision 7\n", "{error}");
     let scaling = json!({"shards_per_worker": 50, "max": 9, "cooldown": "90000ms"});
     let body = json!({"workers": "fetchers", "apps": ["pay", "cart"], "copies": 2,

@@ -7,8 +7,8 @@ use roster_client::{Action, Error, Event, Item, Revision, Watch, WatchRequest};
 use serde_json::Value;
 use tokio::time::sleep;
 
+use crate::demo::assignment_diff::{AssignmentDiff, Holders};
 use crate::demo::fleet::{Fleet, TTL};
-use crate::demo::ledger::{Holders, Ledger};
 use crate::event_lines::escaped;
 use crate::output::{CommandError, print};
 use crate::table::Table;
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of instances whose crash the demo's scripted part simulates.
 const DEAD: usize = 5;
 
-pub(super) struct Story<'a> {
+pub(super) struct Scenario<'a> {
     fleet: &'a mut Fleet,
 }
 
@@ -36,13 +36,13 @@ struct After {
     deleted: Vec<Event>,
 }
 
-impl<'a> Story<'a> {
+impl<'a> Scenario<'a> {
     pub fn of(fleet: &'a mut Fleet) -> Self {
         Self { fleet }
     }
 
     /// Runs all steps. The error names the step that failed or timed out.
-    pub async fn run_story(mut self) -> Result<(), CommandError> {
+    pub async fn run(mut self) -> Result<(), CommandError> {
         self.register_all().await?;
         self.assign_shards().await?;
         let before = self.fleet.work_log.holders();
@@ -96,7 +96,7 @@ impl<'a> Story<'a> {
 
     /// Formats a table of the workers with their shards of each app.
     fn shares(&self, workers: &[String], holders: &Holders) -> String {
-        let mut grid = Table::new(&["WORKER", ">SHARDS", "BY APP"]);
+        let mut table = Table::new(&["WORKER", ">SHARDS", "BY APP"]);
         for worker in workers {
             let mut of_apps = BTreeMap::<&str, usize>::new();
             for (shard, _) in holders.iter().filter(|(_, holder)| *holder == worker) {
@@ -107,9 +107,9 @@ impl<'a> Story<'a> {
             let shards: usize = of_apps.values().sum();
             let of_apps: Vec<_> =
                 of_apps.iter().map(|(service, count)| format!("{service} {count}")).collect();
-            grid.row(&[worker, &shards, &of_apps.join(", ")]);
+            table.row(&[worker, &shards, &of_apps.join(", ")]);
         }
-        grid.text()
+        table.text()
     }
 
     /// Chooses the worker and the instances whose crash is simulated: the worker whose id sorts
@@ -194,10 +194,10 @@ impl<'a> Story<'a> {
             after.holders.len(),
         ))?;
         let alive: Vec<String> = self.fleet.workers.keys().cloned().collect();
-        let ledger = Ledger { before, after: &after.holders };
-        print(&indented(&ownership(&ledger, &alive)))?;
-        let (moved, fewest) = (ledger.moved(), ledger.fewest(&alive));
-        print(&format!("\n   Shards moved: {moved}; minimum possible: {fewest}."))?;
+        let diff = AssignmentDiff { before, after: &after.holders };
+        print(&indented(&ownership(&diff, &alive)))?;
+        let (moved, min_moves) = (diff.moved(), diff.min_moves(&alive));
+        print(&format!("\n   Shards moved: {moved}; minimum possible: {min_moves}."))?;
         print("   The dead instances' shards were deleted, with one event each:\n")?;
         print(&indented(&deletions_table(&after.deleted)))
     }
@@ -223,11 +223,11 @@ impl<'a> Story<'a> {
     async fn wait_for<T>(
         &self,
         what: &str,
-        mut there: impl AsyncFnMut(&Fleet) -> Result<Option<T>, Error>,
+        mut check: impl AsyncFnMut(&Fleet) -> Result<Option<T>, Error>,
     ) -> Result<T, String> {
         let until = Instant::now() + WAIT_MAX;
         while Instant::now() < until {
-            if let Some(found) = there(self.fleet).await.map_err(report)? {
+            if let Some(found) = check(self.fleet).await.map_err(report)? {
                 return Ok(found);
             }
             sleep(POLL_INTERVAL).await;
@@ -257,26 +257,26 @@ async fn deletions(watch: &mut Watch, count: usize) -> Result<Vec<Event>, String
     Ok(deleted)
 }
 
-fn ownership(ledger: &Ledger<'_>, alive: &[String]) -> String {
-    let mut grid = Table::new(&["WORKER", ">BEFORE", ">AFTER", ">KEPT", ">GAINED", ""]);
-    let all: BTreeSet<&String> = ledger.before.values().chain(alive).collect();
+fn ownership(diff: &AssignmentDiff<'_>, alive: &[String]) -> String {
+    let mut table = Table::new(&["WORKER", ">BEFORE", ">AFTER", ">KEPT", ">GAINED", ""]);
+    let all: BTreeSet<&String> = diff.before.values().chain(alive).collect();
     for worker in all {
-        let (before, after, kept) = ledger.of(worker);
-        let fate = if alive.contains(worker) { "" } else { "dead" };
-        grid.row(&[worker, &before, &after, &kept, &(after - kept), &fate]);
+        let (before, after, kept) = diff.of(worker);
+        let status = if alive.contains(worker) { "" } else { "dead" };
+        table.row(&[worker, &before, &after, &kept, &(after - kept), &status]);
     }
-    grid.text()
+    table.text()
 }
 
 fn deletions_table(deleted: &[Event]) -> String {
-    let mut grid = Table::new(&[">REVISION", "SHARD", "REASON"]);
+    let mut table = Table::new(&[">REVISION", "SHARD", "REASON"]);
     for event in deleted {
         let reason = event.reason.as_deref().unwrap_or("-");
         let detail = event.detail.as_deref().unwrap_or_default();
         let Revision(revision) = event.revision;
-        grid.row(&[&revision, &event.id, &format!("{reason}: {detail}")]);
+        table.row(&[&revision, &event.id, &format!("{reason}: {detail}")]);
     }
-    grid.text()
+    table.text()
 }
 
 fn scaling_text(scaling: &Value) -> String {

@@ -1,0 +1,68 @@
+//! Reloads the certificates when their files change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use roster_api::registry::Alarm;
+use roster_registry::names::NodeId;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::Certificates;
+use super::folder::{self, CertificateSet, Files};
+use crate::logging::repeated_problem::RepeatedProblem;
+use crate::wall_ms;
+
+/// Interval at which the certificate files are read again, to find new ones.
+const READ_EVERY: Duration = Duration::from_secs(1);
+
+impl Certificates {
+    /// Uses new certificate files as soon as they are valid. Open connections are not closed.
+    pub async fn reload_on_change(self: Arc<Self>) {
+        let mut problem = RepeatedProblem::default();
+        let mut last_read = Ok(self.current.load().files.clone());
+        loop {
+            sleep(READ_EVERY).await;
+            let this = self.clone();
+            let Ok(read) = spawn_blocking(move || Files::read(&this.folder)).await else {
+                continue;
+            };
+            // The files may be replaced one after another. They are used only if two consecutive
+            // reads find the same content.
+            let is_stable = read == last_read;
+            last_read = read.clone();
+            if !is_stable {
+                continue;
+            }
+            if read.as_ref().is_ok_and(|files| *files == self.current.load().files) {
+                *self.unused.lock() = None;
+                continue;
+            }
+            match read.and_then(CertificateSet::new) {
+                Ok(set) => {
+                    let expires = folder::date(set.expires_at);
+                    tracing::info!(folder = %self.folder.display(), expires, "using new certificates");
+                    self.current.store(Arc::new(set));
+                    *self.unused.lock() = None;
+                }
+                Err(why) => {
+                    let folder = self.folder.display();
+                    let message = format!("--certs {folder}: the new files are not used: {why}");
+                    self.unused.lock().get_or_insert_with(|| (wall_ms(), String::new())).1 = why;
+                    problem.report(message);
+                }
+            }
+        }
+    }
+
+    /// Returns an alarm if the folder has new certificates that were rejected.
+    pub(super) fn unused_alarm(&self, node: NodeId) -> Option<Alarm> {
+        let (since_ms, why) = self.unused.lock().clone()?;
+        let folder = self.folder.display();
+        let detail = format!(
+            "node {node} does not use the new certificates in {folder}: {why}. It keeps the earlier ones \
+             until it stops, and would not start again"
+        );
+        Some(Alarm::new("certificate-unused", since_ms, detail))
+    }
+}
