@@ -73,7 +73,7 @@ fn result<T>(thread: JoinHandle<T>) -> T {
     result.expect("it ran")
 }
 
-/// Returns whether the lease is not marked for eviction, and lives for a TTL from `NOW`.
+/// Returns true if the lease's deadline is `NOW + TTL` and it is not marked for eviction.
 fn is_alive(lease: &Lease) -> bool {
     lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Alive { deadline: NOW + TTL }
 }
@@ -127,8 +127,8 @@ fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
     loom::model(|| {
         let lease = lease();
         let (touched, evict) = (lease.clone(), evict(&lease));
-        // `touch` records a registration or update. This one has the time 0, as if its log entry
-        // were applied late, so the lease stays expired.
+        // Record an update of the session's instance (a "touch"). Its timestamp 0 is too old to
+        // extend the lease, so the lease stays expired.
         touched.touch(TTL, SECOND, 0, PLAIN);
         let proposed = result(evict).expect("it is late all the time");
         let marked = lease.check_deadline(NOW, PLAIN) == DeadlineCheck::Marked;
@@ -162,9 +162,8 @@ fn unmarking_a_dropped_eviction_keeps_the_mark_of_a_later_one() {
         let dropped = marked_session(lease.mark_for_eviction(NOW, PLAIN)).expect("it is late");
         let other = lease.clone();
         let again = spawn(move || {
-            // This update has the time 0, which leaves the time of the last heartbeat unchanged. So
-            // only the update's revision distinguishes the second eviction mark from the dropped
-            // one.
+            // Update the session, which clears the first eviction mark, and mark it again. The
+            // timestamp 0 keeps the last heartbeat time, so the two marks differ only in revision.
             other.touch(TTL, SECOND, 0, PLAIN);
             marked_session(other.mark_for_eviction(NOW, PLAIN))
         });

@@ -34,7 +34,7 @@ export function path(texts, ...values) {
   return texts.reduce((whole, text, index) => whole + segment(values[index - 1]) + text);
 }
 
-/** Formats a query string. Null, false and empty values are left out, lists are repeated. */
+/** Formats a query string. Leaves out null, false and empty values. A list repeats its key for each item. */
 function queryString(parameters) {
   const search = new URLSearchParams();
   for (const [key, value] of Object.entries(parameters ?? {})) {
@@ -184,7 +184,7 @@ async function call(method, to, { body, signal, timeout = TIMEOUT, ...request } 
     text = await response.text();
   } catch (error) {
     if (signal?.aborted) throw error;
-    // If another call was answered in the meantime, only this one is slow.
+    // The node counts as unreachable only if it has answered no other call since this one began.
     if (!(connection.lastAnswerAt > startedAt)) markUnreachable();
     const detail = 'this node does not answer';
     throw new ApiError({ code: 'no-answer', detail, outcome: method === 'GET' ? 'none' : 'unknown' });
@@ -265,8 +265,8 @@ function readStale(method, to, request) {
   return call(method, to, { ...request, parameters });
 }
 
-/** Checks whether the node can serve linearizable reads again. Repeats the last one that it could not serve, because
- *  the caller may lack the grants for other reads. */
+/** Checks whether the node can serve linearizable reads again, by repeating the read that it last refused. The user may
+ *  lack the permission for any other read. */
 export function probe(signal) {
   const [method, to, request] = refused;
   return readLinearizable(method, to, { ...request, signal }).catch(() => {});

@@ -10,8 +10,7 @@ const POLL_EVERY = 2_000;
 /** Milliseconds between two checks for a new token, while polling is paused because the node refused the caller. */
 const RECHECK_EVERY = 200;
 
-/** Timeout of a poll in milliseconds. A node waits at most half a second for its peers, so a node that exceeds this
- *  timeout is hung. The page notices a hung node within five seconds: `POLL_EVERY` plus this timeout. */
+/** Timeout of a poll in milliseconds. Only a hung node exceeds it: a node waits at most half a second for its peers. */
 const POLL_TIMEOUT = 3_000;
 
 /** Milliseconds after which the page reports a pending poll as unanswered. */
@@ -226,7 +225,7 @@ export const NO_LEADER = ['no-leader', 'no-quorum'];
 /** Alarms that report an outage: nothing can be written, or nobody works on some shards. */
 const OUTAGES = { 'read-only': 'Read-only', 'no-workers': 'No workers' };
 
-/** Returns the health of the cluster as a short text, with its level and the reason. */
+/** Returns the cluster's health as a short `text`, a severity (`level`) and a `reason`. */
 export function health() {
   const { status } = cluster;
   if (connection.unreachableSince) return { text: 'Unreachable', level: 'bad', reason: 'this node does not answer' };

@@ -4,9 +4,9 @@
 import { caller, dryRun, get, getFile, may, path, post, put, remove, signIn } from './api.js';
 import { button, el, escaped, fill, name, number, percent, plural } from './dom.js';
 
-/** Shows a dialog, and resolves to whether the change was made. `fields`: see `input`; `preview()` returns DOM nodes
- *  that describe the effects; `run(values, signal)` makes the change, for which the caller needs `grant`. `signal` is
- *  aborted when the dialog is closed. */
+/** Shows a dialog, and resolves to whether the change was made. Each of `fields` is passed to `input`. `preview()`
+ *  returns DOM nodes that describe the effects. `run(values, signal)` makes the change; closing the dialog aborts
+ *  `signal`. The user needs `grant` to submit. */
 export function confirm({ title, subject, text, preview, fields, verb, danger, run, grant, cancel = 'Cancel' }) {
   return new Promise((resolve) => {
     const focusedBefore = document.activeElement;
@@ -91,7 +91,7 @@ export function onlyWith(level, covered = '*') {
   return `only with the grant "${level} ${escaped(covered)}"`;
 }
 
-/** Creates a button for a change. It is disabled if the caller lacks the grant, which the title then names. */
+/** Creates a button for a change. If the user lacks the grant, the button is disabled and its tooltip says why. */
 export function changeButton([level, covered], text, onClick, props) {
   return button(text, onClick, may(level, covered) ? props : { ...props, disabled: true, title: `${text}: ${onlyWith(level, covered)}` });
 }
@@ -270,8 +270,8 @@ export function actions(instances, onChange) {
 
 /** Creates a button that opens a menu with the actions for an instance. */
 export function actionMenu(instance, onChange) {
-  // Tables replace a cell only if its HTML has changed. These attributes change the HTML when the instance gets another
-  // incarnation or state, so that the menu never acts on old data.
+  // Tables replace a cell only if its HTML has changed. The `data-` attributes change the HTML when the instance
+  // registers anew or changes its state, so that the menu never acts on old data.
   return menuButton(['operate', instance.app], shortId(instance), choices([instance]).map(([text, dialog, explanation]) => ({
     text, explanation, danger: dialog === removeInstances, run: async () => { if (await dialog([instance])) onChange(); },
   })), { 'data-incarnation': instance.incarnation, 'data-state': instance.state });
@@ -370,8 +370,8 @@ export function upgradeCluster() {
 
 /** Sets how many nodes vote; `count` is the present setting. */
 export function changeVoters(count) {
-  // All nodes of a new cluster vote, so `count` may be even. The dialog offers only odd numbers, and then preselects
-  // the next higher one.
+  // The dialog offers only odd numbers. `count` may be even, because all nodes of a new cluster vote; the dialog then
+  // preselects the next odd number.
   const options = [['1', '1: the cluster stops if this node fails'], ['3', '3: one may fail'], ['5', '5: two may fail'], ['7', '7: three may fail']];
   return confirm({
     title: 'Change the number of voters',

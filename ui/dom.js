@@ -3,7 +3,7 @@
 
 const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
 
-/** Creates an HTML element. `props`: attributes by name; `on` has event listeners; false and null are left out. */
+/** Creates an HTML element with the attributes in `props`, except false or null ones. `props.on` holds listeners. */
 export function el(tag, props, ...children) {
   return build(document.createElement(tag), props, children);
 }
@@ -177,7 +177,7 @@ export function clock(moment) {
   return at.toDateString() === new Date().toDateString() ? time : `${day} ${time}`;
 }
 
-/** Shows a time; the title has the full timestamp. */
+/** Shows a time; the tooltip has the full timestamp. */
 export function time(moment) {
   if (!moment) return el('span', { class: 'quiet' }, '–');
   return el('time', { datetime: moment, title: moment }, clock(moment));

@@ -31,7 +31,7 @@ function objectName(event) {
   }
 }
 
-/** Words for the changes of each kind: for `put`, and for `delete`. */
+/** Labels of events, by the kind of object: `[label of a put, label of a delete]`. */
 const CHANGES = {
   instance: ['changed', 'left'],
   shard: ['created', 'deleted'],

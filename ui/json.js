@@ -1,5 +1,5 @@
-// JSON as text. Documents keep the numbers, the order of keys and the duplicate keys that their authors wrote, which
-// `JSON.parse` would lose.
+// Processes JSON as text, so that documents appear as their authors wrote them. `JSON.parse` could round numbers,
+// reorder keys and drop duplicate keys.
 
 const TOKEN = /"(?:[^"\\]|\\.)*"|[[\]{},:]|[^\s"[\]{},:]+/g;
 
@@ -58,7 +58,7 @@ export function compare(older, newer) {
   while (end < Math.min(all.length, others.length) - begin && all.at(-1 - end) === others.at(-1 - end)) end += 1;
   const before = all.slice(begin, all.length - end);
   const after = others.slice(begin, others.length - end);
-  // For each pair of positions, the length of the longest common subsequence of the lines from there on.
+  // `common[i * width + j]` is the length of the longest common subsequence of `before.slice(i)` and `after.slice(j)`.
   const width = after.length + 1;
   const size = (before.length + 1) * width;
   const common = new Uint32Array(size > TABLE_MAX ? 0 : size);

@@ -22,7 +22,7 @@ const RETRY_MAX = 5_000;
  *  number of connections to one server. */
 const HIDDEN_MAX = 30_000;
 
-/** Number of parsed events above which they are delivered at once, before the rest of the received text is parsed. */
+/** Once more than this many events are parsed, they are delivered without waiting for the rest of the chunk. */
 const BATCH_SIZE = 2_000;
 
 const HEADERS = { Accept: 'application/x-ndjson' };
@@ -139,7 +139,7 @@ class EventParser {
     const lines = (this.rest + text).split('\n');
     this.rest = lines.pop();
     let revision = null;
-    // Number of events up to the last complete revision.
+    // Number of buffered events that can be delivered, because all events of their revision have arrived.
     let complete = 0;
     for (const line of lines) {
       const event = JSON.parse(line);

@@ -6,8 +6,10 @@ import { STATES, escaped, number } from './dom.js';
 /** Milliseconds for which an expired instance counts as a problem of its app. */
 const RECENT = 10 * 60_000;
 
-/** Maximum number of events read when a page opens, and the number of events per request. */
+/** Maximum number of events read when a page opens. */
 const EVENTS_MAX = 5_000;
+
+/** Number of events per request. */
 const PAGE_SIZE = 500;
 
 /** An instance is unstable if it expired at least this many times in a row, each less than ten minutes apart. */

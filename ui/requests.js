@@ -1,5 +1,5 @@
-// Requests for locks and elections, kept up to date by a watch. A request belongs to a session, and waits until it holds
-// the lock or leads.
+// The holders and waiters of locks and elections, kept up to date by a watch. Each is called a request, and belongs to
+// a session.
 
 import { get, may, path } from './api.js';
 import { link, name, route, showRevision } from './dom.js';
@@ -38,9 +38,9 @@ export async function followRequests(filter, signal, show) {
   watch(filter, from, { signal, onEvents: (events) => { apply(events); refresh(); }, onCompacted: read });
 }
 
-/** Returns a function that adds two fields to lock requests, and then calls `show`: `sessionName`, and `since`, the
- *  time since which the request has been holding or waiting. Each field costs one API call, so tables are first shown
- *  without these fields, and have at most `ROWS_MAX` rows. */
+/** Returns a function that adds two fields to each lock request, then calls `show`. The fields are `sessionName` and
+ *  `since`, the time at which the request began to hold or wait. Each field costs one API call per request, so callers
+ *  pass at most `ROWS_MAX` requests. */
 export function describer(signal, show) {
   const known = new Map();
   const once = (key, read) => {

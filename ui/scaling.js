@@ -1,20 +1,21 @@
-// Desired and current number of workers of a shard set. The node remembers when the desired number changed; the current
-// number is computed from the history of the workers.
+// Charts the desired and the actual number of workers of a shard set over time. The node reports past desired numbers.
+// Past actual numbers are computed here from the workers' events.
 
 import { get, path } from './api.js';
 import { stepChart } from './chart.js';
 import { card, el, empty, figure, fillIfChanged, grouped, name, number, plural } from './dom.js';
 import { every, throttled } from './live.js';
 
-/** Milliseconds between two polls, and the maximum number of worker counts kept for the chart. */
+/** Milliseconds between two polls. */
 const READ_EVERY = 2_000;
+/** Maximum number of worker counts kept for the chart. */
 const SAMPLES_MAX = 500;
 
 /** Longest and shortest time span of the chart in milliseconds. */
 const SPAN_MAX = 15 * 60_000;
 const SPAN_MIN = 60_000;
 
-/** Number of events read from the history of the workers. */
+/** Number of past events of the workers that are read to chart their number. */
 const EVENTS = 500;
 
 /** Creates a card with the number of workers of a shard set. */
@@ -39,8 +40,8 @@ export async function scalingCard({ set, workers, scaling }, signal) {
   return card('Scaling', null, el('div', { class: 'columns' }, figuresBox, chart));
 }
 
-/** Computes how many workers were up over time, oldest first, from their current number and their events (newest
- *  first). */
+/** Returns the number of workers that were up after each event, oldest first. `current` is the number now; `events` are
+ *  the workers' events, newest first. */
 function workerCounts(current, events) {
   const states = new Map();
   const oldestFirst = [...events].reverse();
@@ -74,7 +75,7 @@ function draw({ desired, current, history }, points) {
   ], from, to, `Desired ${number(desired)}, current ${plural(current, 'worker')}; the last ${plural(Math.round((to - from) / 60_000), 'minute')}`);
 }
 
-/** Returns the points since `from`, and the last one before, which has the value at `from`. */
+/** Returns the points from time `from` on, plus the preceding one, which gives the line's starting value. */
 function since(from, points) {
   const first = points.findIndex((point) => point.at >= from);
   if (first === -1) return points.slice(-1);

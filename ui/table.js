@@ -78,9 +78,9 @@ export function rowTable({ caption, columns, key, emptyText, onSort }) {
   return { node, show };
 }
 
-/** Creates a table of rows that are all in memory, with pages and sortable columns. `sort(row)` of a column returns a
- *  number or a text. The first click on its head sorts by it, the second in the other direction, and the third restores
- *  the order in which `show` got the rows. */
+/** Creates a table with pages and sortable columns, for rows that are all in memory. A column's `sort(row)` returns the
+ *  sort key, a number or a text. A click on the column's header sorts by that key, a second click reverses the order,
+ *  and a third restores the original order. */
 export function sortedTable({ columns, ...options }) {
   const table = rowTable({ columns, ...options, onSort: sortBy });
   const heads = [...table.node.querySelectorAll('th')];

@@ -5,7 +5,7 @@ import { confirm } from './dialogs.js';
 import { button, el, escaped, name, time } from './dom.js';
 import { rowTable } from './table.js';
 
-/** Shows one line for each secret. */
+/** Returns one line for each of a token's secrets; a rotated token can have several. */
 function lines(secrets, text) {
   return secrets.map((secret) => el('div', null, text(secret)));
 }
@@ -37,8 +37,8 @@ function revokeToken(token) {
     text: 'Its requests are refused and its watches end at once. Instances that it has registered expire unless they get another token.',
     preview: async () => {
       const { tokens } = await get('v1/tokens');
-      // Find the admin tokens that still work. A token whose secrets have all expired cannot be used; `anonymous` needs
-      // no secret.
+      // Find the usable admin tokens: those with an unexpired secret, and the token `anonymous`, which applies to
+      // requests without a token.
       const admins = tokens.filter((each) => each.grants.includes('admin *') && (each.secrets.length > 0 || each.name === 'anonymous'));
       return el('ul', null,
         el('li', null, 'Lost grants: ', token.grants.map(escaped).join(', ') || 'none'),
@@ -54,7 +54,7 @@ function revokeToken(token) {
   });
 }
 
-/** Creates a secret in the browser, and sends only the SHA-256 of the token's text. */
+/** Generates a token in the browser, and sends the cluster only its SHA-256. */
 export async function createToken() {
   let text;
   const created = await confirm({

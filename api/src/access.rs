@@ -51,9 +51,8 @@ const CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// The prefix of every token's text. Secret scanners recognize leaked tokens by this prefix.
 pub(crate) const PREFIX: &str = "rst_";
 
-/// The sender of a request. `access` holds the cluster's tokens as they were when the sender's
-/// grants were last checked. A running watch compares it with the current tokens, and checks the
-/// grants again only if they differ.
+/// The sender of a request. `access` holds the cluster's tokens as of the last check of the
+/// sender's grants. A running watch repeats that check only when the tokens have changed.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     identity: Identity,
@@ -171,8 +170,8 @@ fn is_health_check(extensions: &Extensions) -> bool {
 
 /// Refuses a request without a token if a browser sent it for a page of another site (cross-site
 /// request forgery). Browsers reveal the page's site in `Sec-Fetch-Site`, `Origin` or `Referer`,
-/// which other clients do not send. With `is_local`, also requires `Host` to be `localhost` or an
-/// IP address, to prevent DNS rebinding.
+/// which other clients do not send. If the node listens only on its own machine (`is_local`),
+/// `Host` must also be `localhost` or an IP address, to prevent DNS rebinding.
 fn refuse_foreign_pages(
     headers: &HeaderMap,
     extensions: &Extensions,
@@ -188,7 +187,7 @@ fn refuse_foreign_pages(
     };
     let is_foreign = match text(SEC_FETCH_SITE) {
         Some(site) => ["cross-site", "same-site"].contains(&site),
-        // Browsers do not send `Sec-Fetch-Site` without TLS.
+        // Over plain HTTP, browsers omit `Sec-Fetch-Site`, so check the other headers.
         None => [ORIGIN, REFERER].into_iter().filter_map(text).any(is_other),
     };
     if is_foreign {
@@ -196,8 +195,8 @@ fn refuse_foreign_pages(
                    preserve the Host header";
         return Err(ApiError::forbidden(why));
     }
-    // Sentinel's clients are exempt from the `Host` check: they look up the node's address in DNS
-    // and send the resulting name as `Host`.
+    // Sentinel's clients are exempt from the `Host` check below: even when given an IP address,
+    // they send its name from a reverse DNS lookup as `Host`.
     let is_of_sentinel = || {
         extensions.get::<MatchedPath>().is_some_and(|route| route.as_str() == "/registry/machine")
     };
@@ -588,8 +587,8 @@ impl GuardedRegistry {
     ) -> Result<Result<Box<dyn Feed>, SubscribeError>, ApiError> {
         self.check_grants(|grants| authorize_events(&filter, grants))?;
         let feed = self.registry.follow(filter.clone(), after, max_wait).await;
-        // Check again: the token may have changed while `follow` waited, and the feed reports only
-        // token changes from here on.
+        // Check again: the token may have changed while `follow` waited, and the feed does not
+        // report a token change from before the subscription.
         self.check_grants(|grants| authorize_events(&filter, grants))?;
         Ok(feed)
     }
@@ -619,8 +618,8 @@ impl GuardedRegistry {
         Ok(self.registry.heartbeat(heartbeat).await?)
     }
 
-    /// See [`Registry::heartbeats`]. The leader checks the grants for each heartbeat, since no
-    /// other node parses the body.
+    /// See [`Registry::heartbeats`]. Only the leader parses the body, so the leader, not this
+    /// function, checks the grants for each heartbeat.
     pub async fn heartbeats(
         &self,
         body: HeartbeatBatchBody,
@@ -718,9 +717,8 @@ impl SessionIds {
     /// Returns the session's number if the caller may use the session.
     pub fn check(&self, given: GivenSession) -> Option<SessionId> {
         let is_right = match given.code {
-            // The code is the secret part of the id. A node that has not loaded its state has no
-            // key to verify it, and accepts the id only from a caller who may use any session. The
-            // leader then checks whether the session exists.
+            // `code` is the secret part of the id. A node without a key, such as one that has no
+            // state yet, cannot verify it. It accepts only callers who may use any session.
             Some(code) => self.key.map_or(self.is_trusted, |key| key.sign(given.id) == code),
             None => self.is_trusted,
         };

@@ -32,8 +32,7 @@ impl Answer {
         Self(response)
     }
 
-    /// 200 with JSON. Encoding cannot fail for the types of this crate, whose keys are strings and
-    /// whose floats are finite.
+    /// 200 with JSON. Ignores encoding errors, because this crate's types cannot cause any.
     pub fn json(value: &impl Serialize) -> Self {
         Self::json_body(Body::from(serde_json::to_vec(value).unwrap_or_default()))
     }
@@ -47,7 +46,7 @@ impl Answer {
         Self::encoded_body(encoding, encoding.write(value).into())
     }
 
-    /// 200 with an encoded body.
+    /// 200 with a body that is already encoded.
     pub fn encoded_body(encoding: Encoding, body: Body) -> Self {
         match encoding {
             Encoding::Json => Self::new(JSON, body),

@@ -37,8 +37,8 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 /// Maximum length of a client's own request id, which is echoed if it is printable.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
-/// Maximum number of log lines per second about failed requests. A cluster without a leader refuses
-/// thousands of heartbeats per second.
+/// Maximum number of log lines per second about failed requests. Without a limit, a cluster that
+/// has no leader would log thousands of refused heartbeats per second.
 const LINES_PER_SECOND_MAX: u64 = 10;
 
 /// Routes of health checks. Their 5xx answers are not logged as failures.
@@ -419,8 +419,8 @@ impl FailureLog {
         );
     }
 
-    /// Returns `None` if this line is to be omitted, and otherwise the number of lines omitted
-    /// since the last logged one.
+    /// Applies the rate limit to one log line. Returns `None` if the line must be dropped, or else
+    /// the number of lines dropped since the last logged one.
     fn admit(&self, second: u64) -> Option<u64> {
         if self.second.swap(second, Ordering::Relaxed) != second {
             self.logged.store(0, Ordering::Relaxed);

@@ -37,8 +37,8 @@ pub(crate) struct Member<'a> {
     pub endpoint: Endpoint<'a>,
 }
 
-/// The metadata key for the status that a Eureka client reports for itself. The status `UP` is not
-/// stored.
+/// The key in an instance's metadata for the status that a Eureka client reports for itself. The
+/// key is absent if that status is `UP`.
 pub(crate) const OWN_STATUS: &str = "eureka.status";
 
 /// Parses a status that a Eureka client can report for itself; `None` for `UP` and unknown words.

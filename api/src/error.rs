@@ -177,8 +177,8 @@ struct Problem {
     /// The revision at which the request was refused. If `None`, the response reports the revision
     /// that the request read or, if it read nothing, this node's last applied revision.
     revision: Option<Revision>,
-    /// The instance's current incarnation, for the errors `stale-incarnation` (invariant S12) and
-    /// `instance-exists`.
+    /// The instance's current incarnation (the revision at which its registration began), for the
+    /// errors `stale-incarnation` and `instance-exists`.
     incarnation: Option<Incarnation>,
     /// The ring's current epoch (the revision of its last change), if the request named another.
     epoch: Option<Revision>,
@@ -228,8 +228,7 @@ pub(crate) struct FieldError {
     detail: String,
 }
 
-/// Minimum length of a token's secret. In `rst_NAME_TEXT` with a shorter text, the whole is taken
-/// for an ordinary name.
+/// Minimum length of `SECRET` for a word of the form `rst_NAME_SECRET` to count as an access token.
 const SECRET_CHARS_MIN: usize = 12;
 
 /// Hides the secret of a token in a message. Messages quote the names in a request, and a user
@@ -325,8 +324,8 @@ impl ApiError {
         Self::new(Code::NeedsUpgrade, detail)
     }
 
-    /// Creates the error for a session that does not exist, or that the caller may not use. A full
-    /// session id is `NUMBER.SECRET`, and the caller's secret may be missing or wrong.
+    /// Creates the error for a session id (`NUMBER.SECRET`) whose secret is missing or wrong. The
+    /// error does not say whether the session exists.
     pub fn not_your_session(id: SessionId) -> Self {
         let detail = format!(
             "there is no session {id} for this caller; it ended, or its full id is needed, which only \
@@ -362,9 +361,9 @@ impl ApiError {
         Self::new(Code::StaleEpoch, detail).with(|p| p.epoch = Some(current))
     }
 
-    /// Creates the error for a heartbeat that a third party sends for the instance `key` after it
-    /// reached the instance's address (`observed=true`). The instance `other` has the same address,
-    /// so either may have answered. `other` is `None` if the caller has no grant to read it.
+    /// Creates the error for a heartbeat that a third party sends on behalf of the instance
+    /// `key` (`observed=true`). The instance `other` has the same address, so the sender may have
+    /// reached the wrong process. `other` is `None` if the caller may not read that instance.
     pub fn address_reused(key: &InstanceKey, other: Option<&InstanceKey>) -> Self {
         let other = match other {
             Some(other) => {
@@ -394,8 +393,7 @@ impl ApiError {
         Self::new(Code::NoScaling, detail)
     }
 
-    /// Creates the error for a cursor whose version of the state is no longer kept, or that another
-    /// node issued.
+    /// Creates the error for a pagination cursor that has expired, or that another node issued.
     pub fn compacted(restart_from: Revision) -> Self {
         let detail =
             "this cursor has expired or belongs to another node; list again from the start";
@@ -435,8 +433,8 @@ impl ApiError {
         Self::new(Code::StaleToken, detail)
     }
 
-    /// Creates the error for a waiting lock request whose owner was removed from the queue by
-    /// another request.
+    /// Creates the error for a waiting lock request when another request from the same lock owner
+    /// has given up their place in the queue.
     pub fn lock_request_given_up(lock: &LockKey) -> Self {
         let detail = format!("another request of this owner left the queue of {lock}");
         Self::new(Code::LockHeld, detail)
@@ -486,9 +484,8 @@ impl ApiError {
     }
 
     /// Extends the errors `instance-exists` and `stale-incarnation` with the address and host of
-    /// the process that now holds the instance id. `catalog` is this node's newest state. If
-    /// `catalog` has a different incarnation than the error names, for example because this node
-    /// lags behind, the error is returned unchanged.
+    /// the process that holds the instance id, looked up in `catalog`. Adds nothing if the error is
+    /// about another registration of that id, for example because this node lags behind.
     pub fn with_current_owner(self, catalog: &Catalog, key: &InstanceKey) -> Self {
         let because_of_it = [Code::InstanceExists, Code::StaleIncarnation];
         let is_due = because_of_it.iter().any(|code| code.as_str() == self.code());
@@ -611,24 +608,25 @@ pub(crate) struct ProblemDocument<'a> {
     /// revision that this node applied.
     revision: u64,
     request_id: &'a str,
-    /// The current incarnation, with `stale-incarnation` and `instance-exists`.
+    /// The instance's current incarnation (the revision at which its registration began). Only in
+    /// the errors `stale-incarnation` and `instance-exists`.
     #[serde(skip_serializing_if = "Option::is_none")]
     incarnation: Option<u64>,
     /// The ring's current epoch (the revision of its last change). Only with `stale-epoch`.
     #[serde(skip_serializing_if = "Option::is_none")]
     epoch: Option<u64>,
-    /// The current fencing token, with errors about locks and elections.
+    /// The current fencing token. Only in errors about locks and elections.
     #[serde(skip_serializing_if = "Option::is_none")]
     fencing_token: Option<u64>,
-    /// The revision from which to continue, with `compacted`.
+    /// The revision from which to continue. Only in the error `compacted`.
     #[serde(skip_serializing_if = "Option::is_none")]
     restart_from: Option<u64>,
     /// The fields, parameters or headers that are invalid.
     errors: &'a [FieldError],
 }
 
-/// Returns a reference to the schema that lists all error codes. `openapi::finish` adds that schema
-/// to the document.
+/// Returns a reference to the OpenAPI schema that lists all error codes. `openapi::finish` defines
+/// that schema.
 fn any_code() -> Ref {
     Ref::from_schema_name("Code")
 }

@@ -3,8 +3,8 @@
 use axum::extract::MatchedPath;
 use http::Extensions;
 
-/// The path segments that follow `/v1/` in Consul's API. None of Roster's own paths uses them
-/// there.
+/// The first path segments after `/v1/` in Consul's API. None of Roster's own paths starts with one
+/// of them.
 const CONSUL_ONLY: [&str; 17] = [
     "acl",
     "agent",

@@ -18,9 +18,9 @@ use crate::wire::heartbeat::{FailedHeartbeat, HeartbeatsView};
 use crate::wire::instance::heartbeat_interval;
 use crate::wire::scalar::Integer;
 
-/// Maximum size in bytes of a `POST /v1/heartbeats` body: enough for [`HEARTBEATS_MAX`] instances
-/// with all fields and names of 240 bytes. The limit is this low because the leader parses all
-/// bodies on the threads that serve heartbeats.
+/// Maximum size in bytes of a `POST /v1/heartbeats` body. It fits [`HEARTBEATS_MAX`] instances,
+/// each with all fields set and 240 bytes of names. The limit is this low because the leader parses
+/// all bodies on the threads that serve heartbeats.
 pub(crate) const HEARTBEATS_BYTES_MAX: usize = HEARTBEATS_MAX * 320;
 
 /// The parsed body of a `POST /v1/heartbeats`: the sessions and instances to renew.
@@ -69,7 +69,7 @@ impl InstanceHeartbeat<'_> {
     }
 }
 
-/// A session id, which is a string.
+/// A session id, deserialized from its string form.
 #[derive(Debug)]
 struct SessionText(GivenSession);
 
@@ -136,7 +136,7 @@ fn whole_msgpack<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     matches!(next, Err(rmp_serde::decode::Error::InvalidMarkerRead(_))).then_some(value)
 }
 
-/// Collects the answer to a batch of heartbeats.
+/// Builds the response to a batch of heartbeats from their individual results.
 #[derive(Default)]
 pub struct Summary(HeartbeatsView);
 
@@ -150,9 +150,8 @@ impl Summary {
         *shortest = interval.min(*shortest);
     }
 
-    /// Adds the stable epochs of rings to the answer. An epoch is a version of a ring, and the
-    /// stable epoch is the newest one that all of the ring's instances have acknowledged. The
-    /// answer has one for each ring for which a heartbeat had an `acked_epoch`.
+    /// Adds each app's stable epoch to the answer: the newest version of the app's ring that all
+    /// its instances have acknowledged. Only heartbeats with an `acked_epoch` ask for one.
     pub fn add_stable_epochs(
         &mut self,
         stable_epochs: impl IntoIterator<Item = (AppName, Revision)>,

@@ -36,8 +36,8 @@ pub(crate) const LIMIT_DEFAULT: usize = 500;
 /// Maximum page size. A larger `?limit=` is refused with `invalid-limit`.
 pub(crate) const LIMIT_MAX: usize = 10_000;
 
-/// Maximum number of versions of the state that cursors can pin, since each version takes memory.
-/// At the limit, the least recently used version is dropped, and requests with its cursor get 410
+/// Maximum number of old versions of the state that are kept in memory for pagination cursors. At
+/// the limit, the least recently used version is dropped, and requests with its cursor get 410
 /// `compacted`.
 const PINS_MAX: usize = 256;
 
@@ -104,8 +104,8 @@ impl Paging {
         self.cursor.as_deref()
     }
 
-    /// Applies `?after=`: the page starts after the given item, in the newest version of the state.
-    /// `line` is the item's key in the format that this list's cursors use.
+    /// Applies `?after=`: the page starts after the item whose key is `line`, encoded as in this
+    /// list's cursors. Unlike a cursor, `?after=` reads the newest state.
     pub fn start_after(&mut self, line: Option<String>) -> Result<(), Invalid> {
         if line.is_some() && self.cursor.is_some() {
             return Err(Invalid::new("after", "and cursor exclude each other"));
@@ -114,8 +114,8 @@ impl Paging {
         Ok(())
     }
 
-    /// Fails unless the request is for the first page of a list. Long polls need the first page: a
-    /// cursor pins the later pages to one revision, so they never change.
+    /// Fails unless the request is for the first page of a list. Used for long polls, which wait
+    /// for a change: a page behind a cursor shows a fixed revision and never changes.
     pub fn require_first_page(&self) -> Result<(), Invalid> {
         match self.cursor.as_ref().or(self.after.as_ref()) {
             None => Ok(()),
@@ -222,8 +222,8 @@ impl Page {
     }
 }
 
-/// The versions of the state that this node keeps for cursors. They are lost when the node
-/// restarts.
+/// The versions of the state that this node keeps in memory, so that all pages of a list show the
+/// same revision. They are lost when the node restarts.
 pub(crate) struct Pins {
     /// The node's id and start time. Each cursor contains this text, so that the node can reject
     /// cursors that another node issued or that date from before a restart.

@@ -54,10 +54,9 @@ impl Params {
     }
 }
 
-/// Returns the revision at which an app's policy last changed. Returns `None` if the state alone
-/// does not show whether the app changed after `index`; [`Api::await_change`] then checks the
-/// events. This happens in two cases: the app is missing, and may have been deleted after `index`;
-/// or only its instances changed, which may or may not have changed the counts per state.
+/// Checks for a long poll whether an app's policy or instance counts have changed after the
+/// revision `index`. Returns the revision of the policy's last change, or `None` if only the events
+/// can tell: the app is missing, or its instances changed after `index` but its policy did not.
 pub(crate) fn app_changed(version: &Version, name: &AppName, index: Revision) -> Option<Revision> {
     let record = &version.catalog.app(name)?.record;
     let is_known = record.revision > index || record.members_changed <= index;
@@ -87,10 +86,9 @@ pub(crate) fn members_changed(
     (wanted.is_all() || changed <= index).then_some(changed)
 }
 
-/// Tells a long poll whether an instance has changed after the revision `index`. If it has, returns
-/// the revision of its last change. If no instance of the app has changed, returns a revision up to
-/// `index`. Otherwise returns `None`, and the caller must check the events: the instance may have
-/// been removed, or an operator may have changed its state.
+/// Checks for a long poll whether an instance has changed after the revision `index`. Returns a
+/// later revision if it has, and one up to `index` if no instance of the app has. Otherwise returns
+/// `None`: only the events can show a removal, or a change of state by an operator.
 pub(crate) fn instance_changed(
     version: &Version,
     key: &InstanceKey,
@@ -119,9 +117,9 @@ pub(crate) fn document_changed(
     }
 }
 
-/// Tells a long poll that a worker's shards have not changed after the revision `index`: returns
-/// the revision of the set's last change (its epoch) if that is at most `index`. Returns `None` if
-/// the set has changed since, or the worker is missing. The caller must then check the events.
+/// Checks for a long poll whether a worker's shards have changed after the revision `index`.
+/// Returns the revision of the shard set's last change if that is at most `index`. Returns `None`
+/// if only the events can tell: the set has changed since, or the worker is missing.
 pub(crate) fn worker_changed(
     version: &Version,
     set: &ShardSetName,

@@ -82,8 +82,8 @@ impl MachineRefusals {
         ALL.into_iter().zip(self.counts.iter().map(|count| count.load(Ordering::Relaxed)))
     }
 
-    /// Counts a refusal, and logs it if it is new. `machine` is the description of the sender in
-    /// the log.
+    /// Counts a refusal. Also logs it, unless the same reason was recently logged for `machine`,
+    /// the Sentinel client that sent the heartbeat.
     pub fn record(&self, why: MachineRefusal, machine: SmolStr, detail: &str) {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
         if self.should_log(why, &machine, Instant::now()) {

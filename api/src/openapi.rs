@@ -17,7 +17,7 @@ use crate::error::ProblemDocument;
 use schemas::{Name, Number, ReasonText, Replicas, SessionText, ShardText, Tag, TokenText};
 use shapes::WatchLine;
 
-/// The top-level parts of the document: title, description, tags and shared schemas.
+/// The top-level parts of the OpenAPI document: title, description, tags and shared schemas.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -54,7 +54,7 @@ use shapes::WatchLine;
 )]
 struct Head;
 
-/// Returns the whole document as JSON, given the descriptions of all routes.
+/// Returns the OpenAPI document as JSON, given the descriptions of all routes.
 pub(crate) fn encode(routes: utoipa::openapi::OpenApi) -> Vec<u8> {
     let description = Head::openapi().merge_from(routes);
     // Encoding can only fail through a bug in the descriptions, which the tests find.

@@ -80,7 +80,7 @@ mod tests {
             [0, 90, 181, 270].map(|at| ttl("a", at)),
             [None, None, Some(Some(seconds(273))), Some(Some(seconds(267)))]
         );
-        // Irregular intervals, such as those between restarts of a process, give no longer TTL.
+        // Irregular intervals, as between restarts of a process, do not lengthen the TTL.
         assert_eq!([0, 90, 300, 370].map(|at| ttl("b", at)), [None; 4]);
         assert_eq!([0, 500, 1_000].map(|at| ttl("c", at)), [None, None, Some(Some(TTL_MAX))]);
         assert_eq!([0, 700, 1_400].map(|at| ttl("d", at)), [None, None, Some(None)]);

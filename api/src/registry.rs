@@ -161,8 +161,8 @@ pub trait Node: Send + Sync + 'static {
     /// Returns the recent samples of the cluster's load that this node keeps, oldest first.
     fn samples(&self) -> Vec<Sample>;
 
-    /// Returns the recent changes of a shard set's desired number of workers that this node keeps,
-    /// oldest first.
+    /// Returns the recent changes of a shard set's desired number of workers, as recorded by this
+    /// node, oldest first.
     fn desired_workers(&self, set: &ShardSetName) -> Vec<DesiredWorkers>;
 }
 
@@ -195,7 +195,7 @@ pub enum IfBusy {
 }
 
 /// A subscription to changes. Changes arrive in order, each once and with all its events (invariant
-/// S10).
+/// S10 in ARCHITECTURE.md).
 #[async_trait]
 pub trait Feed: Send {
     /// Waits up to `max_wait` for the next changes. If there are none, returns [`FeedItem::UpTo`]
@@ -203,7 +203,6 @@ pub trait Feed: Send {
     async fn next(&mut self, max_wait: Duration) -> FeedItem;
 }
 
-/// An item of a [`Feed`].
 #[derive(Clone, Debug)]
 pub enum FeedItem {
     /// The next changes in revision order, each with at least one event that matches the
@@ -211,7 +210,7 @@ pub enum FeedItem {
     Changes(Vec<Arc<Change>>),
     /// No new changes: the feed has delivered all matching changes up to this revision.
     UpTo(Revision),
-    /// A token of the cluster has changed, so the reader must check its caller's grants again.
+    /// An access token has changed, so the reader must check its caller's grants again.
     TokensChanged,
     /// The reader was too slow; everything up to this revision was delivered. Ends the feed.
     Lagging(Revision),
@@ -235,7 +234,7 @@ pub enum SubscribeError {
     Ahead { current: Revision },
 }
 
-/// A query over the history.
+/// A query over the event history.
 #[derive(Clone, Debug)]
 pub struct HistoryQuery {
     pub interest: EventFilter,
@@ -248,26 +247,27 @@ pub struct HistoryQuery {
     pub count: usize,
 }
 
-/// The changes that one call read from the history.
+/// The changes that one [`HistoryQuery`] returned.
 #[derive(Clone, Debug)]
 pub struct HistoryPage {
     /// Changes in the requested order, each with at least one event that matches the filter. May be
     /// empty although there are more.
     pub changes: Vec<Arc<Change>>,
-    /// The revision at which the next query continues. Oldest first, this query has read up to and
-    /// including `reached`. With `newest_first`, it has read down to but excluding `reached`.
+    /// The revision at which the next query continues. This query has read up to and including
+    /// `reached`, or, with `newest_first`, down to but excluding `reached`.
     ///
-    /// If `reached` is still the revision at which the query began, the next changes are still
-    /// being written to the history, and the caller should try again.
+    /// If `reached` equals the revision at which the query began, the next changes are still being
+    /// written to the history, and the caller should try again.
     pub reached: Revision,
 }
 
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// Uses a read index: reflects everything acknowledged before the request (invariant S1).
+    /// Uses a Raft read index, so the read sees every write acknowledged before the request
+    /// (invariant S1 in ARCHITECTURE.md).
     Linearizable,
-    /// Uses this node's memory, however old. Only for clients that ask for it (invariant S3).
+    /// Reads this node's state, however outdated.
     Stale,
 }
 
@@ -280,7 +280,6 @@ impl Consistency {
     }
 }
 
-/// A heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub target: HeartbeatTarget,
@@ -300,7 +299,7 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Creates a heartbeat without version, acked epochs and sender.
+    /// Creates a heartbeat for `target` with all other fields empty.
     pub fn of(target: HeartbeatTarget) -> Self {
         Self { target, heartbeat_version: None, acked_epochs: Vec::new(), sender: None }
     }
@@ -352,7 +351,7 @@ impl Encoding {
     }
 }
 
-/// The unparsed body of a `POST /v1/heartbeats`. The answer has the same encoding.
+/// The unparsed body of a `POST /v1/heartbeats`. `encoding` applies to the answer too.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HeartbeatBatchBody {
     pub encoding: Encoding,
@@ -424,11 +423,11 @@ pub enum HeartbeatError {
     UnknownSession(SessionId),
     #[error("replaced by incarnation {current}; do not register again")]
     StaleIncarnation { current: Incarnation },
-    /// The session is just ending or just beginning: the leader may already have proposed its
-    /// eviction, or has no lease for it yet. The next heartbeat gets a definite answer.
+    /// The leader may already have proposed the session's eviction, or does not track the session's
+    /// heartbeats yet. The next heartbeat gets a definite answer.
     #[error("the session is being opened or closed; try again")]
     Ending,
-    /// The token lacks a grant.
+    /// The caller's access token does not permit this heartbeat.
     #[error("{0}")]
     Forbidden(String),
 }
@@ -593,7 +592,7 @@ pub struct ClusterStatus {
     pub term: u64,
     pub nodes: Vec<ClusterNode>,
     pub alarms: Vec<Alarm>,
-    /// Heartbeats renewed by the leader in the last second; `None` if it did not answer.
+    /// Heartbeats that the leader processed in the last second; `None` if it did not answer.
     pub heartbeats_per_second: Option<u64>,
     /// The target number of Raft voters. Any further nodes are standbys (Raft learners).
     pub voters: usize,

@@ -35,9 +35,9 @@ const GOLDEN_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 #[derive(Debug)]
 pub(crate) struct RetryAfter {
     since: Instant,
-    /// The end of an imaginary queue of refused clients that drains at [`PER_SECOND`]: the time at
-    /// which the last client would leave the queue, in units of 1 / `PER_SECOND` seconds after
-    /// `since`. The queue's length in seconds determines the spread of the delays.
+    /// The time at which an imaginary queue of refused clients will be empty, if [`PER_SECOND`]
+    /// clients leave it per second. The delays are spread over the time until then. Counted from
+    /// `since`, in units of 1 / `PER_SECOND` seconds.
     last: AtomicU64,
     count: AtomicU64,
 }

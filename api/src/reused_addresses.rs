@@ -1,6 +1,6 @@
-//! Finds addresses that instances of several apps have in common. A client may send heartbeats on
-//! behalf of an instance whose address it can reach (`observed=true`). At a shared address it
-//! cannot tell which instance answered, so such heartbeats are refused for all instances there.
+//! Finds addresses that instances of several apps share. A client that has just reached an instance
+//! at its address may send a heartbeat on its behalf (`observed=true`). At a shared address the
+//! client cannot tell which instance answered, so such heartbeats are refused there.
 //!
 //! The search scans all instances in the background, and only runs when heartbeats with
 //! `observed=true` arrive. An index by address would instead cost memory and time on every
@@ -32,9 +32,8 @@ struct Search {
     revision: Revision,
     ended: Instant,
     took: Duration,
-    /// Each address that several apps share, with two of its instances from different apps. The
-    /// error for a refused heartbeat names an instance of another app, and one of these two always
-    /// is such an instance.
+    /// Each address that several apps share, with two of its instances from different apps. Two are
+    /// enough: for any app, at least one of them belongs to another app.
     found: HashMap<Address, [InstanceKey; 2]>,
 }
 
@@ -61,8 +60,8 @@ impl Api {
         if !last.as_ref().is_some_and(|last| last.is_recent(version.revision())) {
             match self.run_in_background(search(version)).await {
                 Ok(Ok(search)) => *last = Some(search),
-                // If the search fails, use the last result: refusing the heartbeat could evict the
-                // instance.
+                // If the search fails, use the last result. An error would refuse the heartbeat,
+                // and a live instance could expire.
                 Ok(Err(_)) | Err(_) if last.is_some() => {}
                 Ok(Err(TimeLimitExceeded)) => {
                     let detail = "comparing the addresses of all instances takes too long";

@@ -39,8 +39,7 @@ pub struct ApiService {
     of_instances: Arc<RouteContext>,
     of_sessions: Arc<RouteContext>,
     /// Per-connection data from [`Self::for_connection`], to be attached to requests: the
-    /// [`ClientConnection`] and the [`InUse`] flag. The flag needs to be set only once per
-    /// connection, so it is removed from here after that.
+    /// [`ClientConnection`] and, until a request has set it, the [`InUse`] flag.
     extensions: Extensions,
 }
 
@@ -60,9 +59,8 @@ impl ApiService {
         }
     }
 
-    /// Returns a clone of the service that knows the client's connection. Without the client's
-    /// address, the history shows `unknown` as the author of changes that have neither a token nor
-    /// `?by=`.
+    /// Returns a clone of the service for one client connection. The clone attaches the client's
+    /// address to requests, so that the event history can name it as the author of a change.
     #[must_use]
     pub fn for_connection(&self, connection: ClientConnection, in_use: InUse) -> Self {
         let mut service = self.clone();
@@ -151,8 +149,9 @@ where
 /// The path of Sentinel's heartbeats.
 const MACHINE: &str = "/registry/machine";
 
-/// Moves the token of a Sentinel heartbeat from its path to a header. Sentinel's clients cannot be
-/// configured to send headers, but their path is a setting (`csp.sentinel.heartbeat.api.path`).
+/// Moves the token of a Sentinel heartbeat from the end of its path to the `Authorization` header.
+/// Sentinel's clients cannot be configured to send headers, so users append the token to the path
+/// (`csp.sentinel.heartbeat.api.path`).
 fn take_token_from_path<B>(request: &mut Request<B>) {
     let Some((before, token)) = request.uri().path().rsplit_once('/') else { return };
     if !before.ends_with(MACHINE) || !token.starts_with(PREFIX) {

@@ -177,8 +177,8 @@ impl WatchStream {
         if matches!(self.phase, Phase::Ended) {
             return None;
         }
-        // Checks the grants after each wait, so that a watcher gets no change that is newer than
-        // the revocation of its token.
+        // Check the watcher's permissions after each wait, so that it gets no change made after its
+        // token was revoked.
         while self.api.registry.may_still_follow(&self.options.interest) {
             match &mut self.phase {
                 _ if !self.frames.is_empty() => return Some(self.frames.take()),
@@ -242,9 +242,8 @@ impl WatchStream {
                 let last = changes.last().map(|change| change.at.revision);
                 following.changes.extend(changes);
                 following.send(&self.options, &mut self.frames).await;
-                // A bookmark tells the watcher up to which revision it has all changes. Normally
-                // the feed triggers one with `UpTo`, but only when it is idle. So also send a due
-                // bookmark here, even if no change matched the filter.
+                // Send a bookmark (the revision up to which the watcher has all changes) if one is
+                // due. The `UpTo` arm below does so only while no changes arrive.
                 if let Some(last) = last.filter(|_| following.all_sent())
                     && self.bookmark_due <= Instant::now()
                 {
@@ -252,7 +251,7 @@ impl WatchStream {
                 }
             }
             FeedItem::UpTo(revision) => self.bookmark(revision),
-            // Nothing to do here: `next_chunk` checks the watcher's grants again after each wait.
+            // Nothing to do: `next_chunk` checks the watcher's permissions after each wait.
             FeedItem::TokensChanged => {}
             FeedItem::Lagging(revision) => self.end(&Mark::Lagging(revision)),
             FeedItem::Stopping(revision) => self.end(&Mark::Bye(revision)),
@@ -544,7 +543,7 @@ impl<'a> InitialState<'a> {
 }
 
 impl Work {
-    /// Moves to the next worker, of the next set if necessary; returns false if there is none.
+    /// Moves to the next worker, or else to the next shard set; returns false if there is none.
     fn advance(&mut self, options: &WatchOptions, catalog: &Catalog, app: &AppName) -> bool {
         let set = self.set.as_ref().and_then(|name| catalog.shard_set(name));
         if let (Some(set), Some(worker)) = (set, self.workers.pop_front()) {

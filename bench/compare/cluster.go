@@ -27,7 +27,7 @@ type cluster struct {
 type node struct {
 	number int
 	folder string
-	// Addresses for clients, for other nodes, and for elections if they need one of their own.
+	// Addresses for clients, for other nodes, and for leader elections (only ZooKeeper uses that one).
 	client, peer, election string
 	process                *process
 }
@@ -178,7 +178,7 @@ func (c *cluster) cpu() float64 {
 			ticks += count
 		}
 	}
-	// Linux counts 100 ticks per second for programs.
+	// The times in /proc are in ticks of 1/100 second.
 	return float64(ticks) / 100
 }
 
@@ -220,7 +220,7 @@ func freeAddresses(count int) ([]string, error) {
 	return addresses, nil
 }
 
-// process is a running program. The kernel kills it when this program ends.
+// process is a child process. The kernel kills it when the benchmark exits.
 type process struct {
 	command *exec.Cmd
 	ended   chan struct{}

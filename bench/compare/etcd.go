@@ -58,7 +58,7 @@ func (etcd) memory(pid int) (float64, error) { return residentMemory(pid) }
 type etcdConnection struct {
 	*clientv3.Client
 	leases pb.LeaseClient
-	// heartbeats is opened by the first heartbeat.
+	// heartbeats is the keep-alive stream; nil until the first heartbeat.
 	heartbeats pb.Lease_LeaseKeepAliveClient
 }
 
@@ -126,7 +126,7 @@ func (c *etcdConnection) watch(app string, changed func()) error {
 }
 
 func (c *etcdConnection) fill(app int) error {
-	// One request at a time would take minutes.
+	// Write in parallel, because one request at a time would take minutes.
 	const writers = 20
 	return parallel(writers, func(writer int) error {
 		for number := app*perApp + writer; number < (app+1)*perApp; number += writers {

@@ -152,9 +152,8 @@ func loads(c *cluster, f figures) error {
 	return nil
 }
 
-// runLoad returns the operations per second and the nodes' CPU seconds per 1,000 operations.
-// Each connection sends its next request after the previous answer. With a `count` of 1, the
-// connection is to the leader.
+// runLoad calls run in a loop on each of `count` connections. It returns the operations per second
+// and the nodes' CPU seconds per 1,000 operations. A single connection goes to the leader.
 func runLoad(
 	c *cluster, count int, run func(one connection, worker, call int) error,
 ) (rate, cpu float64, err error) {
@@ -287,7 +286,7 @@ func closeAll(opened []connection) {
 	}
 }
 
-// parallel runs a function for each number at the same time, and returns the first error.
+// parallel calls run(0) to run(count-1) concurrently, and returns the first error.
 func parallel(count int, run func(number int) error) error {
 	results := make(chan error, count)
 	for number := range count {

@@ -24,7 +24,8 @@ type connection interface {
 	check() error
 	register(app, id string) error
 	deregister(app, id string) error
-	// heartbeat returns errors.ErrUnsupported if clients cannot send single heartbeats.
+	// heartbeat sends one heartbeat. It returns errors.ErrUnsupported if the system's client
+	// library has no call for that.
 	heartbeat(app, id string) error
 	// list reads all instances of an app with a linearizable read.
 	list(app string) error
@@ -33,8 +34,8 @@ type connection interface {
 	// fill registers the instances of one app of the fleet (the 100,000 instances with which memory
 	// and restarts are measured).
 	fill(app int) error
-	// listFleet reads all instances that fill registered from the node's local state, and returns
-	// their number.
+	// listFleet reads the fleet (see fill) from the node's local state, and returns the number of
+	// instances.
 	listFleet() (int, error)
 	close()
 }
@@ -49,7 +50,7 @@ func fleetApp(app int) string {
 	return fmt.Sprintf("fleet-%03d", app)
 }
 
-// shortMetadata is the metadata of all instances except those that fill registers.
+// shortMetadata is the metadata of all instances outside the fleet (see connection.fill).
 const shortMetadata = `{"build":"4711"}`
 
 // metadata returns an instance's metadata as JSON, whose keys and values add up to 200 bytes. Some
@@ -67,7 +68,7 @@ func fields(metadata string) string {
 		`"ttl":"24h","metadata":` + metadata
 }
 
-// countFleet counts the instances in all apps that fill registers, `readers` apps at a time.
+// countFleet counts the instances in all apps of the fleet. `readers` goroutines share the apps.
 func countFleet(readers int, count func(app string) (int, error)) (int, error) {
 	var sum atomic.Int64
 	err := parallel(readers, func(reader int) error {

@@ -56,8 +56,8 @@ func (f *figure) timesBetter(value, other float64) float64 {
 
 func (f *figure) show(value float64) string { return fmt.Sprintf("%.*f", f.decimals, value) }
 
-// row returns the cells of this figure's row. Each column is one measured system. The first one is
-// compared with the best of the others (the ratio) and with the goal.
+// row returns the cells of this figure's row. Each column is one measured system. The cells "ratio"
+// and "met" compare the first system with the best other one and with the goal.
 func (f *figure) row(columns []column) []string {
 	best, values := 0.0, []string{}
 	for i, one := range columns {

@@ -111,7 +111,7 @@ func (c zookeeperConnection) register(app, id string) error {
 	return err
 }
 
-// create creates the node of an app if it does not exist.
+// create creates the znode of an app if it does not exist.
 func (c zookeeperConnection) create(app string) error {
 	_, err := c.Create("/"+app, nil, zk.FlagPersistent, zk.WorldACL(zk.PermAll))
 	if errors.Is(err, zk.ErrNodeExists) {

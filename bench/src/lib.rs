@@ -108,7 +108,7 @@ const IS_OPTIMIZED: bool = !matches!(env!("ROSTER_OPT_LEVEL").as_bytes(), b"0");
 /// The error message when a signal stops the benchmarks.
 const INTERRUPTED: &str = "interrupted";
 
-/// Runs loads one after the other.
+/// Runs benchmarks one after the other.
 struct Runner<'a> {
     cluster: &'a ClusterConnection,
     /// The addresses of all nodes.
@@ -241,7 +241,8 @@ fn register_job(app: String) -> Job {
     Arc::new(move |worker, call| registration(&app, worker, call))
 }
 
-/// Returns the registration of an instance that is different for every worker and call.
+/// Returns a request that registers a new instance. Its id is made from the index of the connection
+/// (`worker`) and of the request (`call`).
 fn registration(app: &str, worker: usize, call: usize) -> Request {
     let path = format!("/v1/apps/{app}/instances/10.{worker}.{}.{call}:8080", call / 250 % 250);
     Request::new(Method::PUT, path).json(

@@ -113,7 +113,7 @@ pub async fn run(
     let sink = Sink::default();
     let end = tokio::select! {
         end = measure_roster(&plan, &sink) => end,
-        // Show the results so far; dropping the measurement ends the servers.
+        // On Ctrl-C, dropping `measure_roster` stops the servers.
         () = stop.cancelled() => Err("interrupted; all servers and their data are deleted".into()),
     };
     let measured = sink.taken();
@@ -324,7 +324,7 @@ async fn load(
     let load = Load { name: String::new(), connections, per_call, round, job };
     let connections = connect(&servers.addresses(), &load).await?;
     let before = servers.cpu_seconds();
-    // This token is never cancelled: after a signal, the whole measurement is dropped.
+    // Nothing cancels `stop`: on Ctrl-C, `run` drops this whole future instead.
     let stop = CancellationToken::new();
     let loaded = run_load(connections, &load, plan.duration, &stop).await?;
     let cpu = servers.cpu_seconds() - before;
@@ -457,9 +457,9 @@ async fn list(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
     load(plan, servers, Arc::new(move |_, _| Request::get(path)), MANY, 1, 1).await
 }
 
-/// Measures batches of heartbeats that the nodes have already parsed once, which is the usual case,
-/// since clients send the same batch again and again. The rate for batches that are sent for the
-/// first time goes into the figure's note.
+/// Measures the throughput of heartbeat batches that the nodes have seen before. That is the usual
+/// case, since clients repeat the same batch. The throughput of new batches is reported as a note
+/// beside the result.
 async fn batches(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
     servers.ensure_up().await?;
     let calls = servers.roster.all_heartbeats();

@@ -74,7 +74,7 @@ pub fn killed_with_parent(command: &[OsString]) -> io::Result<Command> {
     Ok(wrapper)
 }
 
-/// Returns a command that starts this program again, even if its file has been replaced since.
+/// Returns a command that starts this same program, even if its file was replaced on disk.
 fn this_program() -> io::Result<Command> {
     let program =
         if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };

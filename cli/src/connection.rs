@@ -98,10 +98,10 @@ impl ConnectionOptions {
     }
 }
 
-/// Returns the path of a local node's admin socket, if the environment names one (as in the node's
-/// container) and the socket exists. Also returns the path if this user may not check whether it
-/// exists, so that connecting fails with an error that tells the user why.
-/// Fails if another user may have put a socket at ROSTER_ADMIN_SOCKET to pose as the node.
+/// Returns the path of a local node's admin socket, if the environment names one that exists. A
+/// path that this user may not inspect counts as existing, so that connecting reports the error.
+///
+/// Fails if another user may have planted the socket at `ROSTER_ADMIN_SOCKET` to pose as the node.
 fn admin_socket() -> Result<Option<PathBuf>, String> {
     let socket = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from);
     socket.as_deref().map(trusted_metadata).transpose()?;

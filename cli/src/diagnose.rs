@@ -165,7 +165,7 @@ fn seconds(time: SystemTime) -> f64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
-/// Reads the newest changes from the first node that has them.
+/// Reads the newest events, trying one node after another until one succeeds.
 async fn recent_events(survey: &Survey) -> Result<Vec<Event>, Error> {
     let mut result = Ok(Vec::new());
     for report in &survey.0 {

@@ -41,9 +41,9 @@ impl<'a> StagedFile<'a> {
         Ok(Self { path, file, replaces })
     }
 
-    /// Copies the owner, group and mode from the file that will be replaced, if there is one, so
-    /// that everyone who could read the old file can read the new one.
-    /// Fails if an attacker may have planted the old file to get access to the new contents.
+    /// Copies the owner, group and mode from the file that will be replaced, if there is one. Fails
+    /// if another user may have planted that file, since copying its permissions would let that
+    /// user read the new contents.
     pub fn with_access_of_replaced(self) -> Result<Self, String> {
         let Some(replaced) = trusted_metadata(self.path)? else { return Ok(self) };
         copy_access(&replaced, self.file.as_file()).map_err(|e| problem(self.path, &e))?;
@@ -61,7 +61,7 @@ impl<'a> StagedFile<'a> {
 }
 
 /// Returns the metadata of a file, or `None` if there is no such file. Fails if another user may
-/// have planted the file: others can write to its folder, and it is a link or not the caller's.
+/// have planted it: others can write to the folder, and the file is a link or has another owner.
 pub(crate) fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, String> {
     let Ok(folder) = fs::metadata(folder_of(path)) else { return Ok(None) };
     if folder.mode() & WRITABLE_BY_OTHERS == 0 {

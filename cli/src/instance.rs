@@ -100,7 +100,6 @@ struct InstanceRef {
 }
 
 impl InstanceRef {
-    /// Returns app and id.
     fn key(&self) -> Result<(String, String), Error> {
         if let Some(id) = &self.id {
             return Ok((self.app.clone(), id.clone()));
@@ -521,8 +520,8 @@ impl Override {
         if let Some(expires) = &self.expires {
             body["expires"] = expires.as_str().into();
         }
-        // Check first that the instance exists. The API accepts overrides for unknown instances,
-        // but on the command line an unknown name is most likely a typo.
+        // Check first that the instance exists. The API would also drain an unknown instance, but
+        // on the command line an unknown name is most likely a typo.
         self.target.client()?.send(Call::get(self.which.path(&[])?)).await?;
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;
         let name = self.which.name()?;

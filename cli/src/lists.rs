@@ -271,7 +271,7 @@ pub(super) async fn show_and_watch(
             return Ok(());
         }
         let is_first = shown.replace(now).is_none();
-        // The object was deleted, but may be created again, so go on watching.
+        // An error means that the object was deleted. Keep watching: it may be created again.
         let Ok(answer) = answer.inspect_err(|error| note(&error.to_string())) else {
             return Ok(());
         };
@@ -349,8 +349,8 @@ pub(super) fn print_next(table: &mut Table) -> Result<(), CommandError> {
 }
 
 /// Waits for the watch's next change or bookmark (a progress message, sent at least every 10 s).
-/// Returning at bookmarks makes the caller read again, and so notice changes that have no event,
-/// such as a new session or the end of a shard set's wait before scaling down.
+/// Bookmarks count too, so that the caller reads again regularly and notices changes that have no
+/// event, such as a new session.
 async fn change(watch: &mut Watch) -> Result<(), CommandError> {
     loop {
         match watch.next().await? {

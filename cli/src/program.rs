@@ -10,15 +10,15 @@ use rustix::fs::{Access, access};
 
 use crate::output::{CommandError, note};
 
-/// The exit codes of shells for a command that does not exist, and for one that cannot be run.
+/// The exit codes that shells use for a command that does not exist, and one that cannot be run.
 const NOT_FOUND: u8 = 127;
 pub(crate) const NOT_RUN: u8 = 126;
 
 /// The search path if PATH is not set.
 const PATH: &str = "/bin:/usr/bin";
 
-/// Checks that the command exists and is executable, so that a typo is reported before waiting for
-/// the lock.
+/// Checks that the command exists and is executable, so that `lock run` and `election campaign`
+/// report a typo before they wait for their turn.
 pub(crate) fn check_command(command: &[OsString]) -> Result<(), CommandError> {
     let Some(program) = command.first() else { return Ok(()) };
     find(program).map_err(|e| {

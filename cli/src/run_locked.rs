@@ -17,17 +17,17 @@ use crate::output::{CONFLICT, CommandError, note};
 use crate::program::NOT_RUN;
 use crate::shutdown::{SIGNAL_OFFSET, Signals};
 
-/// The TTL divided by this number is the time between SIGTERM and SIGKILL, which the command gets
-/// when the lock may be lost. A disconnected client reports the loss a fifth of the TTL before its
-/// session can expire, so the command is dead before another process can get the lock.
+/// When the lock may be lost, the command gets SIGTERM, and SIGKILL a tenth of the TTL later. That
+/// is before another process can get the lock, because a disconnected client reports the loss a
+/// fifth of the TTL before its session can expire.
 const TTL_FRACTION_TO_END: u32 = 10;
 
 /// A command to run under a lock or leadership, with the details of that lock or election.
 pub(super) struct LockedCommand<'a> {
     /// Description for messages, such as `lock "db"`.
     pub what: String,
-    /// The environment variable that tells the command the name of its lock or election, and its
-    /// value, such as `("ROSTER_LOCK_NAME", "db")`.
+    /// Name and value of the environment variable that tells the command its lock or election, such
+    /// as `("ROSTER_LOCK_NAME", "db")`.
     pub name: (&'a str, &'a str),
     pub command: &'a [OsString],
     /// The session's TTL.
@@ -89,8 +89,8 @@ impl LockedCommand<'_> {
     }
 
     async fn start(&self, held: &HeldLock) -> io::Result<Process> {
-        // Only the foreground process group can read from a terminal. So at a terminal, the command
-        // gets no process group of its own.
+        // The command normally runs in a separate process group, led by the guard process. At a
+        // terminal it stays in ours, because only the foreground group can read input.
         let guard = match io::stdin().is_terminal() {
             true => None,
             false => Some(Guard::start().await?),
@@ -144,7 +144,7 @@ impl Process {
     }
 
     fn signal(&self, signal: Signal) {
-        // Sending a signal only fails if the process has ended.
+        // Errors are ignored: sending a signal fails only if the process has ended.
         match (&self.guard, self.pid) {
             (Some(guard), _) => guard.signal(signal),
             (None, Some(pid)) if self.child.id().is_some() => drop(kill_process(pid, signal)),

@@ -285,8 +285,7 @@ impl KeepAlive {
     }
 }
 
-/// Tells the user that heartbeats have started to fail, or succeed again. Retrying is worthwhile
-/// even after the TTL has passed, since a new leader gives every session its full TTL again.
+/// Tells the user that heartbeats have started to fail, or that they succeed again.
 pub(super) fn report_heartbeats(session: &str, hearing: HeartbeatStatus) {
     let session = session_number(session);
     note(&match hearing {

@@ -85,7 +85,7 @@ impl Signals {
         Self::catch(&[Signal::HUP, Signal::INT, Signal::TERM])
     }
 
-    /// Catches the signals that this process passes on to its command.
+    /// Catches the signals that commands such as `roster lock run` forward to their child process.
     pub fn to_pass_on() -> Result<Self, CommandError> {
         let all =
             [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];

@@ -23,8 +23,8 @@ pub(crate) struct Cluster {
     pub nodes: Vec<Member>,
     pub alarms: Vec<Alarm>,
     pub heartbeats_per_second: Option<u64>,
-    /// The version of commands and records that the cluster may write; an operator raises it after
-    /// an upgrade. 0 if the node is too old to report it.
+    /// The format version of the cluster's log entries and state; an operator raises it after an
+    /// upgrade. 0 if the node's binary is too old to report it.
     #[serde(default)]
     pub level: u32,
     #[serde(default)]
@@ -40,7 +40,7 @@ pub(crate) struct Member {
     pub peer: String,
     pub role: Option<String>,
     /// True while an operator has drained the node for maintenance. Older versions of Roster omit
-    /// this field and the next one.
+    /// `drained` and `may_stop`.
     #[serde(default)]
     pub drained: bool,
     #[serde(default)]
@@ -85,9 +85,9 @@ pub(crate) struct Report {
     /// The node's address and credentials.
     pub at: Connection,
     pub node: Result<Node, Error>,
-    /// The answer of `/v1/cluster`, parsed and as received.
+    /// The answer of `/v1/cluster`: its parsed fields and the raw response.
     pub cluster: Result<(Cluster, Answer), Error>,
-    /// `Ok` if requests through this node succeed, including writes.
+    /// The result of `/readyz`. `Ok` means that the node serves requests, including writes.
     pub ready: Result<(), Error>,
 }
 
@@ -232,8 +232,8 @@ impl Survey {
                  {api}, must be an address that clients reach",
                 reason(why)
             )),
-            // The node answers its peers, and this command did not query it, so there is no fault
-            // to report. `member_endpoints` decides which nodes are queried.
+            // No fault: the node answers its peers, and this command did not query it
+            // (`member_endpoints` leaves out some addresses).
             (Some(_), None) => None,
         }
     }

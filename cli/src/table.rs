@@ -85,8 +85,8 @@ impl Table {
         self.next_text().unwrap_or_default()
     }
 
-    /// Returns the rows added since the last call, the first time with the header; `None` if there
-    /// are none. Columns never get narrower between calls.
+    /// Formats the rows added since the last call; `None` if there is nothing to print. The first
+    /// call includes the header. Columns never get narrower between calls.
     pub fn next_text(&mut self) -> Option<String> {
         let rows = self.take_rows();
         let header = (self.style.headers && !self.begun).then(|| self.header());

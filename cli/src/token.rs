@@ -274,8 +274,8 @@ fn texts(grants: &[Grant]) -> Vec<String> {
 struct NewToken<'a> {
     name: &'a TokenName,
     text: String,
-    /// The file for the token. It is written before the cluster gets the token's hash, so that no
-    /// token is lost because of a full disk.
+    /// The token's destination, and a temporary file with the token. That file is written before
+    /// the cluster gets the token's hash, so a full disk cannot lose a valid token.
     out: Option<(&'a Path, StagedFile<'a>)>,
 }
 
@@ -322,9 +322,8 @@ impl<'a> NewToken<'a> {
         }
     }
 
-    /// Prints or saves the new token after a request whose outcome is unknown. If the cluster did
-    /// not store the new token, a previous one is still valid, so an existing token file is
-    /// renamed instead of overwritten.
+    /// Prints or saves the new token when it is unknown whether the cluster stored it. Keeps an
+    /// existing token file under another name, since its token may still be the valid one.
     fn deliver_unconfirmed(self) -> Result<(), CommandError> {
         let name = self.name;
         let old = self.out.as_ref().and_then(|(path, _)| rename_to_old(path));

@@ -19,8 +19,8 @@ from cluster import TIMEOUT
 
 T = TypeVar("T")
 
-# Console errors that no test has to allow: nodes answer 503 while there is no leader, which can happen on a busy
-# machine. The page then retries.
+# Console errors that all tests ignore: nodes answer 503 while there is no leader, which can happen on a busy machine.
+# The page then retries.
 ALWAYS_ALLOWED = re.compile(r"/v1/.* status of 503")
 
 ROWS = """
@@ -42,11 +42,12 @@ class Browser:
         self._allowed: list[re.Pattern[str]] = []
 
     def open(self, base: str, *parts: str, query: str = "") -> None:
-        """Opens a page of the dashboard by the parts of its address."""
+        """Opens a page of the dashboard. `parts` are the path segments after `#/` in its URL."""
         address = "#/" + "/".join(quote(part, safe="") for part in parts) + query
         here = self.driver.current_url
         if here.startswith(f"{base}/ui/") and not here.endswith(address):
-            # Navigates like a link. The page is emptied first, so that the test does not find the old content.
+            # Change only the URL fragment, without a reload. Empty the page first, so that the test does not find old
+            # content.
             self.run("document.getElementById('main').replaceChildren(); location.hash = arguments[0]", address)
         else:
             self.driver.get("about:blank")

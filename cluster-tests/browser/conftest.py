@@ -46,7 +46,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     report = yield
     browser = getattr(item, "funcargs", {}).get("browser")
     if report.when == "call" and report.failed and browser is not None:
-        # The browser itself may have failed.
+        # Getting these details fails if the browser itself has crashed.
         with contextlib.suppress(WebDriverException, HTTPError):
             report.sections.append(("page content", browser.driver.current_url + "\n" + browser.find("body").text))
             report.sections.append(("browser console", "\n".join(browser.console())))

@@ -39,12 +39,11 @@ APPS: dict[str, tuple[int, tuple[str, ...]]] = {
     "search": (14, ("8.6.0",)),
 }
 
-# The instances of these apps are the shards that the app `fetchers` works on. `pricing` gets additional instances, so
-# that there are 60 shards.
+# Apps whose instances are the shards of the sample shard set. `pricing` gets extra instances to make 60 shards.
 SHARDS_OF = ["checkout", "payments", "pricing", "recommendations"]
 MISSING_SHARDS = 60 - sum(APPS[app][0] for app in SHARDS_OF)
 
-# Number of colours in a picture. With so few, the files are small, and the most frequent colours are still exact.
+# Screenshots are reduced to this many of their most frequent colours, to keep the files small.
 COLOURS = 160
 
 
@@ -85,7 +84,7 @@ def heartbeats(cluster: Cluster, items: list[Json]) -> Iterator[None]:
 
 
 def fill(cluster: Cluster, items: list[Json]) -> None:
-    # The fetchers are registered first, so that the shards are assigned only once.
+    # Register the workers before the shards, so that no shard has to move to a worker that joins later.
     cluster.register_all([item for item in items if item["app"] == "fetchers"])
     scaling = {"shards_per_worker": 10, "min": 2, "max": 12, "cooldown": "1m"}
     cluster.call("PUT", to("shard-sets", "poll"), {"workers": "fetchers", "apps": SHARDS_OF, "copies": 1, "scaling": scaling})

@@ -21,8 +21,7 @@ ESCAPED = {BACKWARDS: "payU+202Efdp.exeU+2066U+200B"}
 
 @pytest.fixture(scope="module", autouse=True)
 def hostile_names(cluster: Cluster) -> None:
-    """Uses each name for an app, an instance and all of its fields, an operator's reason, a lock, a ring and a shard
-    set."""
+    """Creates an app, an instance, a ring and a shard set with each hostile name, and one lock with such a name."""
     for name in NAMES:
         short = name[:60]
         cluster.register(name, name, hostname=short, version=short, zone=short, metadata={short: name, "plain": name})

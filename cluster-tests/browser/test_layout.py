@@ -117,7 +117,7 @@ def test_the_arcs_of_a_ring_with_many_workers_are_wider_than_the_gaps(cluster: C
     browser.open(cluster.base("1"), "ring", "large")
     gaps = browser.run("return [...document.querySelectorAll('.arc')].map(arc => parseFloat(getComputedStyle(arc).strokeWidth))")
     assert len(gaps) >= 500
-    # The gaps must take less than half of the ring's inner circumference, whose radius is 96.
+    # The arcs' borders form the gaps between them. They must cover less than half of the inner circle (radius 96).
     assert sum(gaps) < math.pi * 96
 
 

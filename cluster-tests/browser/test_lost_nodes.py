@@ -13,8 +13,8 @@ REFUSED = "return performance.getEntriesByType('resource').filter(each => [503, 
 
 
 def is_listed(browser: Browser, instance: str) -> bool:
-    """Returns whether the events page lists the registration. Other pages also poll, but this one is updated only by its
-    watch, so it shows whether the watch works."""
+    """Returns whether the events page lists an event of the instance. That page never polls, so new rows prove that its
+    watch works."""
     return any(row[3] == f"pay/{instance}" for row in browser.rows("Events"))
 
 
@@ -65,7 +65,7 @@ def test_without_a_quorum_no_page_names_a_leader_and_each_explains_the_consequen
     cluster.call("PUT", to("apps", "pay", "ring"), {"seed": 1, "replicas": 1})
     leader = cluster.leader()
     others = [node for node in NODES if node != leader]
-    # Use the former leader's page, because that node may still report itself as the leader for a while.
+    # Open the dashboard on the leader: after losing its quorum, it may still call itself the leader for a while.
     browser.open(cluster.base(leader))
     browser.until("the cluster is healthy", lambda: browser.text("#health a") == "Healthy")
     applied = cluster.get("/v1/node", node=leader)["applied"]

@@ -74,7 +74,7 @@ def test_a_follower_is_made_the_leader(cluster: Cluster, browser: Browser) -> No
 def test_the_number_of_voters_is_changed(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base(STANDBY), "cluster")
     browser.until("three nodes vote", lambda: "3 of 4 nodes vote" in browser.text("#voters"))
-    # The present number is selected when the dialog opens.
+    # The dialog opens with the current number of voters selected.
     press(browser, "Change the number of voters", Keys.ENTER)
     browser.press(Keys.ARROW_UP, Keys.TAB, Keys.TAB, Keys.ENTER)
     browser.until("one node votes", lambda: "1 of 4 nodes votes" in browser.text("#voters"))

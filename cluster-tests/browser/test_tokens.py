@@ -55,7 +55,7 @@ def test_the_page_asks_for_a_token_and_does_what_it_permits(cluster: Cluster, br
         opener = browser.find(f"[aria-label='{change}']")
         assert not opener.is_enabled() and "admin *" in opener.get_attribute("title")
 
-    # Deleting the token also ends the page's watch.
+    # When the token in use is deleted, the open page loses its watch and asks for another token.
     browser.open(cluster.base("1"), "apps", "pay")
     cluster.call("DELETE", to("tokens", "reader"))
     sign_in(browser, create_token(cluster, "root", "admin *"))

@@ -32,7 +32,7 @@ func main() {
 	process := exec.Command(os.Args[1], "dev", "--nodes", "1", "--api-port", ports[0], "--peer-port", ports[1],
 		"--data-dir", data, "--log", "warn")
 	process.Stderr = os.Stderr
-	// Linux kills the node when the thread that started it ends. The lock keeps this thread alive until main returns.
+	// Pdeathsig kills the node when the OS thread that started it ends, so keep that thread until main returns.
 	runtime.LockOSThread()
 	process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	must(process.Start())

@@ -18,7 +18,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 
 HERE = Path(__file__).parent
 
-# Read timeout of a watch in seconds. Bookmarks come at least every 10 seconds.
+# Read timeout of a watch in seconds. Even an idle watch sends a line at least every 10 seconds.
 TIMEOUT = 30.0
 
 # Default seed of the generated requests.

@@ -36,7 +36,7 @@ def map_path_parameters(context: schemathesis.HookContext, path_parameters: dict
 
 @schemathesis.hook
 def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwargs: dict[str, Any]) -> None:
-    """Keeps waits short, since long ones would delay the run."""
+    """Shortens the ``wait`` parameter of each request, so that the test does not block for long."""
     query = case.query or {}
     if "index" in query and ("wait" not in query or is_duration(query["wait"])):
         query["wait"] = SHORT

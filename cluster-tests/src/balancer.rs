@@ -83,8 +83,8 @@ async fn relay(
     }
 }
 
-/// Writes the bytes that `read` reports to `to`. Returns `None` once either side has closed the
-/// connection.
+/// Forwards the result of a read into `bytes` to the other side of the connection. Returns `None`
+/// once either side has closed the connection.
 async fn pass_on(read: std::io::Result<usize>, bytes: &[u8], to: &mut TcpStream) -> Option<()> {
     let count = read.ok().filter(|count| *count > 0)?;
     to.write_all(&bytes[..count]).await.ok()

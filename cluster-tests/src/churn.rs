@@ -22,7 +22,7 @@ const IDS: usize = 4;
 /// Number of instances that share one session, so that closing the session removes them together.
 const ON_A_SESSION: usize = 5;
 
-/// Request timeout. A client picks a random node for each change, so a dead node only delays it.
+/// Request timeout, which limits how long a dead node can hold up a client.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Pause of a client between two changes.

@@ -81,7 +81,7 @@ impl CallError {
         matches!(self, Self::Unknown(_))
     }
 
-    /// Converts a failure to connect, to get an answer, or to read it completely.
+    /// Creates the error for a request that could not connect or got no complete answer.
     pub fn from_transport_error(e: &reqwest::Error) -> Self {
         let problem = Problem {
             status: None,

@@ -316,7 +316,7 @@ impl Cluster {
         self.start_with(id, &self.usual(id), more);
     }
 
-    /// Makes all later processes run another version of the program.
+    /// Makes nodes that start after this call run `binary`, another version of Roster.
     pub fn use_binary(&mut self, binary: &Path) {
         self.plan.binary = binary.to_owned();
     }

@@ -40,7 +40,7 @@ impl LockFiles {
         for other in self.entries(shard).filter(|entry| *entry != own) {
             let older = min_by_key(own, other, |entry| entry.fencing_token);
             let is_same_token = own.fencing_token == other.fencing_token;
-            // The other process may have finished its work since the folder was read.
+            // Check that the other file still exists: its process may have just finished its work.
             if (is_same_token || !self.may_be_replaced(older.pid))
                 && self.file(shard, other).exists()
             {

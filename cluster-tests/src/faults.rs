@@ -24,7 +24,7 @@ pub fn flip_a_bit(file: &Path, offset: usize) {
     fs::write(file, bytes).expect("it is written");
 }
 
-/// Returns environment variables that delay each `fsync` and `fdatasync` of a process by `by`.
+/// Returns environment variables that add the delay `by` to each `fsync` and `fdatasync` call.
 pub fn slow_syncs(folder: &Path, by: Duration) -> [(&'static str, OsString); 2] {
     let library = preload(folder, "slow_syncs", include_str!("slow_syncs.c"));
     [("LD_PRELOAD", library.into()), ("ROSTER_TEST_SYNC_MS", by.as_millis().to_string().into())]

@@ -26,8 +26,8 @@ const CONNECTIONS: usize = 2_500;
 /// of sessions that are open already.
 const OPENED_AT_ONCE: usize = 64;
 
-/// Request timeout of a heartbeat. A node that cannot process a heartbeat answers with an error
-/// before this timeout.
+/// Request timeout of a heartbeat. Longer than the nodes' own timeout, so that their error answer
+/// arrives first.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 /// Length of the time slots in which requests are counted.
@@ -49,7 +49,7 @@ struct Shared {
     /// Number of heartbeats sent in each time slot of length [`SLOT`] since `begun`.
     calls: Vec<AtomicU64>,
     acknowledged: AtomicU64,
-    /// TTL and interval from the latest answer.
+    /// TTL and interval from the latest answer to a heartbeat.
     terms: Mutex<Option<LeaseTerms>>,
     /// Errors of sessions that have expired.
     lost: Mutex<Vec<String>>,
@@ -105,7 +105,7 @@ impl Fleet {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Returns the TTL and the interval from the latest answer.
+    /// Returns the TTL and interval from the latest answer to a heartbeat.
     pub fn lease_terms(&self) -> Option<LeaseTerms> {
         *self.shared.terms.lock().expect("no panic meanwhile")
     }

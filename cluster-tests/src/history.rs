@@ -14,8 +14,8 @@ use crate::client::{CallError, Client, Listed, NodeStatus, Registered, instance}
 use crate::cluster::{Cluster, READY_WITHIN};
 use crate::wait::until;
 
-/// One registration of an instance id, from its start to its end. Serializes as an item of a
-/// heartbeat batch.
+/// Identifies one registration of an instance; registering again after a removal creates another.
+/// Serializes as an item of a heartbeat batch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Incarnation {
     pub app: String,
@@ -46,7 +46,7 @@ struct Inner {
     incarnations: BTreeMap<Incarnation, Lease>,
     /// Times at which writes were acknowledged.
     writes: Vec<Instant>,
-    /// Acknowledged revisions, each with the incarnation that was registered or updated.
+    /// The instance that each acknowledged write registered or updated, by the write's revision.
     written: BTreeMap<u64, Incarnation>,
     reads: Vec<Read>,
     /// Times during which clients held locks, by lock and fencing token.
@@ -160,7 +160,7 @@ impl History {
         }
     }
 
-    /// Records that a client held a lock from the acknowledgement until it asked for the release.
+    /// Records that a client held a lock, from the answer to its acquire until it sent the release.
     pub fn held(&self, lock: &str, fencing_token: u64, during: Range<Instant>) {
         let earlier = self.lock().held.insert((lock.into(), fencing_token), during);
         assert!(earlier.is_none(), "two holders of {lock} got the fencing token {fencing_token}");
@@ -356,8 +356,8 @@ pub fn logged_removals(cluster: &Cluster) -> Vec<Removal> {
     found
 }
 
-/// Waits for at least `count` log lines about removals; returns all. A node may answer requests
-/// about a change before it has logged it.
+/// Waits until the nodes have logged at least `count` instance removals, and returns all of them. A
+/// node may log a removal only after its clients have seen it.
 pub async fn wait_for_removals(cluster: &Cluster, count: usize) -> Vec<Removal> {
     until(&format!("{count} removals are logged"), READY_WITHIN, async || {
         let removals = logged_removals(cluster);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::client::{CallError, NodeClient};
 
-/// One complete scrape.
+/// The parsed response of one request to `/metrics`.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     pub families: BTreeMap<String, Family>,

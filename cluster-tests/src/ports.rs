@@ -1,6 +1,6 @@
 //! Addresses for nodes. On Linux, each cluster has its own loopback address, and its ports are
-//! below the ephemeral range. Otherwise an outgoing connection could take the port of a node that
-//! is down, and the node could not restart. On other systems, the OS picks the ports.
+//! below the ephemeral range, so that no outgoing connection takes a node's port while the node is
+//! down. On other systems, the OS picks the ports.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};

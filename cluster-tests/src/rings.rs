@@ -104,8 +104,8 @@ impl RingHistory {
         self.lock().answers
     }
 
-    /// Calls `with` for each epoch of each ring, with its description and the keys and owners that
-    /// nodes returned for it.
+    /// Calls the closure for each epoch (version) of each ring. Passes the ring's description and
+    /// the owners that nodes returned for each key.
     pub fn for_each_epoch(&self, mut with: impl FnMut(&Value, &[(&str, &Value)])) {
         let seen = self.lock();
         for ((app, epoch), (description, _)) in &seen.rings {
@@ -189,7 +189,7 @@ impl RingReaders {
         Self { stop, tasks }
     }
 
-    /// Waits until each reader has completed its current request.
+    /// Stops the readers, and waits until each has completed its current request.
     pub async fn stop(mut self) {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {

@@ -74,7 +74,7 @@ struct Span {
 pub struct Checked {
     pub shards: usize,
     pub spans: usize,
-    /// Spans of frozen workers that ended only after a successor had started.
+    /// Number of spans that overlap with another worker's span because their worker was frozen.
     pub frozen: usize,
     pub pieces: usize,
 }

@@ -17,7 +17,7 @@ pub const TTL: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub struct WorkerSettings {
     pub binary: PathBuf,
-    /// Addresses of the nodes, as a list for the client.
+    /// Addresses of the nodes, separated by commas.
     pub nodes: String,
     pub set: String,
     /// App that the workers register under.

@@ -23,7 +23,7 @@ fn ring(workers: usize, weights: &[u16]) -> Ring {
     ring
 }
 
-/// A ring of a thousand workers, of which this percentage was removed, evenly spread.
+/// Builds a ring of 1,000 workers, then removes `percent` % of them, evenly spread.
 fn vacant(percent: usize) -> Ring {
     let mut ring = ring(1_000, &[1]);
     for number in (0..1_000).filter(|number| (number * 7) % 100 < percent) {

@@ -52,7 +52,7 @@ pub struct Grant {
     level: Level,
     /// A full name, or a prefix if `is_prefix` is set.
     name: SmolStr,
-    /// True if all names that begin with `name` are covered, written with a `*` at the end.
+    /// True if the grant covers all names that begin with `name`, as in `join pay-*`.
     is_prefix: bool,
 }
 
@@ -293,17 +293,17 @@ pub struct Author {
     /// The token's name, or `local` for callers that use a node's admin socket and so need no
     /// token.
     pub name: TokenName,
-    /// The token's revision as known to the node that authorized the command. The command is
-    /// refused when it is applied if the token's grants were replaced, or a secret was invalidated,
-    /// after this revision ([`Token::restricted_at`]).
+    /// The token's revision as known to the node that authorized the command. The state machine
+    /// refuses the command if the token was restricted after this revision (see
+    /// [`Token::restricted_at`]).
     pub known_at: Revision,
 }
 
 /// The author name for callers that use a node's admin socket. No token can have this name.
 pub const LOCAL: &str = "local";
 
-/// A secret with which a client authenticates as a token. A token has several while its secret is
-/// being rotated.
+/// One of a token's secrets, which a client presents to authenticate. A token has several valid
+/// secrets during a rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub digest: Digest,
@@ -313,12 +313,12 @@ pub struct Secret {
     /// that advances only while there is a leader). `None` if it never expires.
     pub expires_at_ms: Option<u64>,
     /// The expiry time on the leader's wall clock. A node also refuses the secret once its own wall
-    /// clock has passed this time. `expires_at_ms` alone is not enough, because its clock stands
-    /// still during an outage and in a backup.
+    /// clock has passed this time. `expires_at_ms` alone is not enough, because cluster time does
+    /// not advance during an outage, or between a backup and its restore.
     pub expires_wall_ms: Option<u64>,
 }
 
-/// The SHA-256 of a token's whole text. The text itself is known to its owner only.
+/// The SHA-256 of a token as a client sends it, `rst_<name>_<secret>`. Nodes store only this hash.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(pub [u8; 32]);
 
@@ -360,9 +360,8 @@ impl Token {
 }
 
 impl Access {
-    /// Refuses a command if its author's token was revoked, or was restricted (see
-    /// [`Token::restricted_at`]) after [`Author::known_at`]. The node that authorized the command
-    /// did not know of that change yet.
+    /// Refuses a command if its author's token was revoked or restricted (see
+    /// [`Token::restricted_at`]) in a revision that the authorizing node had not seen yet.
     pub(crate) fn confirm(&self, author: &Author) -> Result<(), Refusal> {
         let is_unchanged = |token: &Arc<Token>| token.restricted_at <= author.known_at;
         match author.name.as_str() == LOCAL

@@ -25,10 +25,11 @@ use crate::names::{
 };
 use crate::shards::scaling::ScalingPolicy;
 
-/// The level of this binary: the version of the commands and records that it can read and write. A
-/// release that adds commands or records raises this number. The cluster has a level, too, and uses
-/// only the commands and records of that level. An operator raises it once all nodes are upgraded,
-/// so no node ever receives anything that it cannot read.
+/// The level of this binary: the newest format version of commands and records that it supports. A
+/// release that adds commands or records raises this number.
+///
+/// The cluster has its own level and uses no newer format. An operator raises the cluster's level
+/// once all nodes are upgraded, so no node receives anything that it cannot read.
 pub const LEVEL: u32 = 1;
 
 /// A replicated command. Encoded with field names, so that nodes of different versions can read it.
@@ -41,7 +42,7 @@ pub enum Command {
     /// Registers an instance. If its id is registered already, either updates that instance in
     /// place, or ends it and begins a new registration (a new incarnation).
     Register(Register),
-    /// Changes metadata, weight or payload of a live instance. Does not renew its lease.
+    /// Changes metadata, weight or payload of a live instance. Does not count as a heartbeat.
     Patch(Patch),
     /// Removes an instance and its shard.
     Deregister(Deregister),
@@ -71,7 +72,8 @@ pub enum Command {
     OpenSession(OpenSession),
     /// Ends a session with everything attached to it.
     CloseSession(CloseSession),
-    /// Acquires a lock or wins an election, joins its queue, or changes a candidate's value.
+    /// Requests a lock or campaigns in an election; the request may have to wait in the queue.
+    /// Repeating a campaign updates the value that the candidate publishes.
     AcquireLock(AcquireLock),
     /// Withdraws a request for a lock or an election, whether it is still waiting or was granted.
     LeaveQueue(LeaveQueue),
@@ -84,10 +86,10 @@ pub enum Command {
     /// The leader ends sessions whose deadline has passed (invariants S4 to S6).
     Evict(Evict),
     /// Advances the replicated clock ([`Stamp::cluster_ms`]) and does nothing else. Only log
-    /// entries move that clock, so timers need this command to fire while there are no writes.
+    /// entries move that clock, so without ticks no timer would fire while there are no writes.
     Tick,
-    /// The leader marks sessions that miss heartbeats and are not evicted yet as suspect, or clears
-    /// the mark of those that send heartbeats again.
+    /// The leader marks sessions as suspect (expired but not evicted yet), or clears the mark when
+    /// their heartbeats resume.
     Suspect(Suspect),
     /// The leader begins or ends self-preservation, which slows evictions (invariant L2).
     SetSelfPreservation(SetSelfPreservation),
@@ -97,7 +99,7 @@ pub enum Command {
     /// The leader sets the factor that lengthens all TTLs and heartbeat intervals, so that a busy
     /// cluster receives fewer heartbeats.
     SetTtlScale(SetTtlScale),
-    /// Creates a token, changes its grants, or gives it a new secret.
+    /// Creates an access token, changes its permissions (grants), or gives it a new secret.
     PutToken(PutToken),
     /// Revokes a token.
     DeleteToken(DeleteToken),
@@ -231,8 +233,8 @@ pub struct Register {
     /// incarnation instead of updating it in place, even if both have the same session.
     #[serde(default, skip_serializing_if = "is_false")]
     pub takeover: bool,
-    /// If set, a missing app is created with this [`AppPolicy::kind`]. Otherwise the app must
-    /// exist.
+    /// If set, creates the app if it does not exist, with this value as its Sentinel app type
+    /// ([`AppPolicy::kind`]). If `None`, the app must exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub create_app: Option<i32>,
     #[serde(default, skip_serializing_if = "Condition::is_any")]
@@ -375,8 +377,8 @@ pub enum CoveredApps {
 }
 
 impl ShardSetConfig {
-    /// Returns true if the set covers the app. An instance of the app is a shard of the set if
-    /// [`Self::selects`] is true for it, too.
+    /// Returns true if the set takes shards from this app. [`Self::selects`] then decides which of
+    /// the app's instances are shards.
     pub fn covers(&self, app: &AppName) -> bool {
         match &self.apps {
             CoveredApps::All => *app != self.workers,
@@ -426,11 +428,12 @@ pub enum ReleasedBy {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Rebalance {
-    /// Sets that no longer exist are skipped.
+    /// The shard sets to rebalance. Deleted sets are skipped.
     pub sets: Vec<ShardSetName>,
 }
 
-/// The idempotency key of a POST, which takes effect at most once (invariant S13).
+/// The idempotency key of a POST request. A retry with the same key does not take effect again
+/// (invariant S13).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub key: IdempotencyKey,
@@ -473,8 +476,8 @@ pub struct AcquireLock {
 pub struct LeaveQueue {
     pub lock: LockKey,
     pub by: LockOwner,
-    /// The [`AcquireLock::request_id`] of the request to withdraw. If the owner has sent a newer
-    /// request for the lock, the owner stays in the queue. `None`: the owner leaves regardless.
+    /// The [`AcquireLock::request_id`] of the request to withdraw. If `by` has requested the lock
+    /// again since, nothing is withdrawn. `None` skips this check.
     pub last_request: Option<u64>,
     /// Decides what happens if the request has been granted in the meantime: true releases the
     /// lock, false lets the owner keep it.
@@ -486,7 +489,7 @@ pub struct LeaveQueue {
 pub struct ReleaseLock {
     pub lock: LockKey,
     pub fencing_token: Revision,
-    /// The holder to release, if several share the fencing token.
+    /// The holder that releases the lock. Required only if several holders have this fencing token.
     pub by: Option<LockOwner>,
     pub request: Option<Request>,
 }
@@ -552,9 +555,9 @@ pub struct Evict {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Eviction {
     pub session: SessionId,
-    /// The revision at which the session was opened or last renewed by a registration or lock
-    /// request, as the leader saw it ([`crate::catalog::Session::touched`]). If another such
-    /// renewal has happened since, the session is not evicted.
+    /// The session's [`crate::catalog::Session::touched`] revision when the leader proposed this
+    /// eviction. If a registration or lock request has renewed the session since, it is not
+    /// evicted.
     pub touched: Revision,
     /// Time between the last heartbeat and the proposal, in milliseconds; recorded in the history.
     pub silent_ms: u64,
@@ -574,11 +577,11 @@ pub struct Suspect {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SuspectChange {
     pub session: SessionId,
-    /// The revision at which the session was opened or last renewed by a registration or lock
-    /// request, as the leader saw it ([`crate::catalog::Session::touched`]). If another such
-    /// renewal has happened since, this change is ignored.
+    /// The session's [`crate::catalog::Session::touched`] revision when the leader proposed this
+    /// change. If a registration or lock request has renewed the session since, the change is
+    /// ignored.
     pub touched: Revision,
-    /// True if the session is suspect from now on.
+    /// True marks the session as suspect (expired but not evicted yet); false clears the mark.
     pub suspect: bool,
 }
 
@@ -593,8 +596,8 @@ pub struct SetSelfPreservation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelfPreservationChange {
-    /// Self-preservation begins, or its counts are updated: `missing` of `of` instances have
-    /// expired. Both count only the affected group of instances (the [`Scope`]), such as one app.
+    /// Self-preservation begins, or its counts are updated. `of` is the number of instances in the
+    /// affected [`Scope`], such as one app, and `missing` is how many of them have expired.
     On {
         missing: u64,
         of: u64,
@@ -607,11 +610,11 @@ pub enum SelfPreservationChange {
 /// The reason why self-preservation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelfPreservationEnd {
-    /// The expired instances send heartbeats again.
+    /// The silent instances resumed their heartbeats.
     Recovered,
     /// The expired instances were evicted.
     Evicted,
-    /// An operator ended it.
+    /// An operator allowed evictions at the normal rate.
     Released,
 }
 
@@ -665,7 +668,7 @@ pub struct DeleteToken {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RaiseLevel {
     pub level: u32,
-    /// A random key that signs session ids, used if the cluster has none yet.
+    /// A random key for signing session ids. Ignored if the cluster already has such a key.
     pub session_key: SessionKey,
 }
 
@@ -677,8 +680,8 @@ pub struct SetVoters {
 /// The result of applying a command: the same on every node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The revision at which the command was applied; for a repeated request, the revision of the
-    /// first one.
+    /// The revision at which the command was applied. A retry with the same idempotency key gets
+    /// the revision of the original request.
     pub revision: Revision,
     pub result: Result<Reply, Refusal>,
 }
@@ -719,7 +722,7 @@ pub enum Reply {
     DocumentDeleted,
     RingPut {
         created: bool,
-        /// Revision of the ring's last change, which is this command unless it changed nothing.
+        /// Revision of the ring's last change: this command's revision, if it changed the ring.
         epoch: Revision,
     },
     RingDeleted,
@@ -766,7 +769,7 @@ pub enum Reply {
         changed: u64,
         dropped: u64,
     },
-    /// Self-preservation began or ended, or its counts of instances were updated.
+    /// Self-preservation began or ended, or its counts of expired and total instances were updated.
     SelfPreservationSet,
     EvictionOverridePut,
     EvictionOverrideCleared,
@@ -805,9 +808,9 @@ pub enum QueueExit {
     /// Nothing was withdrawn: the requester has acquired the lock, perhaps by another request, and
     /// keeps it.
     Holds { fencing_token: Revision },
-    /// The owner was not in the queue.
+    /// The requester neither held the lock nor waited for it.
     NotQueued,
-    /// The owner stays in the queue, because it has sent a newer request for the same lock.
+    /// The requester keeps waiting, because it has sent a newer request for the same lock.
     Kept,
 }
 
@@ -843,7 +846,7 @@ pub enum Refusal {
     UnknownDocument { app: AppName, name: DocumentName },
     #[error("document \"{name}\" of app \"{app}\" exists already")]
     DocumentExists { app: AppName, name: DocumentName },
-    /// In `bytes`, each document counts as at least `DOCUMENT_BYTES_COUNTED_MIN`.
+    /// The write would take the app's documents over their total size limit.
     #[error(
         "the app's documents would take {bytes} bytes, where each counts as at least \
          {DOCUMENT_BYTES_COUNTED_MIN}; the limit is {limit}; delete some first"
@@ -886,8 +889,8 @@ pub enum Refusal {
          set first"
     )]
     AppInUse { app: AppName, set: ShardSetName },
-    /// A shard was released with an outdated fencing token, or not by its holder. The fields give
-    /// the current fencing token and holder; `holder` is `None` if the shard is free or unknown.
+    /// The release of a shard is refused: the fencing token is outdated, or the worker is not the
+    /// holder. The fields give the current token and holder (`None` for a free or unknown shard).
     #[error("{}", stale_token(*current, holder.as_ref()))]
     StaleToken { current: Revision, holder: Option<InstanceId> },
     /// The lock is not free. If several holders share it, `holder` and `fencing_token` are those of
@@ -1031,7 +1034,7 @@ impl EncodedCommand {
         Ok(self.parts()?.0)
     }
 
-    /// Splits the bytes into the author and the command itself.
+    /// Splits the bytes into the author (the client's token) and the encoded command.
     fn parts(&self) -> Result<(Option<Author>, &[u8]), UnreadableCommand> {
         match &*self.0 {
             [FORMAT, body @ ..] => Ok((None, body)),
@@ -1120,7 +1123,7 @@ impl<'de> Deserialize<'de> for EncodedCommand {
 /// The times that the leader attaches to a command when it proposes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Cluster time: milliseconds during which the cluster had a leader. All timeouts use this one.
+    /// Cluster time: milliseconds during which the cluster had a leader. Timeouts use this clock.
     pub cluster_ms: u64,
     /// The leader's wall clock, in milliseconds since 1970. Never goes back. Used for display, and
     /// to make token secrets expire even if `cluster_ms` stands still, as in an outage.

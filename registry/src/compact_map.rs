@@ -12,10 +12,9 @@ use std::ops::Bound;
 use std::slice;
 use std::sync::Arc;
 
-/// Maximum number of entries in a B-tree node. Larger nodes make a change slower if a clone shares
-/// the node, since the change copies more entries and updates their reference counts. Smaller nodes
-/// need more memory. Measured with 32 instead of 16, a single registration with concurrent readers
-/// takes 25 % longer, and a registration in a batch takes 10 % less time.
+/// Maximum number of entries in a B-tree node. Larger nodes save memory, but a change to a node
+/// that a clone shares must copy more entries. With 32 instead of 16, a single registration with
+/// concurrent readers took 25 % longer, and a registration in a batch 10 % less time.
 const NODE_ENTRIES_MAX: usize = 16;
 
 /// Number of entries below which a node is merged with a neighbour, provided that the merged node
@@ -76,7 +75,7 @@ impl<K, V> CompactMap<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// Returns the entries from a bound on, in key order.
+    /// Returns the entries in key order, starting at the lower bound `from`.
     pub fn range_from<Q: Ord + ?Sized>(&self, from: Bound<&Q>) -> Iter<'_, K, V>
     where
         K: Borrow<Q>,
@@ -96,7 +95,8 @@ impl<K, V> CompactMap<K, V> {
                     return iter;
                 }
                 Node::Branch(nodes) => {
-                    // The last child that begins before the bound may contain it.
+                    // Descend into the last child that begins before `from`: the range may start
+                    // there.
                     let at = nodes.partition_point(|(low, _)| is_before(low)).saturating_sub(1);
                     iter.branches.push(nodes[at + 1..].iter());
                     node = &nodes[at].1;

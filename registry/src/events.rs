@@ -1,4 +1,4 @@
-//! The events that applying log entries produces: every change with its reason and revision.
+//! Events: the changes that result from applying a log entry, with their reasons and revision.
 
 mod watch_cache;
 
@@ -24,7 +24,7 @@ use crate::names::{
 use crate::records::{At, Document, Instance, State};
 use crate::ring::Ring;
 
-/// The id of the only kind of alarm: self-preservation is active.
+/// The id of the alarm that self-preservation is active. No other alarm produces events.
 pub const SELF_PRESERVATION: &str = "self-preservation";
 
 /// The reason why something ended or was deleted.
@@ -42,13 +42,13 @@ pub enum Reason {
     Operator,
     /// The client closed its session.
     SessionClosed,
-    /// The app had no instances for its `remove_when_empty_after`.
+    /// The app had no instances for as long as its policy allows (`remove_when_empty_after`).
     Empty,
     /// The worker released the shard.
     Released,
     /// The worker that held the shard left.
     WorkerLeft,
-    /// The holder released the lock, or the leader of a client election stepped down.
+    /// The holder released the lock, or the winner of an election resigned.
     LockReleased,
     /// The waiter left the queue of the lock or election.
     LeftQueue,
@@ -148,9 +148,8 @@ pub enum Event {
         app: AppName,
         reason: Reason,
     },
-    /// An instance was registered or changed, or an operator's override (such as `draining`)
-    /// changed its state. Clients that watch shards may get an event for its shard, too, see
-    /// [`Self::puts_shard`].
+    /// An instance was registered or changed, or an operator set its state (such as `draining`).
+    /// The event may also count as one about the instance's shard, see [`Self::puts_shard`].
     InstancePut {
         key: InstanceKey,
         now: InstanceState,
@@ -175,12 +174,12 @@ pub enum Event {
         key: InstanceKey,
         incarnation: Incarnation,
         reason: Reason,
-        /// The shard sets that contained the shard, by name, with the holder in each.
+        /// The shard sets that contained the shard, with the worker that held it in each.
         held: Vec<ShardHolder>,
     },
-    /// A session was opened, or renewed by a repeated registration or a lock request. The leader
-    /// extends the session's lease when it sees this event. A new instance extends the lease, too,
-    /// but emits only [`Self::InstancePut`]. Not visible to clients.
+    /// A session was opened, or a repeated registration or a lock request used it. This event makes
+    /// the leader renew the session's lease, as does [`Self::InstancePut`] for a new instance. Not
+    /// visible to clients.
     SessionPut {
         session: SessionId,
         ttl_ms: u64,
@@ -220,7 +219,7 @@ pub enum Event {
     /// changed.
     AssignmentPut {
         set: ShardSetName,
-        /// The app of the workers.
+        /// The app whose instances are the shard set's workers.
         app: AppName,
         worker: InstanceId,
         shard: ShardId,
@@ -266,7 +265,7 @@ pub enum Event {
         self_preservation: SelfPreservation,
         reason: Reason,
     },
-    /// A token was created, or got other grants or another secret.
+    /// An access token was created, or its grants or its secret changed.
     TokenPut {
         name: TokenName,
         grants: Grants,
@@ -298,7 +297,7 @@ pub struct ShardHolder {
     pub holder: Option<InstanceId>,
 }
 
-/// The kind of thing that an event is about. Clients can watch single kinds.
+/// The kind of object that an event is about. Watches can filter by kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     App,
@@ -372,12 +371,11 @@ impl From<LockKind> for Kind {
 pub struct Kinds(u16);
 
 impl Kinds {
-    /// The kinds that clients get if they do not choose any: all visible ones except tokens.
+    /// The event kinds that a client gets by default: [`Kind::VISIBLE`] without [`Kind::Token`].
     pub fn by_default() -> Self {
         Kind::VISIBLE.into_iter().filter(|kind| *kind != Kind::Token).collect()
     }
 
-    /// Locks and elections.
     pub fn locks() -> Self {
         [Kind::Lock, Kind::Election].into_iter().collect()
     }
@@ -394,13 +392,12 @@ impl Kinds {
         self.0 |= kind.bit();
     }
 
-    /// Returns whether the set has a kind to which a filter's list of apps applies: any kind except
-    /// locks, elections and sessions.
+    /// Returns whether a filter by app applies to any kind in the set. Such a filter applies to all
+    /// kinds except locks, elections and sessions.
     pub fn has_app_scoped(self) -> bool {
         self.0 & !(Self::locks() | Kind::Session.into()).0 != 0
     }
 
-    /// Returns whether the two sets have a kind in common.
     pub fn intersects(self, other: Self) -> bool {
         self.0 & other.0 != 0
     }
@@ -436,7 +433,6 @@ impl fmt::Debug for Kinds {
 }
 
 impl Event {
-    /// The kind of thing that the event is about.
     pub fn kind(&self) -> Kind {
         match self {
             Self::AppPut { .. } | Self::AppDeleted { .. } => Kind::App,
@@ -602,8 +598,8 @@ pub struct Change {
     pub at: At,
     /// The events, in the order in which they happened. May be empty.
     pub events: Vec<Event>,
-    /// The token of the client that requested the change. `None` if the cluster does not require
-    /// tokens, or made the change by itself.
+    /// The name of the access token with which a client requested the change. `None` if the cluster
+    /// does not require tokens, or made the change by itself.
     pub by: Option<TokenName>,
     serialized: SerializedEvents,
     /// The approximate memory use in bytes.
@@ -616,7 +612,7 @@ impl Change {
         Self { at, events, by: None, serialized: SerializedEvents::default(), bytes }
     }
 
-    /// Sets the token of the client that requested the change.
+    /// Sets the name of the access token with which a client requested the change.
     pub fn requested_by(self, by: Option<TokenName>) -> Self {
         Self { by, ..self }
     }
@@ -631,7 +627,6 @@ impl Change {
         self.events.iter().enumerate().flat_map(|(index, event)| event.notifications(index))
     }
 
-    /// The notification at this position, `None` if there is none.
     pub fn notification_at(&self, position: NotificationPosition) -> Option<Notification<'_>> {
         let event = self.events.get(position.event)?;
         event.notifications(position.event).find(|notification| notification.position == position)
@@ -661,7 +656,6 @@ pub struct Notification<'a> {
 }
 
 impl Notification<'_> {
-    /// The kind of thing that the notification is about.
     pub fn kind(&self) -> Kind {
         if self.position.shard { Kind::Shard } else { self.event.kind() }
     }
@@ -689,8 +683,7 @@ struct SerializedEvent {
 }
 
 impl SerializedEvents {
-    /// Returns the serialized notification, and calls `make` if it is not cached yet. The slice
-    /// `of` has all events of the change.
+    /// Returns the serialized notification, and calls `make` if it is not cached yet.
     fn get(
         &self,
         of: &[Event],
@@ -724,7 +717,6 @@ impl fmt::Debug for SerializedEvents {
     }
 }
 
-/// A filter for events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
     /// The apps whose events to include; `None`: all apps.
@@ -742,7 +734,7 @@ pub struct EventFilter {
 }
 
 impl EventFilter {
-    /// Matches all events that clients get if they do not choose kinds.
+    /// Returns the filter that matches every event of the default kinds ([`Kinds::by_default`]).
     pub fn all() -> Self {
         Self { kinds: Kinds::by_default(), ..Self::default() }
     }
@@ -756,7 +748,7 @@ impl EventFilter {
         self.kinds.intersects(event.kinds()) && self.covers(event)
     }
 
-    /// Returns whether the event matches, whatever its kind.
+    /// Returns whether the event meets all conditions of the filter other than `kinds`.
     fn covers(&self, event: &Event) -> bool {
         let of_apps = |apps: &BTreeSet<_>| event.app().is_some_and(|app| apps.contains(app));
         let in_place = match event.lock() {

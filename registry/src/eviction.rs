@@ -1,11 +1,11 @@
 //! The replicated state of two mechanisms: self-preservation, which slows evictions, and TTL
-//! scaling, which lengthens TTLs while there are too many heartbeats. The next leader and watchers
-//! must know this state. The leader controls both, based on the heartbeats that it receives; that
-//! code is in `src/leases/eviction_policy.rs` and `src/leader/ttl_scaling.rs`.
+//! scaling, which lengthens TTLs while there are too many heartbeats. The leader controls both, in
+//! `src/leases/eviction_policy.rs` and `src/leader/ttl_scaling.rs`. The state is replicated so that
+//! watchers see it and the next leader can continue.
 //!
 //! When many heartbeats stop at the same time, a failure of the network or of this cluster is more
-//! likely than a failure of all those instances (invariant L2). The leader then slows evictions and
-//! publishes a [`SelfPreservation`] for the affected [`Scope`], which operators see as an alarm.
+//! likely than a failure of all those instances. The leader then slows evictions (invariant L2 in
+//! ARCHITECTURE.md) and publishes a [`SelfPreservation`], which operators see as an alarm.
 
 use serde::{Deserialize, Serialize};
 
@@ -58,15 +58,15 @@ pub struct SelfPreservation {
     /// The leader's wall clock when self-preservation began, in milliseconds since 1970. Only for
     /// display.
     pub since_ms: u64,
-    /// The size of the loss, as in "`missing` of `of` instances", at the leader's last update.
-    /// `missing` is the peak number of expired instances in the scope, including those already
-    /// evicted. `of` is the number of instances that the scope had before the loss.
+    /// `missing` is the peak number of expired instances, including those already evicted. The
+    /// field `of` is the number of instances before the loss. Both are as the leader last reported
+    /// them.
     pub missing: u64,
     pub of: u64,
 }
 
-/// An operator's order to allow or suspend the evictions of all apps or of one. It takes precedence
-/// over the leader's automatic self-preservation.
+/// An operator's order to allow or suspend evictions, for one app or for all apps. It takes
+/// precedence over the leader's automatic self-preservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionMode {
     /// Evictions proceed at their normal rate.
@@ -89,9 +89,9 @@ impl EvictionMode {
 /// to send heartbeats less often, and waits correspondingly longer for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TtlScale {
-    /// The scale of the TTLs in responses, in percent; at least 100.
+    /// The TTL that responses report to clients, in percent of the registered TTL; at least 100.
     pub advertised_percent: u32,
-    /// The scale by which the leader lengthens TTLs when it computes expiry, in percent. When
+    /// The TTL that the leader enforces, in percent of the registered TTL. When
     /// `advertised_percent` is lowered, this field keeps the old value for as long as clients may
     /// rely on the longer TTLs.
     pub enforced_percent: u32,

@@ -32,7 +32,7 @@ pub struct Profile {
     pub hostname: SmolStr,
     pub version: SmolStr,
     pub zone: SmolStr,
-    /// 1 to `WEIGHT_MAX`.
+    /// The instance's relative share of shards and ring keys, 1 to `WEIGHT_MAX`.
     pub weight: u16,
     pub metadata: Arc<BTreeMap<SmolStr, SmolStr>>,
     /// Opaque bytes, base64 in JSON.
@@ -62,7 +62,7 @@ impl PackedProfile {
         Reader(&self.own).number()
     }
 
-    /// 1 to `WEIGHT_MAX`.
+    /// Returns the instance's relative share of shards and ring keys, 1 to `WEIGHT_MAX`.
     pub fn weight(&self) -> u16 {
         let mut reader = Reader(&self.own);
         reader.number();
@@ -300,8 +300,8 @@ impl Writer {
     }
 
     fn text(&mut self, text: &str) {
-        // Texts come from commands of at most `COMMAND_BYTES_MAX` bytes, or from blocks of a
-        // snapshot, which are far smaller than 4 GiB.
+        // The length fits a `u32`: texts come from commands or snapshot blocks, and both are far
+        // smaller than 4 GiB.
         self.number(u32::try_from(text.len()).expect("texts are shorter than 4 GiB"));
         self.0.push_str(text);
     }
@@ -359,7 +359,7 @@ mod tests {
 
     use super::*;
 
-    /// Texts whose encoded lengths take one, two or three characters, and empty ones.
+    /// Generates texts, possibly empty, whose length prefixes take one, two or three bytes.
     fn text() -> impl Strategy<Value = SmolStr> {
         let lengths = prop_oneof![8 => 0..40_usize, 1 => 60..70_usize, 1 => 4_090..4_100_usize];
         (lengths, prop_oneof![Just('x'), Just('应'), Just('\u{7f}'), Just('@')])
@@ -458,8 +458,8 @@ mod tests {
     fn instances_and_sessions_stay_small_in_memory() {
         use crate::catalog::{Instance, Session};
         assert!(size_of::<Instance>() <= 64, "{} bytes", size_of::<Instance>());
-        // The 48 bytes include the app and id of the instance if the session belongs to just one.
-        // Storing them here saves a separate index.
+        // A session of a single instance stores that instance's app and id within these 48 bytes,
+        // which saves an index from sessions to instances.
         assert!(size_of::<Session>() <= 48, "{} bytes", size_of::<Session>());
     }
 }

@@ -7,7 +7,7 @@
 pub const ID_BYTES_MAX: usize = 1024;
 
 /// Maximum length of `ip`, `hostname`, `version`, `zone`, a session's `name` and a document's
-/// author. For comparison, Sentinel's dashboard allows 256.
+/// author.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
 /// Maximum total size of the keys and values in an instance's metadata. It keeps a list of 10,000
@@ -46,9 +46,8 @@ pub const TTL_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// TTL of instances and sessions that request none.
 pub const TTL_MS_DEFAULT: u64 = 15_000;
 
-/// The longest TTL that TTL scaling may produce. TTL scaling lengthens the TTLs while the cluster
-/// gets too many heartbeats. Every client with a lengthened TTL sends a heartbeat within this time,
-/// and so learns from the response if its TTL has become shorter again.
+/// Limit up to which the cluster lengthens TTLs while it gets too many heartbeats. So when the
+/// cluster shortens them again, all clients learn of it from a heartbeat within this time.
 pub const SCALED_TTL_MS_MAX: u64 = 120_000;
 
 /// The largest factor, in percent, by which the cluster lengthens TTLs while it gets too many
@@ -59,7 +58,7 @@ pub const SCALE_PERCENT_MAX: u32 = 800;
 pub const HEARTBEATS_PER_TTL: u64 = 3;
 
 /// TTL of instances registered by Sentinel's heartbeat, the same as `unhealthyMachineMillis` in
-/// Sentinel's dashboard. Sentinel's clients send a heartbeat every 5 or 10 s and never retry one.
+/// Sentinel's dashboard. It spans several heartbeats, since Sentinel's clients never retry one.
 pub const SENTINEL_TTL_MS: u64 = 60_000;
 
 /// The largest weight of an instance; the smallest is 1.
@@ -104,9 +103,9 @@ pub const IDEMPOTENCY_ENTRIES_MAX: usize = 262_144;
 /// `rate-limited`.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Maximum number of timers that fire while one log entry is applied. A timer ends, for example, a
-/// cached response or an instance's override (`draining` or `maintenance`). Further due timers wait
-/// for the next entry, so that no entry takes long to apply.
+/// Maximum number of timers that fire while one log entry is applied, so that no entry takes long.
+/// Other due timers wait for the next entry. Timers expire things such as cached responses and an
+/// instance's `draining` state.
 pub const TIMERS_PER_ENTRY_MAX: usize = 1_000;
 
 /// Number of log entries between two recorded checksums of the state. All nodes record theirs at
@@ -166,13 +165,13 @@ pub const SHARD_SET_APPS_MAX: usize = 1_000;
 /// Maximum number of shards that one request may release. Error if exceeded: `too-large`.
 pub const RELEASES_MAX: usize = 10_000;
 
-/// Maximum number of steps that one rebalance may spend on finding the standby workers of the
-/// shards that it moves. Standbys have prepared to take a shard over, so they are preferred as new
-/// holders. A rebalance runs inside `Catalog::apply` and must not take long, so beyond this limit
-/// shards go to any worker that has less than its share.
+/// Limit on the work that one rebalance spends on looking up standbys, the workers that are
+/// prepared to take a shard over. A shard that moves goes to one of its standbys if possible. Past
+/// the limit, it goes to any worker that has less than its share.
 ///
-/// Each shard costs `sum of weights + workers * standbys^2` steps, so the limit is enough to move
-/// 500 shards among 10,000 workers. All nodes must use the same value, or their states diverge.
+/// One lookup costs `sum of weights + workers * standbys^2` steps. With 10,000 workers of weight 1
+/// and one standby per shard, the limit allows 500 lookups. Rebalances run in the state machine, so
+/// they must be quick, and all nodes must use the same limit.
 pub const STANDBY_SEARCH_STEPS_MAX: u64 = 10_000_000;
 
 // Limits of locks and elections.

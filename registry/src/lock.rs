@@ -50,18 +50,17 @@ pub struct LockRequest {
     /// The value that a candidate publishes. At most `CAMPAIGN_VALUE_BYTES_MAX` bytes, checked by
     /// the API; empty for locks.
     pub value: Arc<str>,
-    /// The revision at which the request joined the queue, which is its position.
+    /// The revision at which the request joined the queue. The queue is ordered by this field.
     pub since: Revision,
     /// The fencing token: the revision at which the request acquired the lock; `None` while the
     /// request waits.
     pub fencing_token: Option<Revision>,
-    /// The `request_id` of the owner's latest API call for this lock. A call that times out removes
-    /// the owner from the queue only if the call's id is still stored here. So if the owner has
-    /// retried meanwhile, it keeps its place.
+    /// The `request_id` of the owner's latest call to acquire this lock. A call that times out
+    /// removes this request only if its id is still stored here, so an owner that has retried keeps
+    /// its place in the queue.
     ///
-    /// The id is set to 0, which matches no call, when the owner repeats its call while holding the
-    /// lock. The response tells the owner that it holds the lock, so no timeout may release the
-    /// lock afterwards.
+    /// A retry by an owner that already holds the lock sets this to 0, which matches no call. The
+    /// owner is then told that it holds the lock, so no timeout may take the lock away.
     pub last_request: u64,
 }
 
@@ -171,8 +170,8 @@ impl LockQueue {
         Some(lock_request)
     }
 
-    /// Grants the lock to the next waiters, as many as can hold it now, and returns them. Their
-    /// fencing token is `fencing_token`, the present revision.
+    /// Grants the lock to the next waiters, as many as can hold it together, and returns them. They
+    /// all get `fencing_token`, which must be the current revision.
     pub(crate) fn grant(&mut self, fencing_token: Revision) -> Vec<Arc<LockRequest>> {
         let mut won = Vec::new();
         loop {
@@ -189,8 +188,8 @@ impl LockQueue {
         }
     }
 
-    /// Checks that the holders are counted correctly and come before all waiters, and that the
-    /// first waiter could not be granted the lock.
+    /// Checks the invariants: the holders are counted correctly and come before all waiters, and
+    /// the first waiter conflicts with a holder.
     pub(crate) fn verify(&self) -> Result<(), String> {
         let holders =
             self.lock_requests.values().filter(|lock_request| lock_request.fencing_token.is_some());

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use rmp_serde::encode::Error;
 use serde::Serialize;
 
-/// Appends a value, with its fields by position.
+/// Appends `value` to `bytes`. Encodes structs as arrays, without field names.
 pub fn write(bytes: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Error> {
     write_at_most(usize::MAX, bytes, value)
 }
@@ -21,7 +21,7 @@ pub fn write_at_most(
     rmp_serde::encode::write(&mut BoundedBuffer::up_to(bytes_max, bytes), value)
 }
 
-/// Appends a value, with its fields by name.
+/// Appends `value` to `bytes`. Encodes structs as maps, with field names.
 pub fn write_named(bytes: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Error> {
     rmp_serde::encode::write_named(&mut BoundedBuffer::up_to(usize::MAX, bytes), value)
 }

@@ -175,7 +175,7 @@ macro_rules! name {
             }
         }
 
-        /// Quoted, as in messages to clients: `app "pay"`.
+        /// Writes the name in quotes, for messages to clients such as `app "pay"`.
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::Debug::fmt(self.as_str(), f)
@@ -388,8 +388,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Maps with names as keys are searched by `str`, so names must have the same order as
-        /// their texts.
+        /// A map keyed by names can be searched with a plain `&str`, so names must sort exactly as
+        /// strings do.
         #[test]
         fn names_sort_as_their_texts_do(
             both in "[ab\u{e9}]{0,20}",

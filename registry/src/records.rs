@@ -40,8 +40,8 @@ pub struct At {
 /// the records of the state, and are not part of snapshots.
 #[derive(Clone, Debug)]
 pub struct App {
-    /// Derived: the name of the app. The private sessions of its instances share this `Arc` instead
-    /// of copying the name.
+    /// Derived: the name of the app. Sessions that refer to one of the app's instances share this
+    /// `Arc` instead of copying the name.
     pub(crate) name: Arc<AppName>,
     pub record: AppRecord,
     pub instances: CompactMap<InstanceId, Arc<Instance>>,
@@ -51,7 +51,7 @@ pub struct App {
     /// The ring, if enabled. It contains the live instances, except those that an operator has set
     /// to `draining` or `maintenance`.
     pub ring: Option<Arc<Ring>>,
-    /// Derived: number of shard sets that use its instances as workers.
+    /// Derived: number of shard sets that use this app's instances as workers.
     pub worker_sets: u32,
     /// Derived: number of instances that are suspect: their session has expired, but
     /// self-preservation delays the eviction.
@@ -74,7 +74,7 @@ pub struct AppRecord {
     /// while it has instances.
     pub empty_since_ms: Option<u64>,
     /// The revision of the last change to the app's documents, including deletions; 0 if the app
-    /// never had any. Long polls use [`App::documents_changed`] instead, which is never 0.
+    /// never had any. [`App::documents_changed`] replaces that 0 with a real revision.
     pub documents_changed: Revision,
 }
 
@@ -140,14 +140,14 @@ impl Default for Owner {
 }
 
 impl Session {
-    /// Creates a session with this TTL, at most `TTL_MS_MAX`.
+    /// Creates a session with this TTL. The caller must keep the TTL within `TTL_MS_MAX`.
     pub fn of_ttl(ttl_ms: u64) -> Self {
         let mut session = Self::default();
         session.set_ttl_ms(ttl_ms);
         session
     }
 
-    /// Creates the private session of an instance.
+    /// Creates a private session: one that belongs to a single instance and ends with it.
     pub(crate) fn of_instance(ttl_ms: u64, app: Arc<AppName>, id: InstanceId) -> Self {
         Self { owner: Owner::Instance(Some((app, id))), ..Self::of_ttl(ttl_ms) }
     }
@@ -173,12 +173,12 @@ impl Session {
         }
     }
 
-    /// Returns true if the session was created by a registration and ends with that instance.
+    /// Returns true if the session was created for a single instance and ends with it.
     pub fn is_private(&self) -> bool {
         matches!(self.owner, Owner::Instance(_))
     }
 
-    /// Returns the only instance of a private session.
+    /// Returns the instance that this session was created for; `None` if a client opened it.
     pub fn instance(&self) -> Option<(&AppName, &InstanceId)> {
         match &self.owner {
             Owner::Instance(Some((app, id))) => Some((app, id)),
@@ -186,8 +186,8 @@ impl Session {
         }
     }
 
-    /// Clears a private session's reference to its instance. Snapshots do not store the reference,
-    /// so the loader sets it again with [`Self::set_instance`].
+    /// Clears the app and id of the instance that this session was created for, if any. Snapshots
+    /// do not store them here; the snapshot loader restores them with [`Self::set_instance`].
     pub(crate) fn without_derived(mut self) -> Self {
         if let Owner::Instance(instance) = &mut self.owner {
             *instance = None;
@@ -195,8 +195,8 @@ impl Session {
         self
     }
 
-    /// Sets the instance of a private session. Returns false if the session is not private or has
-    /// an instance already.
+    /// Sets the instance that this session was created for. Returns false if a client opened the
+    /// session, or if the instance is already set.
     pub(crate) fn set_instance(&mut self, app: &Arc<AppName>, id: &InstanceId) -> bool {
         let is_free = matches!(self.owner, Owner::Instance(None));
         if is_free {
@@ -206,8 +206,7 @@ impl Session {
     }
 }
 
-/// Compares all fields except a private session's reference to its instance, which snapshots do not
-/// store.
+/// Compares only the data that snapshots store, so ignores the app and id in `owner`.
 impl PartialEq for Session {
     fn eq(&self, other: &Self) -> bool {
         let Self { ttl_ms, attachments, suspect, touched, owner: _ } = other;
@@ -269,9 +268,9 @@ impl From<SmolStr> for SessionName {
     }
 }
 
-/// An operator's override. With [`OverrideState`], it sets the state of an instance id, whether the
-/// instance is live or not. With [`EvictionMode`], it overrides self-preservation for all apps or
-/// for one.
+/// A setting that an operator forces. `Override<OverrideState>` takes an instance id out of
+/// service, even while it is not registered. `Override<EvictionMode>` allows or suspends evictions
+/// regardless of self-preservation, for one app or for all.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Override<S = OverrideState> {
     pub state: S,
@@ -296,7 +295,7 @@ pub struct Document {
     pub by: SmolStr,
     /// The revision of the document's last change, used as its `ETag`.
     pub revision: Revision,
-    /// The leader's wall clock at that change, milliseconds since 1970, for display.
+    /// The leader's wall clock at the last change, milliseconds since 1970, for display.
     pub changed_at_ms: u64,
 }
 
@@ -304,7 +303,7 @@ pub struct Document {
 #[derive(Clone, Debug)]
 pub struct ShardSet {
     pub record: ShardSetRecord,
-    /// The assignments. The workers are derived from the live instances of the workers' app.
+    /// The assignment of shards to workers.
     pub table: ShardTable,
 }
 
@@ -350,8 +349,8 @@ pub enum State {
 }
 
 impl State {
-    /// Returns true if the instance belongs on rings and may get shards as a worker. An override
-    /// takes an instance out of service; missed heartbeats do not.
+    /// Returns true if the instance belongs on rings and may get shards as a worker. An instance
+    /// that only misses heartbeats stays in service.
     pub fn is_in_service(self) -> bool {
         match self {
             Self::Up | Self::Suspect => true,
@@ -409,8 +408,8 @@ pub enum Record {
         app: AppName,
         value: Arc<Ring>,
     },
-    /// A shard set. In a snapshot it comes after the instances and their overrides, because the
-    /// loader derives the set's workers from those.
+    /// A shard set. In a snapshot it comes after the instances and the states that operators set
+    /// for them, because the snapshot loader needs both to find the set's workers.
     ShardSet {
         set: ShardSetName,
         value: ShardSetRecord,
@@ -474,10 +473,9 @@ pub struct Clock {
     pub last_session: u64,
     /// The factor by which the cluster lengthens all TTLs while it gets too many heartbeats.
     pub ttl_scale: TtlScale,
-    /// The revision just before this cluster's first log entry. The cluster's revisions and session
-    /// ids are higher than this value. So they cannot be confused with those of an earlier cluster
-    /// at the same addresses, which are at most this value (invariant S15). Records restored from a
-    /// backup have exactly this revision.
+    /// The revision just before this cluster's first log entry. Revisions and session ids start
+    /// above it, so they never repeat those of an earlier cluster at the same addresses (invariant
+    /// S15). Records restored from a backup get this revision.
     #[serde(default, skip_serializing_if = "is_default")]
     pub began_after: Revision,
     /// The version of the commands and records that the cluster uses. A node whose binary has a
@@ -609,7 +607,7 @@ fn hash_of<K: Serialize, V: Serialize>(kind: u8, key: &K, value: &V) -> u64 {
     })
 }
 
-// Every registration hashes an instance and a session, so these two use a simple encoding that is
+// Instances and sessions are hashed at every registration, so they use a simple encoding that is
 // faster than msgpack.
 
 fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
@@ -626,8 +624,7 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
     })
 }
 
-/// Hashes all fields except a private session's reference to its instance, which snapshots do not
-/// store.
+/// Hashes only the data that snapshots store, so ignores the app and id in `owner`.
 fn hash_of_session(id: SessionId, value: &Session) -> u64 {
     let Session { ttl_ms, attachments, suspect, touched, owner: _ } = value;
     hash_of_bytes(kind::SESSION, |bytes| {
@@ -672,8 +669,8 @@ pub fn recomputed_hash(records: impl Iterator<Item = Record>) -> u64 {
 }
 
 impl StateHash {
-    /// Adds a record to the hash. Skips the [`Clock`] record, which [`Self::with_clock`] adds, and
-    /// the stored earlier hashes.
+    /// Adds a record to the hash. Skips [`Record::HashMark`], which is never hashed, and the
+    /// [`Clock`] record, which [`Self::with_clock`] adds.
     pub(crate) fn add_record(&mut self, record: &Record) {
         match record {
             Record::Session { id, value } => self.add_session(*id, value),

@@ -142,8 +142,8 @@ impl Ring {
     }
 
     /// Moves workers from the highest slots into the vacant ones until no slot is vacant, and
-    /// returns whether anything changed. Moves many keys: 19 % of them if a tenth of the slots is
-    /// vacant.
+    /// returns whether anything changed. Many keys change their owner: 19 % if a tenth of the slots
+    /// is vacant.
     pub fn compact(&mut self) -> bool {
         if self.vacant_slots.is_empty() {
             return false;
@@ -153,8 +153,8 @@ impl Ring {
         movers.retain(|holder| *holder != VACANT);
         for slot in &mut self.table.slots {
             if *slot == VACANT {
-                // `movers` cannot run out: there were as many held slots from index `held` on as
-                // there are vacant slots below it.
+                // `movers` cannot run out: it has one entry for each vacant slot that is left after
+                // the split.
                 *slot = movers.pop().unwrap_or(VACANT);
             }
         }
@@ -284,7 +284,7 @@ impl Ring {
         self.by_id.binary_search_by(|handle| self.table.worker(*handle).id.cmp(id))
     }
 
-    /// For each slot, the index of its holder among the ascending ids, or -1 if the slot is vacant.
+    /// For each slot, the index of its worker in [`Self::workers`], or -1 if the slot is vacant.
     fn holder_indexes(&self) -> Vec<i64> {
         let mut holder_indexes = vec![-1; self.by_id.len()];
         for (index, handle) in (0..).zip(&self.by_id) {
@@ -330,7 +330,8 @@ impl Ring {
             self.held_fingerprint.wrapping_add(fingerprint::held(slot, worker.id_hash));
     }
 
-    /// Vacates all slots of a worker except its `keep` lowest ones, in ascending order.
+    /// Vacates a worker's slots in ascending order. `keep` is the number of its lowest slots that
+    /// it keeps.
     fn vacate(&mut self, handle: Handle, keep: usize) {
         let mut slots = self.slots_of(handle);
         slots.sort_unstable();
@@ -363,8 +364,8 @@ impl Ring {
         slots
     }
 
-    /// Removes a worker that holds no slot; `at` is its index in `by_id`. As in `swap_remove`, the
-    /// worker with the highest handle takes over the freed handle.
+    /// Removes the worker `by_id[at]`, which must hold no slot. The last worker in `table.workers`
+    /// moves into the gap, as in `swap_remove`, so its handle (its index there) changes.
     fn forget(&mut self, at: usize) {
         let gone = self.by_id[at];
         let last = self.table.workers.len() as Handle - 1;

@@ -104,7 +104,7 @@ pub struct Share {
     pub planned: usize,
 }
 
-/// The reason why a rebalance is due, the least urgent first.
+/// The reason why a rebalance is due. The variants are ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RebalanceReason {
     /// The shards, the workers, their weights or another input of the assignment changed.
@@ -230,9 +230,8 @@ impl ShardTable {
         self.note(RebalanceReason::PlanInputChanged);
     }
 
-    /// Records that the address of a shard's instance changed. If a worker holds the shard, it must
-    /// learn the new address. So this counts as a change of the shard's record, and raises
-    /// [`Self::epoch`].
+    /// Records that the address of a shard's instance changed. If a worker holds the shard, this
+    /// counts as a change of the shard's record, so that the worker learns the new address.
     pub fn readdress(&mut self, id: &ShardId) {
         let key = self.plan_key(id);
         if let Some(shard) = self.shards.get(&key).filter(|shard| shard.holder.is_some()) {

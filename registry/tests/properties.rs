@@ -64,8 +64,8 @@ fn hash_without_clock(catalog: &Catalog) -> u64 {
     recomputed_hash(catalog.records().filter(|record| !is_excluded(record)))
 }
 
-/// Checks that every revision and session id in a record belongs to the restored cluster, that is,
-/// is at least `began_after`. The value 0 means "none" and is allowed.
+/// Checks a record of a cluster that was restored from a backup: every revision and session id must
+/// be at least `began_after`, where the new log begins, or 0 for "none".
 fn check_numbers(record: &Value, began_after: Revision) {
     const NUMBERS: [&str; 12] = [
         "began_after",
@@ -127,8 +127,8 @@ proptest! {
     #[test]
     fn the_same_commands_give_the_same_state_on_every_node(actions in actions(80)) {
         let (mut world, mut follower) = (World::default(), Catalog::default());
-        // The follower's state is cloned after every entry, as it is for readers; the state in
-        // `world` is never cloned. That must make no difference.
+        // Clone the follower's state after every entry, as a node does for its readers, but never
+        // clone the state in `world`. The two must stay equal anyway.
         let mut published = Vec::new();
         for action in actions {
             let step = world.step(&action);
@@ -191,7 +191,7 @@ proptest! {
         }
     }
 
-    /// Later changes do not affect a version that a reader holds.
+    /// A clone of the state, such as a reader holds, is not affected by later commands.
     #[test]
     fn a_version_does_not_change_while_a_reader_holds_it(actions in actions(60), split in 0..60_usize) {
         let mut world = World::default();
@@ -209,7 +209,8 @@ proptest! {
         }
     }
 
-    /// Invariant S6: each incarnation begins and ends once, together with its shard.
+    /// Invariant S6: each incarnation (one registration of an instance id) begins and ends exactly
+    /// once, together with its shard.
     #[test]
     fn each_incarnation_begins_once_and_ends_once_with_its_shard(actions in actions(120)) {
         let mut model = Instances::default();
@@ -266,7 +267,7 @@ proptest! {
 
     /// The assignments of shards can be rebuilt from the events alone. A shard has one holder at a
     /// time, and its fencing tokens rise. A set's epoch (the revision of its last change) never
-    /// goes back, and the assignments never change without it (invariant S11).
+    /// goes back, and advances whenever the assignments change (invariant S11).
     #[test]
     fn the_shard_assignments_follow_from_the_events(actions in actions(120)) {
         let mut work = Work::default();
@@ -276,9 +277,8 @@ proptest! {
         });
     }
 
-    /// The state of locks follows from the events alone: one holder, or several that share it, in
-    /// the order of requests. Fencing tokens rise, so a system that remembers the largest one can
-    /// refuse all former holders.
+    /// The holders and waiters of locks can be rebuilt from the events alone. Locks are granted in
+    /// the order of requests, and their fencing tokens rise.
     #[test]
     fn the_holders_and_waiters_follow_from_the_events(actions in actions(120)) {
         let mut locks = Locks::default();
@@ -288,7 +288,8 @@ proptest! {
         });
     }
 
-    /// Every answer about locks, and every queue, matches the model.
+    /// The replies to lock commands, and the locks' queues, match the simple reference model in
+    /// `properties/locks.rs`.
     #[test]
     fn locks_match_the_model(actions in actions(120)) {
         let mut world = World::default();
@@ -459,8 +460,7 @@ proptest! {
         }
     }
 
-    /// A batch has the same effect as its items one after the other, except for its single
-    /// revision. Rejected items change nothing.
+    /// A batch with rejected items gives the same state as that batch without them.
     #[test]
     fn refused_items_of_a_batch_change_nothing(actions in actions(80)) {
         let mut world = World::default();

@@ -1,6 +1,5 @@
-//! The formats of log entries and snapshots. If a change of the code changes these bytes, old
-//! binaries must be able to read the new bytes, or `FORMAT` (commands) or `HASH_SCHEMA` (records)
-//! must increase.
+//! Pins the bytes of log entries and snapshots. If these bytes change so that old binaries cannot
+//! read them, increase `FORMAT` (for commands) or `HASH_SCHEMA` (for state records).
 
 use std::sync::Arc;
 
@@ -262,8 +261,7 @@ fn the_bytes_of_ring_and_shard_set_commands() {
     ");
 }
 
-/// The state has a ring with a slot that a departed instance left vacant, and a shard set with a
-/// shard that a worker holds.
+/// The encoded state has a ring with a vacant slot, and a shard set with one assigned shard.
 #[test]
 fn the_bytes_of_rings_and_shard_sets_and_their_hash() {
     let mut catalog = Catalog::default();
@@ -453,7 +451,7 @@ fn the_bytes_of_lock_commands() {
     ");
 }
 
-/// A shared lock with a waiter, and an election.
+/// The encoded state has a lock with a shared holder and a waiter, and an election.
 #[test]
 fn the_bytes_of_locks_and_their_hash() {
     let mut catalog = Catalog::default();

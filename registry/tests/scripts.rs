@@ -3,8 +3,7 @@
 //!
 //! Each command is applied as the next log entry; revisions begin at 1. Only `tick` advances the
 //! time. The commands are described in `scripts/actions.rs`, the effects in `scripts/effects.rs`.
-//! After every entry the catalogue must pass its own `verify`, as it is and as a node loads it from
-//! a snapshot.
+//! After every entry, both the catalogue and a copy loaded from its snapshot must pass `verify`.
 //!
 //! `UPDATE_SCRIPTS=1 cargo test -p roster-registry --test scripts` writes the actual effects to the
 //! files.

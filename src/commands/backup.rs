@@ -78,7 +78,7 @@ impl Backup {
 
 impl Create {
     async fn run(self) -> Result<(), CommandError> {
-        // Always given here: the parser requires the folder unless there is a subcommand.
+        // The fallback is never used: clap requires the folder unless there is a subcommand.
         let folder = self.folder.as_deref().unwrap_or(Path::new("."));
         if !folder.exists() {
             create_folder(folder)?;

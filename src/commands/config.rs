@@ -118,7 +118,7 @@ impl Show {
     }
 }
 
-/// One setting with its value, `null` if it is off, and where the value comes from.
+/// A setting with its value (`null` if it is not set) and the source of the value.
 struct SettingEntry {
     key: String,
     value: Value,

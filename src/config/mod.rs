@@ -81,7 +81,7 @@ pub struct Config {
     pub body_limit: usize,
     pub sentinel: SentinelSettings,
     pub eureka: bool,
-    /// All settings by their keys in a settings file, for `roster diagnose`.
+    /// All settings, named as in the TOML file, for `roster diagnose`.
     pub settings: Map<String, Value>,
 }
 
@@ -283,9 +283,7 @@ impl Settings {
         })
     }
 
-    /// Returns the values of [`Config::cluster`] and [`Config::join`]. For a node on the
-    /// `--cluster` list, the first is that list. For a node that joins a running cluster, it holds
-    /// only that node.
+    /// Returns the values of [`Config::cluster`] and [`Config::join`].
     fn cluster_and_join(
         &mut self,
         node_id: NodeId,
@@ -448,8 +446,8 @@ mod tests {
         Settings::from_file(&path).unwrap_or_else(|e| panic!("{e}: {text}"))
     }
 
-    /// Parses the example with its commented-out settings enabled. Unlike a real comment, such a
-    /// line has no space after the `#`.
+    /// Parses [`EXAMPLE`] with its commented-out settings enabled. Unlike real comments, those
+    /// settings have no space after the `#`.
     fn uncommented() -> Settings {
         let is_setting = |line: &str| {
             let key = line.trim_start_matches('#').split(" = ").next().unwrap_or_default();

@@ -1,9 +1,8 @@
 //! Batches requests that arrive while an earlier batch is being processed. So under load, batches
 //! become larger rather than more frequent.
 //!
-//! Each request has a deadline and a weight in bytes, and the total weight of waiting requests is
-//! limited. A request is left out if its deadline passed or its caller gave up before its batch
-//! began, so no work is done for clients that are gone.
+//! The total size of the waiting requests is limited. A batch leaves out requests whose deadline
+//! has passed or whose caller has given up, so no work is done for clients that are gone.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -182,7 +181,7 @@ async fn answer<Q, A, R>(
         }
     }
     let Some(deadline) = deadline else { return };
-    // After a panic the callers see their channel closed, and the next batches go on.
+    // If `run` panics, only this batch fails: its callers see their channels closed.
     let Ok(answers) = AssertUnwindSafe(run(requests, deadline)).catch_unwind().await else {
         return tracing::error!(
             requests = callers.len(),

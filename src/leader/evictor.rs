@@ -2,8 +2,8 @@
 //! slows evictions down while many sessions expire at once (self-preservation). Evictions are only
 //! proposed in the term of this leadership (invariant S5).
 //!
-//! An expired session can still be renewed until the policy chooses it. Only then is its lease
-//! marked for eviction, and the lease table checks the deadline once more when it sets the mark.
+//! A heartbeat can still renew an expired session until the policy has chosen the session and the
+//! lease table has marked it for eviction. The table rechecks the deadline when it sets the mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::resume_unwind;
@@ -35,7 +35,7 @@ use crate::leases::{LateCount, LeaseState, LeaseTable, Leases, MarkOutcome, Mark
 /// Number of expired sessions checked for renewal per iteration of the leader's expiry loop.
 const RENEWAL_CHECKS_PER_TURN: usize = 4_096;
 
-/// Number of leases checked for missed heartbeats per iteration of the leader's expiry loop.
+/// Number of sessions checked for missed heartbeats per iteration of the leader's expiry loop.
 const COUNTED_PER_TURN: usize = 100_000;
 
 /// Interval between counts of the sessions that missed a heartbeat. They are counted only while
@@ -47,12 +47,11 @@ const COUNT_EVERY: Duration = Duration::from_millis(500);
 /// yet), and the sessions that this leader knows to be expired.
 const COMPARED_PER_TURN: usize = 1_024;
 
-/// Interval between updates of the self-preservation status in the state.
+/// Interval between updates of the self-preservation status in the replicated state.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// Threshold for rewriting the self-preservation status in the replicated state: the peak number of
-/// lost instances must reach this percentage of the stored number. Smaller changes are not worth a
-/// log entry.
+/// The replicated self-preservation status stores the peak number of lost instances. To save log
+/// entries, the leader updates it only once the peak has grown to this percentage of that number.
 const REPORT_GROWTH_PERCENT: u64 = 110;
 
 pub struct Evictor {
@@ -62,9 +61,8 @@ pub struct Evictor {
     collector: ExpiryCollector,
     rng: Rng,
     answers: JoinSet<ProposalOutcome>,
-    /// Numbers of sessions that missed a heartbeat, by the node that received their last one. The
-    /// numbers come from the last complete count, or from the count in progress where that is
-    /// already higher.
+    /// For each node, the number of sessions that sent their last heartbeat through it and have
+    /// missed one since. This is the last complete count, or `counting` where that is higher.
     late: LateCount,
     /// Unfinished count of the sessions that missed a heartbeat.
     counting: LateCount,
@@ -73,15 +71,15 @@ pub struct Evictor {
     down: BTreeSet<NodeId>,
     /// Cursor of `check_renewals`: the last expired session that it checked.
     renewals_checked_to: Option<SessionId>,
-    /// Cursor of `reconcile_suspects` in the suspects of the replicated state.
+    /// Cursor of `reconcile_suspects`: the last session that it took from those marked as suspect.
     suspects_checked_to: Option<SessionId>,
-    /// Cursor of `reconcile_suspects` in the expired sessions.
+    /// Cursor of `reconcile_suspects`: the last expired session that it took.
     pending_checked_to: Option<SessionId>,
     /// True while a command that marks sessions as suspect, or removes such marks, is in progress.
     /// The next such command waits for its end.
     updating_suspects: bool,
-    /// Reasons why self-preservation ended, by scope: all instances, an app, or a node's clients.
-    /// Each is kept until the replicated state shows the end.
+    /// The reason why self-preservation ended for an app, a node's clients or all instances. An
+    /// entry stays until the replicated state has recorded that end.
     left: BTreeMap<Scope, SelfPreservationEnd>,
     reported_at: Instant,
     since: Instant,
@@ -100,8 +98,8 @@ enum ProposalOutcome {
 }
 
 impl Evictor {
-    /// Starts the evictions of a new leader. Continues with the self-preservation status and the
-    /// suspects that earlier leaders stored in the replicated state.
+    /// Creates the evictor of a new leader. Takes over the self-preservation status and the
+    /// suspects (expired sessions that are not evicted yet) from the replicated state.
     pub async fn resume(
         leader: &Arc<Leader>,
         table: &Arc<LeaseTable>,
@@ -163,7 +161,8 @@ impl Evictor {
         self.leader.leases.set_suspended_evictions(self.self_preservation.len());
     }
 
-    /// Returns whether all sessions are alive and no proposal is in progress, as far as is known.
+    /// Returns true if there is nothing to do, such as an expired session, an unreachable node or a
+    /// proposal in flight.
     pub fn is_idle(&self) -> bool {
         let policy = &self.self_preservation;
         self.answers.is_empty()
@@ -229,7 +228,8 @@ impl Evictor {
         silent
     }
 
-    /// Continues counting sessions that missed a heartbeat, or starts again if `restart`.
+    /// Counts the next batch of sessions that missed a heartbeat. If `restart` is true, discards
+    /// the counts so far.
     fn count_late(&mut self, restart: bool, now: u64) {
         if restart {
             self.counting = LateCount::default();
@@ -285,8 +285,8 @@ impl Evictor {
 
     // Methods for the status of self-preservation, for evictions and for suspect marks.
 
-    /// Logs for which scopes (all instances, an app, or a node's clients) self-preservation began
-    /// or ended, and updates their status in the replicated state.
+    /// Logs each start and end of self-preservation, and updates the self-preservation status in
+    /// the replicated state.
     async fn report_status(&mut self, version: &Version, transitions: Vec<Transition>) {
         let changed = !transitions.is_empty();
         for turn in transitions {
@@ -386,9 +386,8 @@ impl Evictor {
 
     async fn evict(&mut self, version: &Version, clock: &mut Ticks<'_>) {
         let now = clock.tick();
-        // Choose no sessions while expired ones are still being collected, since a mass loss could
-        // look too small to trigger self-preservation. Choose none while full disks block writes
-        // either, since each choice would have to be undone.
+        // Evict nothing until all expired sessions are collected, or a mass expiry could look too
+        // small to trigger self-preservation. Also wait while full disks block writes.
         if !self.collector.is_complete(now) || !self.leader.may_propose() {
             self.self_preservation.skip_refill(now);
             return;
@@ -421,9 +420,8 @@ impl Evictor {
             .for_each(|session| self.self_preservation.on_not_proposed(session));
     }
 
-    /// Proposes one log entry that evicts the sessions `marked`. Returns these sessions if it is
-    /// known immediately that nothing was appended. Otherwise returns `None`, and a task waits for
-    /// the outcome.
+    /// Proposes one log entry that evicts the given sessions, and spawns a task that awaits the
+    /// outcome. If the proposal is refused at once, returns the sessions to the caller.
     async fn propose(
         &mut self,
         marked: Vec<MarkedSession>,

@@ -8,8 +8,8 @@ use roster_registry::names::{AppName, SessionId};
 use crate::leases::eviction_policy::{EvictionPolicy, ExpiredSession, InstanceCounts, LastContact};
 use crate::leases::{ExpiredLease, LeaseTable};
 
-/// Number of leases that are processed with one reading of the clock. The limit keeps that reading
-/// from going stale.
+/// Maximum number of leases to process before the clock is read again, so that the time used for
+/// them stays accurate.
 pub const LEASES_PER_BATCH: usize = 1_024;
 
 /// Maximum number of batches of [`LEASES_PER_BATCH`] leases examined per turn of the leader's
@@ -18,8 +18,7 @@ pub const LEASES_PER_BATCH: usize = 1_024;
 const BATCHES_PER_TURN: usize = 16;
 
 /// Maximum number of milliseconds that evictions are postponed while a backlog of expired sessions
-/// is passed to the eviction policy. A million sessions with the same deadline take 61 turns of the
-/// leader's expiry loop.
+/// is passed to the eviction policy. This is enough for a million sessions, which take about 1.2 s.
 const BEHIND_MS_MAX: u64 = 2_000;
 
 /// Passes expired sessions from the lease table to the eviction policy, a limited number per turn
@@ -152,7 +151,7 @@ mod tests {
     const TTL: u64 = 100;
     const S: SessionId = SessionId(1);
 
-    /// Number of instances.
+    /// Stub that reports this number of instances, both in total and for any app.
     struct Size(u64);
 
     impl InstanceCounts for Size {
@@ -165,7 +164,7 @@ mod tests {
         }
     }
 
-    /// Sessions of one leader, each with one instance of the same app.
+    /// A simulated leader with its sessions. Each session has one instance, all of the same app.
     struct World {
         table: LeaseTable,
         self_preservation: EvictionPolicy,
@@ -212,7 +211,7 @@ mod tests {
         }
 
         fn heartbeat(&mut self, session: SessionId) {
-            // Renewing fails for a session that is being evicted: it has to register again.
+            // Ignore the error: renewing is expected to fail while the session is being evicted.
             self.table.renew(session, None, 3, self.now).ok();
         }
 

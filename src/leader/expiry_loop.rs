@@ -1,6 +1,6 @@
-//! The leader's expiry loop. It opens the table of session leases when a leadership begins, and
-//! evicts expired sessions. While there are no writes, it also proposes `Tick` commands, so that
-//! the timers of the replicated state still fire.
+//! The leader's expiry loop. It creates the table of session leases when this node becomes the
+//! leader, and evicts expired sessions. While there are no writes, it also proposes `Tick`
+//! commands, so that the timers of the replicated state still fire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::leases::{LeaseTable, SLOT_MS};
 const PAUSE_MAX_MS: u64 = 200;
 
 /// Number of milliseconds before a session's deadline at which the expiry loop stops taking long
-/// sleeps and runs every [`SLOT_MS`] again. The loop detects a stall of this node by waking up
-/// late, so it can miss a stall during a long sleep. An undetected stall just before a deadline
-/// could delay a heartbeat and expire a live session.
+/// sleeps and runs every [`SLOT_MS`] again. The loop notices a stall of this node only when it
+/// wakes up late, so it misses a stall that ends within a sleep. Just before a deadline, such a
+/// stall could delay a heartbeat and expire a live session.
 const AWAKE_BEFORE_MS: u64 = 100;
 
 /// Delay between attempts to confirm a new leadership.
@@ -60,9 +60,8 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     let mut changes = leader.changes();
     while still_leads() {
         ticks.tick().await;
-        // The lease clock is not ticked while the leadership is unconfirmed. So the clock skips
-        // that time as a stall of the leader, and it does not count towards session TTLs (rule 5 in
-        // `leases`).
+        // Session TTLs run on `clock`, which pauses unless this loop ticks it. So time in which the
+        // leadership cannot be confirmed does not count towards TTLs (rule 5 in `leases`).
         let asked = Instant::now();
         match leader.confirm().await {
             Ok(confirmed) if confirmed.term == term => {}
@@ -70,19 +69,18 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
             Err(_) => continue,
         }
         let confirmed_in = asked.elapsed();
-        // While full disks block writes, skip the tick, which pauses the clock of the session TTLs.
-        // Nodes without disk space report that they are not ready, so clients may find no node for
-        // their heartbeats. Sessions get the rest of their TTL once the cluster accepts writes
-        // again.
+        // While full disks block writes, pause the session TTLs by not ticking `clock`. Nodes with
+        // a full disk report that they are not ready, so clients may find no node for their
+        // heartbeats.
         if !leader.may_propose() {
             continue;
         }
         evictor.turn(&mut clock).await;
         propose_tick(leader, term).await;
         let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());
-        // Tell the lease clock when to expect the next tick, because it treats a late tick as a
-        // stall of this node. That tick also waits for a confirmation of the leadership: one or two
-        // round trips, possibly to distant nodes. Allow twice the last confirmation's duration.
+        // Tell `clock` when to expect its next tick, because it treats a late tick as a stall of
+        // this node. Before that tick, the loop sleeps and confirms the leadership. Confirming
+        // takes one or two round trips, so allow twice as long as it took this time.
         let confirmation_ms = (confirmed_in * 2).min(leader.lease).as_millis() as u64;
         clock.tick_before_pause(pause_ms.unwrap_or(SLOT_MS) + confirmation_ms);
         if let Some(pause_ms) = pause_ms {

@@ -42,8 +42,8 @@ const WRITES: BatchLimits = BatchLimits {
 
 /// Limits for batches of heartbeats. The cost of a batch hardly depends on its size. So there is
 /// one batch at a time, and after a large batch the next one waits a moment for more heartbeats.
-/// With 64 clients over three nodes, a batch carries 20 heartbeats instead of 7, and heartbeats
-/// cost a tenth to a fifth less CPU, all nodes together.
+/// With 64 clients over three nodes, this grows a batch from 7 to 20 heartbeats, and saves 10 to 20
+/// % of the cluster's CPU time for heartbeats.
 ///
 /// Calls beyond `waiting_max` are refused immediately, which costs little. If queued, they would
 /// not be answered before their clients give up and call again, which would add to the load.
@@ -78,7 +78,7 @@ const RETRY: Duration = Duration::from_millis(10);
 
 /// Minimum time that must remain before a request's deadline to start another attempt to reach the
 /// leader. With less time, the answer would come too late, and the outcome of a write would be
-/// unknown. If a tenth of the request timeout is shorter than this, that tenth is the minimum.
+/// unknown. The value is capped at a tenth of the request timeout.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 
 /// Time for which a node still waits for a leader's answer to a write after another node became
@@ -89,7 +89,7 @@ const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 /// get an answer before then, even if it is an error.
 pub const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 
-/// The leader's answer to heartbeats, with its revision.
+/// The leader's revision and its results for forwarded heartbeats.
 pub type ForwardedOutcome = Result<(Revision, ForwardedResults), Unavailable>;
 
 /// Returns the result of a single heartbeat.
@@ -318,7 +318,6 @@ impl Attempts {
         self.why = why.to_string();
     }
 
-    /// Returns the final error.
     fn into_error(self) -> Unavailable {
         Unavailable::NoLeader(match self.failed {
             0 if known_leader(&self.raft).is_some() => {
@@ -521,8 +520,8 @@ impl LeaderRouter {
     }
 }
 
-/// Returns the error for an answer of the wrong type, which only a bug in the leader can cause. The
-/// client may try again, since renewing twice is harmless.
+/// Returns the error for a heartbeat answer of the wrong type, which only a bug in the leader can
+/// cause. The error is retryable, since repeating a heartbeat is harmless.
 fn unexpected_response() -> Unavailable {
     Unavailable::NoLeader("unexpected response type from the leader".into())
 }
@@ -533,8 +532,8 @@ pub fn encode(asked: &[ForwardedHeartbeats]) -> Bytes {
     rmp_serde::to_vec(asked).unwrap_or_default().into()
 }
 
-/// Returns the answer to a proposal, or an error with the reason if nothing was appended and it
-/// should be sent again. `asked` is the node that got the proposal.
+/// Classifies the reply of node `asked` to a proposed command. `Ok` has the final answer for the
+/// client. `Err` says why nothing was appended; the command should then be sent again.
 fn classify(asked: NodeId, proposed: Proposed) -> Result<Result<Outcome, Unavailable>, String> {
     match proposed {
         Proposed::Decided(outcome) => Ok(Ok(outcome)),

@@ -162,7 +162,7 @@ mod tests {
         PeerNode { disk_id: disk.into(), ..PeerNode::default() }
     }
 
-    /// Returns the answer of a node: its cluster, and the leader that it names.
+    /// Builds the probe answer of a node that belongs to `cluster` and reports `leader`.
     fn answer(node: NodeId, cluster: &str, leader: Option<NodeId>) -> ProbeAnswer {
         ProbeAnswer {
             members_at: 0,
@@ -179,7 +179,7 @@ mod tests {
         }
     }
 
-    /// Returns the finder of node 1 in cluster "c".
+    /// Creates a `LeaderFinder` that runs on node 1 of cluster "c".
     fn finder() -> LeaderFinder {
         let link_context = LinkContext::of_new_disk(Arc::default());
         LeaderFinder {

@@ -29,7 +29,7 @@ impl HeartbeatCalls {
     }
 }
 
-/// Counters of [`HeartbeatCalls`].
+/// The atomic counters from which [`HeartbeatCalls`] is read.
 #[derive(Debug, Default)]
 pub struct CallCounter {
     single: AtomicU64,
@@ -39,7 +39,7 @@ pub struct CallCounter {
 }
 
 impl CallCounter {
-    /// Counts a call that arrived.
+    /// Counts a heartbeat call that has just arrived.
     pub fn begin(&self, is_batch: bool) -> CallInProgress<'_> {
         let counted = if is_batch { &self.batched } else { &self.single };
         counted.fetch_add(1, Ordering::Relaxed);
@@ -59,8 +59,7 @@ impl CallCounter {
 }
 
 /// A guard for a heartbeat call in progress. Dropping it counts the call as late if the call was
-/// refused or took longer than `LATE_MS`. The same rule applies if the client closes the connection
-/// before the answer.
+/// refused or took longer than `LATE_MS`, even if the client has disconnected.
 #[derive(Debug)]
 pub struct CallInProgress<'a> {
     calls: &'a CallCounter,

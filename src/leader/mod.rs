@@ -113,8 +113,8 @@ pub struct Leader {
     proposing: TaskTracker,
     /// Number of leadership transfers that this node began.
     transfers: AtomicU64,
-    /// Value of `transfers` when this node was last confirmed as a new leader. If the two differ,
-    /// this node has begun to hand over its current leadership, and must not rely on its leader
+    /// Value of `transfers` at the start of this node's current leadership. If `transfers` is
+    /// higher, this node has begun to hand that leadership over and must not rely on its leader
     /// lease.
     transfers_ended: AtomicU64,
     lease: Duration,
@@ -222,8 +222,8 @@ impl Leader {
         self.proposing.track_future(self.append_and_wait(commands)).await
     }
 
-    /// Waits until all proposals made on this node have an outcome. After a leadership transfer,
-    /// the new leader reports the outcome of entries that this node appended.
+    /// Waits until all proposals made on this node have an outcome. This also works after a
+    /// leadership transfer: this node then learns the outcomes from the new leader.
     pub async fn wait_for_proposals(&self) {
         self.proposing.close();
         self.proposing.wait().await;
@@ -317,8 +317,9 @@ impl Leader {
     /// asking a majority each time, never by the leader lease alone. Concurrent calls share one
     /// read index.
     pub async fn read_index(&self) -> Result<LogId, NotLeader> {
-        // A batch takes at most the duration of one leader lease. A request that is still queued
-        // after twice that time gets an error, and its caller tries again.
+        // The deadline leaves time for the batch of reads ahead of this one, which takes at most
+        // one leader lease. A read that is still queued at the deadline fails, and its caller
+        // retries.
         let deadline = tokio::time::Instant::now() + self.lease * 2;
         let read = self.read_batches.ask((), 0, deadline).await;
         read.map_err(|why| Unavailable::from(why).to_string()).flatten()
@@ -361,8 +362,8 @@ impl Leader {
             || QuorumStatus::of(&self.raft, self.lease).is_majority()
     }
 
-    /// Returns the reason why no entry can be committed while the disks of the nodes `full` are
-    /// full, or `None` if the other nodes are a majority.
+    /// Returns the reason why full disks prevent commits, or `None` if they do not. `full` lists
+    /// the nodes without disk space.
     pub fn blocked_by(&self, full: &BTreeSet<NodeId>) -> Option<String> {
         QuorumStatus::of(&self.raft, self.lease).blocked_by(full)
     }
@@ -422,8 +423,8 @@ impl Leader {
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
         let table = table.ok_or("the new leader is not ready yet")?;
         let version = self.published.load();
-        // A heartbeat may be refused because of a change in `version` that is newer than the
-        // confirmed revision. The revision in the answer must include that change.
+        // Heartbeats are checked against `version`, which may be newer than the confirmed revision.
+        // The answer's revision must cover any change that causes a refusal.
         let revision = confirmed.revision.max(version.revision());
         let now = self.leases.clock.now();
         Ok((revision, Renewer { leases: &self.leases, table, version, via, now }))
@@ -432,11 +433,10 @@ impl Leader {
     /// Returns a [`Renewer`] as [`Self::confirmed_renewer`] does, but only if Raft's latest metrics
     /// already confirm the leadership.
     ///
-    /// The returned revision is at least as high as that in any earlier answer of any node
-    /// (invariant S2). Followers only answer with revisions that this node reported to them as
-    /// committed, and `reported_commit` has the highest of those. This node answers with revisions
-    /// that it has applied, or that it recorded in `reported_commit` for earlier heartbeats. So the
-    /// maximum of the two values covers every answer.
+    /// No node has answered with a higher revision than the returned one (invariant S2), which is
+    /// the maximum of the applied revision and `reported_commit`. `reported_commit` covers the
+    /// answers of followers, who only use revisions that this node reported to them as committed.
+    /// It also covers this node's heartbeat answers that were ahead of its applied revision.
     fn try_renewer_now(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
         let term = self.lease_status().confirmed_within(self.confirm_within)?;
         let table = self.leases.table().filter(|table| table.term() == term)?;
@@ -502,9 +502,8 @@ struct LeaseStatus {
 
 impl LeaseStatus {
     /// Returns the term in which this node leads, if a majority acknowledged it within `limit`.
-    /// Then Raft's core need not be asked: no other node can lead before the end of the lease that
-    /// this majority gave. Leadership transfers are the exception, since the new leader does not
-    /// wait for the end of the lease.
+    /// That proves the leadership, because no other node can be elected during the leader lease.
+    /// Returns `None` once a leadership transfer has begun, since a transfer bypasses the lease.
     fn confirmed_within(self, limit: Duration) -> Option<u64> {
         let term = self.leads.filter(|_| self.has_lease)?;
         self.acked_ago.is_some_and(|ago| ago < limit).then_some(term)
@@ -520,7 +519,7 @@ fn not_written(own: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
     match error {
         ClientWriteError::ForwardToLeader(to) => {
             let leader = match to.reason {
-                // This node still counts as the leader, but a majority does not acknowledge it.
+                // No majority acknowledges this node, but it knows no other leader.
                 ForwardReason::LeaseExpired => Some(own),
                 ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => to.leader_id,
             };
@@ -541,7 +540,7 @@ fn not_written(own: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
 struct QuorumStatus {
     /// Id of the leader.
     node: NodeId,
-    /// Voters that acknowledged this leader within one lease duration, including itself.
+    /// The leader itself and the voters that acknowledged it less than one leader lease ago.
     acked_by: BTreeSet<NodeId>,
     /// One set of voters; two during a membership change.
     voters: Vec<BTreeSet<NodeId>>,
@@ -568,8 +567,8 @@ impl QuorumStatus {
             .all(|voters| voters.intersection(&self.acked_by).count() * 2 > voters.len())
     }
 
-    /// Returns the reason why no entry can be committed while the disks of the nodes `full` are
-    /// full, or `None` if the other voters that acknowledged the leader are a majority.
+    /// Returns the reason why full disks prevent commits, or `None` if they do not. `full` lists
+    /// the nodes without disk space.
     fn blocked_by(mut self, full: &BTreeSet<NodeId>) -> Option<String> {
         let voters = self.voters();
         let full = &voters & full;
@@ -823,8 +822,8 @@ mod tests {
         let waiting = write();
         let committed = Revision(opened.revision.0 + 2);
         wait_until(async || leader.confirm().await.expect("it leads").revision >= committed).await;
-        // During a leadership transfer the lease does not confirm the leadership, so the leader
-        // asks Raft.
+        // Pretend that a leadership transfer has begun. The leader then cannot rely on its lease,
+        // and confirms the next heartbeat through Raft.
         leader.transfers.fetch_add(1, Ordering::AcqRel);
         let asked = leader.heartbeats(&[ForwardedHeartbeats::One(heartbeat.clone())], 1).await;
         let (by_raft, _) = asked.expect("it leads");

@@ -1,9 +1,9 @@
 //! Runs on the leader, and proposes a rebalance of a shard set when its workers or shards changed.
 //! A rebalance computes a new assignment of the shards to the workers.
 //!
-//! Changes are batched, so that a thousand registrations cost one rebalance. By default, the
-//! rebalance follows 200 ms after a worker was removed and left shards without a holder, or one
-//! second after the first other change, such as a new worker, a new shard or a release.
+//! A rebalance is delayed, so that a thousand registrations cost only one. By default, the delay is
+//! one second from the first change, such as a new worker or shard. If a worker dies and leaves
+//! shards unassigned, the delay is only 200 ms.
 //!
 //! This module only decides *when* to rebalance. The state machine computes the assignment, from
 //! the replicated state alone.

@@ -233,8 +233,8 @@ impl Renewer<'_> {
         self.ack_epoch(&Heartbeat { acked_epochs, ..Heartbeat::of(target) }, session)
     }
 
-    /// Returns the session of a live instance. If `incarnation` is given, it must be the instance's
-    /// current one.
+    /// Returns the session of a live instance. Fails if `incarnation` is given and is not that of
+    /// the instance's current registration.
     fn session_of(
         &self,
         app: &str,
@@ -247,10 +247,9 @@ impl Renewer<'_> {
         match incarnation {
             None => Ok(live.session),
             Some(wanted) if wanted == live.incarnation => Ok(live.session),
-            // The client names another registration (incarnation) than the current one. But the
-            // cause is the restore of a backup, which renumbered the instance, not another process
-            // that took over the id. `StaleIncarnation` would tell the client to stop for good;
-            // `UnknownInstance` tells it to register again.
+            // Restoring a backup gave the instance a new incarnation (registration number), so the
+            // client's is outdated although no other process took over the id. `UnknownInstance`
+            // makes the client register again; `StaleIncarnation` would stop it for good.
             Some(_) if self.version.catalog.is_restored(live) => {
                 Err(HeartbeatError::UnknownInstance)
             }
@@ -258,14 +257,14 @@ impl Renewer<'_> {
         }
     }
 
-    /// Returns whether the lease table has all changes of this version of the state. Apply
-    /// publishes a version before it updates the table, so the table may still have leases of
-    /// sessions that ended.
+    /// Returns whether the lease table has caught up with `self.version`. The state machine
+    /// publishes a version before it updates the table, so the table may briefly keep leases of
+    /// ended sessions.
     fn is_table_current(&self) -> bool {
         self.table.has_applied(self.version.revision())
     }
 
-    /// Renews a session. Returns the TTL for the response, which a busy cluster lengthens.
+    /// Renews a session. Returns the TTL to tell the client, which is lengthened under heavy load.
     fn renew_session(
         &self,
         session: SessionId,
@@ -274,8 +273,8 @@ impl Renewer<'_> {
         self.renew_by(session, || self.table.renew(session, heartbeat_version, self.via, self.now))
     }
 
-    /// Renews a session with `renew`, which calls the lease table. Returns the TTL for the
-    /// response, which a busy cluster lengthens.
+    /// Renews a session by calling `renew`, and creates its lease if that is missing. Returns the
+    /// TTL to tell the client, which is lengthened under heavy load.
     fn renew_by(
         &self,
         session: SessionId,
@@ -290,8 +289,8 @@ impl Renewer<'_> {
             let Some(known) = version.catalog.session(session) else {
                 return Err(HeartbeatError::UnknownSession(session));
             };
-            // Either the table of a new leader is still being filled, or apply has published the
-            // session and is about to create its lease.
+            // The session exists but has no lease yet, so add one. This happens while a new leader
+            // fills its lease table, or just after the session was opened.
             if table.fill(session, known.ttl_ms(), known.touched) {
                 renewed = renew();
             }
@@ -328,8 +327,8 @@ struct BatchRenewal {
 }
 
 impl BatchRenewal {
-    /// Starts with no results. `remember` is the number of heartbeats in the batch, or `None` if
-    /// the batch is not worth caching.
+    /// Creates empty results. To collect lease positions for the batch cache, pass the number of
+    /// heartbeats as `remember`.
     fn new(remember: Option<usize>) -> Self {
         Self { summary: Summary::default(), positions: remember.map(Vec::with_capacity) }
     }
@@ -594,8 +593,8 @@ mod tests {
         assert_eq!(leader.renewer(600).renew(&heartbeat), renewed);
     }
 
-    /// Queries the name index directly, because a heartbeat's fallback to the catalogue would hide
-    /// a missing entry.
+    /// The test asks the lease table's index of instance names directly. A heartbeat would not
+    /// reveal a missing index entry, because it falls back to the replicated state.
     #[test]
     fn an_instance_on_a_private_session_is_found_by_its_name() {
         let mut leader = Leader::new();
@@ -610,8 +609,8 @@ mod tests {
         assert_eq!(found(&leader, "a", None), Some(live.session));
         assert_eq!(found(&leader, "a", Some(live.incarnation)), Some(live.session));
         assert_eq!(found(&leader, "b", None), None, "its session may outlive it");
-        // A new leader's lease table lacks the instance's incarnation (the number of its
-        // registration), until a heartbeat names it.
+        // A new leader's lease table learns the instance's incarnation (registration number) only
+        // from the first heartbeat that carries it.
         leader.leases = Leases::new();
         leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
         fill(&leader.table, leader.catalog.sessions());
@@ -623,8 +622,8 @@ mod tests {
         let heartbeat = Heartbeat::of(HeartbeatTarget::Instance { key, incarnation });
         assert!(leader.renewer(10).renew(&heartbeat).is_ok());
         assert_eq!(found(&leader, "a", incarnation), Some(live.session));
-        // An update of the instance makes its lease forget the incarnation, so a lookup that names
-        // the incarnation finds nothing in the table.
+        // A lease stores the incarnation only until the instance is updated. After that, only a
+        // lookup without the incarnation finds the lease.
         leader.register("a", None);
         assert!(leader.renewer(20).renew(&heartbeat).is_ok());
         assert_eq!(found(&leader, "a", None), Some(live.session));
@@ -661,7 +660,7 @@ mod tests {
             name: usize,
             sent: SentIncarnation,
         },
-        /// Starts the next leadership, whose table has no sessions yet.
+        /// Simulates a new leader, which starts with an empty lease table.
         Lead,
         /// Adds this many of the existing sessions to the new lease table, and marks the table as
         /// complete once it has all of them.
@@ -707,7 +706,7 @@ mod tests {
             }
         }
 
-        /// Returns the last heartbeat of every session in the catalogue; `None` without a lease.
+        /// Returns the time of each session's last heartbeat; `None` if the session has no lease.
         fn heard_all(&self, now: u64) -> Vec<(SessionId, Option<u64>)> {
             let heard = |id| Some(now - self.table.last_heard(id, now)?.ago_ms);
             self.catalog.sessions().map(|(id, _)| (id, heard(id))).collect()
@@ -758,17 +757,16 @@ mod tests {
     }
 
     proptest! {
-        /// A heartbeat renews the instance that the catalogue has under its name, even if apply has
-        /// published a change that the leases do not know of yet, and while the table of a new
-        /// leadership is being filled.
+        /// A heartbeat renews the instance that has its name in the replicated state. This holds
+        /// even while the lease table lags behind that state, or a new leader is still filling it.
         #[test]
         fn a_heartbeat_renews_only_the_session_of_the_live_instance(
             actions in prop::collection::vec(action(), 1..60),
         ) {
             let mut leader = Leader::new();
             let (mut named, mut to_fill) = (None, Vec::new());
-            // Heartbeats must be later than registrations, which get their times from the clock of
-            // the leases. That clock stays far below these times during the test.
+            // The heartbeat times are this large so that they are later than all registrations,
+            // which take their times from the real clock.
             for (now, action) in (1..).map(|turn| turn * 1_000_000).zip(actions) {
                 let command = match action {
                     Action::Register { name, on_named, takeover } => {

@@ -52,11 +52,12 @@ const UNSCALED: u32 = 100;
 /// to the next value in [`SCALES`].
 const LATE_SECONDS: u32 = 2;
 
-/// A second counts as having late heartbeats if more than `1 / LATE_PARTS` of its calls were late.
+/// Heartbeats count as late in any second in which more than `1 / LATE_PARTS` of the calls were
+/// answered slowly or refused.
 const LATE_PARTS: u64 = 100;
 
-/// Late heartbeats are ignored while the load is at most `1 / IDLE_PARTS` of the configured rate.
-/// So little load cannot be their cause, and longer TTLs would not help.
+/// TTL scaling ignores slow answers to heartbeats while the call rate is at most `1 / IDLE_PARTS`
+/// of its configured maximum. So few calls cannot be the cause, so longer TTLs would not help.
 const IDLE_PARTS: u64 = 100;
 
 /// Minimum number of seconds between a change of the TTL scale and an increase because of late
@@ -69,9 +70,8 @@ const RISING_SECONDS: usize = 3;
 /// Number of seconds over which heartbeat calls are averaged to decide on lowering the TTL scale.
 const FALLING_SECONDS: usize = 10;
 
-/// Threshold for lowering the TTL scale, in percent of the configured maximum rate of heartbeat
-/// calls. A lower scale means more calls, so it is chosen only if they would stay within this
-/// share.
+/// The TTL scale is lowered only if the resulting higher rate of heartbeat calls stays within this
+/// percentage of the configured maximum.
 const HEADROOM_PERCENT: u64 = 80;
 
 /// Percentage of the configured maximum rate that heartbeat calls must exceed to raise the TTL
@@ -79,9 +79,9 @@ const HEADROOM_PERCENT: u64 = 80;
 /// overshoot briefly while clients switch from the old interval to the new one.
 const OVERLAP_PERCENT: u64 = 150;
 
-/// Raising the TTL scale should reduce the heartbeat calls, but some clients ignore the scale. An
-/// increase counts as having no effect if the calls drop by less than `1 / NO_EFFECT_PARTS` of the
-/// drop that is expected if all clients follow it.
+/// An increase of the TTL scale counts as having no effect if heartbeat calls drop by less than
+/// `1 / NO_EFFECT_PARTS` of the expected amount. That happens if most calls come from clients that
+/// ignore the scale.
 const NO_EFFECT_PARTS: u64 = 4;
 
 /// Clients that follow the TTL scale may always use `1 / ROOM_PARTS` of the configured maximum
@@ -266,8 +266,8 @@ impl TtlScaling {
         }
     }
 
-    /// Evaluates the load of the last second. `advertised` is the current scale, in percent.
-    /// Returns the scale from now on: the same, or another one of [`SCALES`].
+    /// Takes the heartbeat load of the last second and returns the TTL scale to use next.
+    /// `advertised` is the current scale, in percent.
     fn second(&mut self, load: Load, advertised: u32) -> u32 {
         self.record(load, advertised);
         self.evaluate_trial(advertised);
@@ -299,10 +299,9 @@ impl TtlScaling {
         };
     }
 
-    /// Checks whether the last increases of the TTL scale reduced the rate of heartbeat calls. The
-    /// check is due once all clients have learned of the increases and called once more. Clients
-    /// that learn of a new scale together keep calling in bursts, so the call rate is averaged over
-    /// a whole heartbeat interval.
+    /// Checks whether the last increases of the TTL scale reduced the rate of heartbeat calls. Does
+    /// nothing until all clients have learned of the new scale and called once more. Averages the
+    /// rate over a whole heartbeat interval, because clients may call in bursts.
     fn evaluate_trial(&mut self, advertised: u32) {
         let round = self.limits.propagation_seconds;
         let calls = self.calls_of_a_round();
@@ -316,9 +315,9 @@ impl TtlScaling {
         }
     }
 
-    /// Records an increase of the TTL scale because of too many heartbeat calls, to check its
-    /// effect later. No new measurement begins while clients are still learning of the last change:
-    /// they use a mix of intervals then, so the call rate is no baseline to compare with.
+    /// Records an increase of the TTL scale, to check later whether it reduced the heartbeat calls.
+    /// Starts no new [`Trial`] while clients are still learning of the previous change, because
+    /// their mixed intervals give no baseline for the comparison.
     fn begin_trial(&mut self, advertised: u32, needed: u32) {
         let round = self.limits.propagation_seconds;
         let all_heard = self.unchanged_for >= round as u64;
@@ -328,9 +327,9 @@ impl TtlScaling {
         self.trial = begun.map(|trial| Trial { advertised: needed, ..trial });
     }
 
-    /// Returns whether to postpone raising the TTL scale until the effect of the previous increases
-    /// is measured. True if all clients have learned of those increases, and the heartbeat rate is
-    /// no higher than it was before them.
+    /// Returns whether the next increase of the TTL scale must wait until the effect of the
+    /// previous ones is measured. It must if all clients know the current scale, and the heartbeat
+    /// rate is no higher than before those increases.
     fn awaits_trial(&self) -> bool {
         let all_heard = self.unchanged_for + 1 >= self.limits.propagation_seconds as u64;
         let calls_did_not_rise = |trial: &Trial| self.mean_calls(RISING_SECONDS) <= trial.calls;
@@ -355,9 +354,9 @@ impl TtlScaling {
         advertised
     }
 
-    /// Returns a low estimate of the TTL scale that the heartbeat load needs, for deciding on an
-    /// increase. Assumes that all clients still use the smallest recent scale, which gives the
-    /// lowest estimate of the unscaled call rate.
+    /// Returns the TTL scale that the heartbeat load needs, for deciding on an increase. Errs on
+    /// the low side: assumes that all clients still send heartbeats at the shortest recent
+    /// interval.
     fn needed_to_rise(&self) -> u32 {
         let advertised = self.advertised.iter().min().copied().unwrap_or(UNSCALED);
         let overlaps = self.fell && self.unchanged_for < self.limits.propagation_seconds as u64;
@@ -366,18 +365,16 @@ impl TtlScaling {
         self.needed(self.mean_calls(RISING_SECONDS), advertised, rate)
     }
 
-    /// Returns a high estimate of the TTL scale that the heartbeat load needs, for deciding on a
-    /// decrease. Assumes that all clients still use the largest recent scale, which gives the
-    /// highest estimate of the unscaled call rate.
+    /// Returns the TTL scale that the heartbeat load needs, for deciding on a decrease. Errs on the
+    /// high side: assumes that all clients still send heartbeats at the longest recent interval.
     fn needed_to_fall(&self) -> u32 {
         let advertised = self.advertised.iter().max().copied().unwrap_or(UNSCALED);
         let rate = self.limits.calls_per_second * HEADROOM_PERCENT / 100;
         self.needed(self.mean_calls(FALLING_SECONDS), advertised, rate)
     }
 
-    /// Returns the smallest TTL scale that keeps heartbeat calls within `rate`. Calls from clients
-    /// that ignore the scale cannot be reduced, so they are first subtracted from `calls` and
-    /// `rate`.
+    /// Returns the smallest TTL scale that brings the measured call rate `calls` down to `rate`.
+    /// First subtracts from both the calls of clients that ignore the scale.
     fn needed(&self, calls: u64, advertised: u32, rate: u64) -> u32 {
         let room = rate.saturating_sub(self.fixed_calls).max(rate / ROOM_PARTS);
         needed(calls.saturating_sub(self.fixed_calls), advertised, room)
@@ -404,8 +401,8 @@ fn push<T>(kept: &mut VecDeque<T>, value: T, count: usize) {
     }
 }
 
-/// Returns the smallest scale that reduces `calls` to `rate`, or the largest scale if none does.
-/// The calls were made under the scale `advertised`.
+/// Returns the smallest TTL scale that brings the call rate down to `rate`, or the largest scale if
+/// none does. `calls` is the call rate measured under the scale `advertised`.
 fn needed(calls: u64, advertised: u32, rate: u64) -> u32 {
     let demand = u128::from(calls) * u128::from(advertised);
     let fits = |scale: &&u32| demand <= u128::from(rate) * u128::from(**scale);
@@ -484,10 +481,10 @@ mod tests {
             calls.round() as u64
         }
 
-        /// Returns the possible delays until the next heartbeat of a client that knew the TTL scale
-        /// `before` and has just learned `advertised`. If the scale fell, the delay is a random
-        /// part of the new interval. Otherwise it is a multiple of the old interval, capped at the
-        /// new one, with 10 % jitter.
+        /// Returns the possible delays until a client's next heartbeat, after it learns that the
+        /// TTL scale changed from `before` to `advertised`. After a decrease, the delay is a
+        /// fraction of the new interval. Otherwise it is a multiple of the old interval, capped at
+        /// the new one, with 10 % jitter.
         fn pauses(&self, before: u32, advertised: u32) -> Vec<u64> {
             let scaled = self.every * u64::from(advertised) / 100;
             let usual = self.every * u64::from(before) / 100;
@@ -501,8 +498,8 @@ mod tests {
         }
     }
 
-    /// Simulates `seconds`. `load` gives the heartbeat load for each second and its TTL scale.
-    /// Returns the TTL scale after each second.
+    /// Simulates a range of seconds and returns the TTL scale after each. `load` computes the
+    /// heartbeat load from the second and the current scale.
     fn run(
         scaling: &mut TtlScaling,
         seconds: std::ops::Range<u64>,
@@ -614,7 +611,8 @@ mod tests {
 
     #[test]
     fn a_scale_that_is_needed_again_after_each_fall_falls_less_and_less_often() {
-        // The machine cannot serve the configured rate, so heartbeats are late without scaling.
+        // Simulates an overloaded machine: unless TTLs are lengthened, answers to heartbeats are
+        // late even below the configured rate.
         let mut scaling = TtlScaling::new(LIMITS, UNSCALED);
         let late_at_full_rate = |_, advertised| match advertised {
             UNSCALED => Load { calls: RATE * 7 / 10, late: RATE / 10 },
@@ -665,8 +663,8 @@ mod tests {
             prop_assert!(advertised.iter().all(|advertised| *advertised == UNSCALED), "{:?}", advertised);
         }
 
-        /// Some clients ignore the TTL scale. The scale makes the other clients send fewer
-        /// heartbeats, as far as that reduces the total load, and then stops changing.
+        /// Some clients ignore longer TTLs and keep their heartbeat interval. The TTL scale must
+        /// slow the other clients down while that reduces the total load, then settle.
         #[test]
         fn clients_that_follow_the_scale_make_room_for_those_that_ignore_it(
             every in 1..=40u64,

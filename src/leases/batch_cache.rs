@@ -4,9 +4,9 @@
 //! parses it nor looks up its instances.
 //!
 //! A batch is cached only if each of its heartbeats names a session, or an instance that has a
-//! session of its own (a private session). Such a heartbeat renews the same lease until the session
-//! ends or is changed by a registration or update. The lease records both events, so an outdated
-//! cache entry is always detected: see [`super::table::LeaseTable::renew_at`].
+//! session of its own. Such a heartbeat always renews the same lease, until the session ends or has
+//! a registration or update. [`super::table::LeaseTable::renew_at`] detects these cases, so an
+//! outdated cache entry is never used.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};

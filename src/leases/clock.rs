@@ -6,13 +6,12 @@
 //! not count towards their TTLs. Instead of extending every deadline, the clock skips the stall,
 //! which makes all earlier heartbeats look more recent.
 //!
-//! A stall is detected only by the tick that ends it. A heartbeat recorded before that tick could
-//! get a timestamp that includes the whole stall, and its session would expire too late by that
-//! much. So while this node leads, the clock has a ceiling: the latest time at which the next tick
-//! would still be on time. A heartbeat that arrives during a stall is recorded at the ceiling, and
-//! the tick that ends the stall sets the clock back to at most [`LATE_MS`] below the ceiling. So
-//! the ceiling never shortens a TTL (invariant S4), and lengthens it by at most [`LATE_MS`]
-//! (invariant L1).
+//! A stall is detected only by the tick that ends it. If the clock ran on until then, a heartbeat
+//! that arrives meanwhile would get a timestamp that includes the stall, and its session would
+//! expire too late. So while this node leads, the clock stops at a ceiling: the latest time at
+//! which the next tick would still be on time. The late tick then sets the clock back by at most
+//! [`LATE_MS`]. So the ceiling never shortens a TTL, and lengthens it by at most [`LATE_MS`]
+//! (invariants S4 and L1 in ARCHITECTURE.md).
 //!
 //! Wall clocks are not used. The only assumption is that the monotonic clocks of the nodes run at
 //! nearly the same rate.
@@ -27,8 +26,8 @@ use super::table::SLOT_MS;
 /// session TTLs.
 pub const LATE_MS: u64 = 50;
 
-/// Means "no limit" in `LeaseClock::ceiling`, and is stored there while this node does not lead. On
-/// the leader, the ceiling is the time at which the clock stops until its next tick.
+/// The value of `LeaseClock::ceiling` while this node does not lead, so that the clock runs freely.
+/// On the leader, the clock stops at the ceiling if the expiry loop stalls.
 const NO_CEILING: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -82,8 +81,8 @@ impl LeaseClock {
         self.origin.elapsed().as_millis() as u64
     }
 
-    /// Starts stall detection for a new leadership: from now on the clock keeps advancing only if
-    /// the caller ticks the returned handle. Call before any lease is recorded.
+    /// Starts stall detection when this node becomes the leader. The clock then advances only while
+    /// the caller keeps calling [`Ticks::tick`]. Call this before any lease is recorded.
     pub fn ticks(&self) -> Ticks<'_> {
         Ticks::new(self, self.running_ms())
     }
@@ -147,8 +146,8 @@ mod tests {
     fn a_heartbeat_recorded_during_a_long_delay_is_barely_ahead_of_the_clock() {
         let clock = LeaseClock::new();
         let mut ticks = Ticks::new(&clock, 1_000);
-        // The leader had no majority for a long time, which stalled its clock ticks. A heartbeat
-        // that waited meanwhile gets its timestamp before the next tick detects the stall.
+        // The leader had no majority for `GAP` ms, so its clock got no ticks. A heartbeat is then
+        // recorded just before the tick that detects this stall.
         let heard = clock.at(1_000 + GAP);
         let judged = ticks.tick_at(1_000 + GAP);
         assert_eq!(judged, 1_000 + SLOT_MS);

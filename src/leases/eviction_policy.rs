@@ -18,13 +18,14 @@
 //!   machine.
 //! - **By node.** The leader cannot reach a member. Clients that send their heartbeats to this
 //!   member may be alive, so sessions whose last heartbeat came through it are kept until one TTL
-//!   after it is back, even if they are a small share of their app. Clients that know another node
-//!   switch to it within a third of their TTL. A session that is still silent after that either
-//!   knows no other node, or died together with the member. The latter is likely if only a few
-//!   sessions are silent, as when a machine runs the member and a few services, so these few are
-//!   evicted immediately. A new leader does not know through which node the last heartbeats came,
-//!   and the old leader may have been that node. So the silence of a session without a heartbeat
-//!   since the election may be blamed on any unreachable member.
+//!   after it is back, even if they are a small share of their app.
+//!
+//!   If only a few sessions are silent, they are evicted immediately. Their clients probably ran on
+//!   the member's machine and died with it: live clients switch to another node, if they know one,
+//!   within a third of their TTL.
+//!
+//!   A new leader does not know through which member earlier heartbeats came. So if a session has
+//!   been silent since the election, any unreachable member may be blamed.
 //!
 //! A node that reaches the leader but not its clients cannot be detected here. If it silences many
 //! clients, the percentages show the loss.
@@ -73,17 +74,17 @@ const GROUPS_PER_TURN: usize = 2_000;
 /// iteration takes long.
 const SESSIONS_PER_TURN: usize = 2_000;
 
-/// Maximum number of sessions that each of these background checks examines per iteration of the
-/// leader's expiry loop: correcting which sessions are marked as suspect (expired, but not evicted
-/// yet), and revisiting the sessions of a node that is reachable again.
+/// Maximum number of sessions that a background scan examines per iteration of the leader's expiry
+/// loop. One scan updates the `suspect` flags (expired, but not evicted yet). Another revisits the
+/// sessions of a node that is reachable again.
 const EXAMINED_PER_TURN: usize = 1_000;
 
 /// Interval in milliseconds between checks whether a [`Scope`] (an app, a node, or the whole
 /// registry) may leave self-preservation.
 const EXIT_CHECK_EVERY_MS: u64 = 500;
 
-/// Burst size of the general limit on evictions per second, as the number of milliseconds that its
-/// token bucket takes to fill.
+/// Capacity of the token bucket that limits all evictions: it holds the tokens that accumulate in
+/// this many milliseconds.
 const ORDINARY_BURST_MS: u64 = 100;
 
 /// Counts registered instances, including those whose eviction is not applied yet.
@@ -108,8 +109,9 @@ pub enum LastContact {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiredSession {
     pub session: SessionId,
-    /// Revision of the session's last registration, update or lock request, as the leader saw it.
-    /// The eviction is ignored if another one has renewed the session since.
+    /// Revision of the session's last registration, update or lock request that the leader has
+    /// seen. These requests renew a session, so the eviction is ignored if a newer one is in the
+    /// log.
     pub touched: Revision,
     /// TTL that the leader enforces. Longer than the registered TTL while the leader lengthens all
     /// TTLs because there are too many heartbeats.
@@ -151,8 +153,8 @@ pub struct Loss {
     /// Highest number of instances that were expired or already evicted since self-preservation
     /// began. It determines the eviction rate.
     pub peak: u64,
-    /// Number of instances that the app had before the evictions began. For a node or the whole
-    /// registry, the number of all instances at that time.
+    /// Number of instances before the evictions began: those of the app if the loss concerns one
+    /// app, otherwise those of the whole registry.
     pub total: u64,
 }
 
@@ -182,7 +184,6 @@ struct ScopeInSelfPreservation {
 }
 
 /// Counts of expired and recently evicted instances, for one app or for the whole registry.
-/// Sessions without instances are counted like one more app.
 #[derive(Clone, Debug)]
 struct Losses {
     /// Number of instances of expired sessions, excluding sessions attributed to an unreachable
@@ -190,8 +191,8 @@ struct Losses {
     overdue: u64,
     /// Number of instances whose eviction is proposed and not applied yet.
     under_way: u64,
-    /// Number of instances chosen for eviction within the sliding time window of self-preservation.
-    /// Evictions count here even before they are applied, unless an operator allowed them.
+    /// Number of instances recently chosen for eviction, whether or not the eviction is applied
+    /// yet. Excludes evictions that an operator allowed.
     removed: Window,
 }
 
@@ -204,9 +205,8 @@ impl Losses {
         self.overdue + self.removed.sum()
     }
 
-    /// Returns the total that the lost instances are a percentage of: the `live` instances in the
-    /// replicated state, plus those evicted within the sliding time window. Instances whose
-    /// eviction is not applied yet are in both numbers, so they are subtracted once.
+    /// Returns the number of instances before the recent evictions: `live` (registered now) plus
+    /// `removed`. Evictions that are not applied yet are in both, so they are subtracted once.
     fn out_of(&self, live: u64) -> u64 {
         (live + self.removed.sum()).saturating_sub(self.under_way)
     }
@@ -242,8 +242,8 @@ pub struct EvictionPolicy {
     /// expired since the last check.
     apps_to_check: BTreeSet<AppName>,
     preserved_scopes: BTreeMap<Scope, ScopeInSelfPreservation>,
-    /// Evictions that bypassed the self-preservation of the whole registry because their apps had
-    /// lost only a few instances. They are counted to limit their total per window.
+    /// Recent evictions that bypassed the self-preservation of the whole registry because their
+    /// apps had lost only a few instances. Counted because their total is limited.
     small_losses: Window,
     overrides: BTreeMap<Scope, EvictionMode>,
     faults: BTreeMap<NodeId, Fault>,
@@ -251,9 +251,8 @@ pub struct EvictionPolicy {
     /// on a node's outage, and the node is reachable again. The period ends one TTL after the
     /// node's return. From then on the session is treated like any other expired session.
     fault_ends: BTreeSet<(u64, SessionId)>,
-    /// Nodes that are reachable again, and whose expired sessions are not all in `fault_ends` yet.
-    /// Each iteration of the expiry loop examines some more sessions; the value is the last one
-    /// examined.
+    /// Nodes that are reachable again, and whose expired sessions are still being added to
+    /// `fault_ends`, a batch at a time. Maps each node to the last session examined so far.
     returned_nodes: BTreeMap<NodeId, Option<SessionId>>,
     /// Sessions whose `suspect` flag (expired, but not evicted yet) in the replicated state may
     /// have to be set or cleared.
@@ -292,8 +291,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Resumes the self-preservation that an earlier leader began for `scope`, with the same
-    /// eviction rate. Call before [`Self::add_inherited_suspect`].
+    /// Resumes a self-preservation that an earlier leader began, with the same eviction rate. Call
+    /// before [`Self::add_inherited_suspect`].
     pub fn resume(&mut self, scope: Scope, loss: Loss, now: u64) {
         if let Scope::Node(node) = scope {
             // The node counts as unreachable until this leader learns otherwise.
@@ -303,8 +302,8 @@ impl EvictionPolicy {
             .insert(scope, ScopeInSelfPreservation::new(loss.peak, loss.total, now));
     }
 
-    /// Adds a session that an earlier leader marked as suspect. It counts as lost, and is not
-    /// evicted before this leader finds it expired itself.
+    /// Adds a session that expired under an earlier leader. It counts towards self-preservation,
+    /// but is not evicted until this leader also finds it expired.
     pub fn add_inherited_suspect(&mut self, expired: ExpiredSession, now: u64) {
         let fault_of = self.fault_in(&expired, now);
         self.add_pending(PendingEviction { expired, fault_of, inherited: true });
@@ -326,9 +325,8 @@ impl EvictionPolicy {
             self.suspects_to_check.push_back(expired.session);
         }
         let fault_of = match before {
-            // An earlier leader already marked the session as suspect, so a node that became
-            // unreachable later cannot have caused its expiry. Keep `fault_of`, the node blamed for
-            // the expiry, as it is.
+            // The session already expired under an earlier leader, so a newer node outage cannot be
+            // the cause. Keep `fault_of`, the node blamed for the expiry, as it is.
             Some(before) if before.inherited => before.fault_of,
             Some(_) | None => self.fault_in(&expired, now),
         };
@@ -360,14 +358,15 @@ impl EvictionPolicy {
         }
     }
 
-    /// Cancels an eviction because the session was renewed before the proposal.
+    /// Cancels an eviction because the session was renewed before the eviction was proposed to
+    /// Raft.
     pub fn on_renewed_before_proposal(&mut self, session: SessionId) {
         self.revert_eviction(session);
         self.suspects_to_check.push_back(session);
     }
 
-    /// Cancels an eviction that was certainly not proposed. The leader's table of session deadlines
-    /// will report the session as expired again.
+    /// Cancels an eviction that is known not to have reached the Raft log. The session will be
+    /// reported as expired again.
     pub fn on_not_proposed(&mut self, session: SessionId) {
         self.revert_eviction(session);
     }
@@ -407,8 +406,8 @@ impl EvictionPolicy {
         self.pending.range((from, Unbounded)).map(|(session, _)| *session)
     }
 
-    /// Returns whether this leader itself found the session expired, as opposed to inheriting it as
-    /// a suspect from an earlier leader.
+    /// Returns whether the session waits for eviction and this leader has itself seen it expire.
+    /// Returns false if only an earlier leader has.
     pub fn is_overdue(&self, session: SessionId) -> bool {
         self.pending.get(&session).is_some_and(|pending| !pending.inherited)
     }
@@ -443,8 +442,8 @@ impl EvictionPolicy {
         Some(pending)
     }
 
-    /// Calls `count` on the [`Losses`] of the whole registry and of each app of the session, with
-    /// the number of instances that the session has there.
+    /// Calls `count` on the [`Losses`] of the whole registry, then on those of each app of the
+    /// session. The second argument is the session's number of instances, in total or in that app.
     fn update_losses(&mut self, expired: &ExpiredSession, count: impl Fn(&mut Losses, u64)) {
         count(&mut self.of_all, expired.instances());
         let window_ms = self.settings.window_ms;
@@ -462,7 +461,8 @@ impl EvictionPolicy {
 
     // Methods for scopes in self-preservation.
 
-    /// Returns the scopes that enter or leave self-preservation now.
+    /// Starts and ends self-preservation for apps, nodes and the whole registry. Returns these
+    /// changes.
     pub fn update_scopes(&mut self, sizes: &impl InstanceCounts, now: u64) -> Vec<Transition> {
         self.of_all.removed.pass(now);
         let mut transitions = self.enter(sizes, now);
@@ -533,9 +533,8 @@ impl EvictionPolicy {
         if !self.preserved_scopes.contains_key(&Scope::All) {
             let mut revealed = Vec::new();
             for (scope, preserved) in &mut self.preserved_scopes {
-                // The whole registry is not in self-preservation, so apps that were hidden behind
-                // its alarm need their own. Skip apps that have recovered and are about to leave
-                // self-preservation.
+                // Apps raise no alarm while the whole registry is in self-preservation. That is
+                // over, so raise their alarms now, except for apps that have recovered.
                 if preserved.quiet_since.is_none() && std::mem::take(&mut preserved.is_hidden) {
                     revealed.push(scope.clone());
                 }
@@ -592,7 +591,7 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the number that is compared with the threshold for self-preservation. For an app or
+    /// Returns the size of the loss that decides whether self-preservation starts. For an app or
     /// the whole registry, it counts expired and recently evicted instances. For a node, it counts
     /// the silent sessions that are blamed on the node's outage.
     fn lost(&self, scope: &Scope) -> u64 {
@@ -607,8 +606,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the total [weight](ExpiredSession::weight) of a scope's expired sessions, roughly
-    /// their number of instances. It determines the scope's eviction rate.
+    /// Returns the total [weight](ExpiredSession::weight) of the expired sessions in a [`Scope`],
+    /// roughly their number of instances. The eviction rate is derived from it.
     fn weight(&self, scope: &Scope) -> u64 {
         match scope {
             Scope::All => {
@@ -714,16 +713,15 @@ impl EvictionPolicy {
         let full = (rate * ORDINARY_BURST_MS / 1_000).max(1);
         self.ordinary.fill(now, rate, 1_000, full);
         for preserved in self.preserved_scopes.values_mut() {
-            // Evicting a session costs one token per instance. So the bucket can hold tokens for
-            // all instances that remain to be evicted. With a smaller capacity, a session that owns
-            // most of them could never be evicted.
+            // The bucket's capacity is one token for each instance that remains to be evicted. With
+            // less, a session that owns most of these instances could never be evicted.
             let full = preserved.peak.saturating_sub(preserved.removed).max(1);
             preserved.bucket.fill(now, preserved.peak, self.settings.evict_within_ms, full);
         }
     }
 
-    /// Chooses a session for eviction if the rate limits of self-preservation allow that: those of
-    /// its apps, and of its unreachable node or the whole registry.
+    /// Chooses the session for eviction and returns true, unless its eviction is suspended or a
+    /// rate limit of self-preservation has too few tokens.
     fn try_evict(&mut self, session: SessionId, now: u64) -> bool {
         let Some(pending) = self.pending.get(&session) else { return false };
         let Some(gate) = self.gate(pending) else { return false };
@@ -787,8 +785,8 @@ impl EvictionPolicy {
     }
 
     /// Returns whether a session may bypass the self-preservation of the whole registry. It may if
-    /// each of its apps has lost only a few instances, and the limit on such evictions per window
-    /// is not reached.
+    /// each of its apps has lost only a few instances, and not too many evictions have bypassed it
+    /// recently.
     fn is_single(&self, pending: &PendingEviction) -> bool {
         let is_small = |app: Option<&AppName>| {
             let lost = self.of_apps.get(&app.cloned()).map_or(0, Losses::lost);
@@ -799,10 +797,11 @@ impl EvictionPolicy {
                 <= self.settings.min_instances_of_all()
     }
 
-    /// Returns up to `limit` changes to the suspect marks in the replicated state. An expired
-    /// session should be marked as suspect if its eviction is slowed down or suspended; no other
-    /// session should be. `known` looks a session up in the state, and returns the revision of its
-    /// last registration or update, and whether it is marked.
+    /// Returns up to `limit` changes to the sessions' `suspect` flags in the replicated state. The
+    /// flag marks an expired session whose eviction is slowed down or suspended.
+    ///
+    /// `known` returns a session's stored revision of its last registration or update, and its
+    /// flag.
     pub fn suspect_changes(
         &mut self,
         limit: usize,
@@ -832,20 +831,20 @@ impl EvictionPolicy {
         changes.into_values().collect()
     }
 
-    /// Queues sessions so that the next calls of [`Self::suspect_changes`] check whether their
-    /// `suspect` flag in the replicated state must be set or cleared.
+    /// Queues sessions for [`Self::suspect_changes`], which sets or clears their `suspect` flag
+    /// (expired, but not evicted yet).
     pub fn recheck_suspects(&mut self, sessions: impl IntoIterator<Item = SessionId>) {
         self.suspects_to_check.extend(sessions);
     }
 
-    /// Returns true if [`Self::suspect_changes`] has checked the `suspect` flag of every queued
-    /// session.
+    /// Returns true if no session is left in the queue that [`Self::suspect_changes`] works
+    /// through.
     pub fn are_suspects_checked(&self) -> bool {
         self.suspects_to_check.is_empty()
     }
 
-    /// Returns the number of sessions that wait for eviction, including those that earlier leaders
-    /// marked as suspect.
+    /// Returns the number of sessions that wait for eviction, including those that expired under an
+    /// earlier leader.
     pub fn len(&self) -> usize {
         self.pending.len()
     }

@@ -15,10 +15,10 @@
 //! - If the touch comes first, the check uses the new deadline, and an eviction carries the
 //!   revision of this touch.
 //! - If the check comes first, the touch removes the eviction mark. The eviction carries the
-//!   revision of an older touch, so apply ignores it.
+//!   revision of an older touch, so the state machine ignores it.
 //!
-//! A heartbeat takes the lock only if it must read the revision of the last touch: when the lease
-//! was found through the batch cache, or when the heartbeat names an incarnation.
+//! A heartbeat takes the lock only if it must read the revision of the last touch (see
+//! [`Lease::renew_as_seen`] and [`Lease::is_known_to_have_begun`]).
 
 use roster_registry::command::Eviction;
 use roster_registry::eviction::scaled;
@@ -194,7 +194,7 @@ pub struct MarkedSession {
     pub touched: Revision,
     pub silent_ms: u64,
     /// Value of the lease's atomic word (its last heartbeat) before the eviction mark was set.
-    /// [`Lease::unmark`] restores this value if the eviction was certainly not appended to the log.
+    /// [`Lease::unmark`] restores it once the `Evict` command is known not to be in the log.
     unmarked: Word,
 }
 
@@ -255,9 +255,9 @@ impl Lease {
         Some(self.ttl_ms.load(Ordering::Relaxed).into())
     }
 
-    /// Renews the lease as [`Lease::renew`] does, for a heartbeat that a third party sent on behalf
-    /// of the session's client. Does not change [`Lease::via`], the node that received the client's
-    /// own last heartbeat. Returns the registered TTL, and the time of the previous heartbeat.
+    /// Renews the lease for a heartbeat that another process sent on behalf of the session's
+    /// client. Unlike [`Lease::renew`], leaves [`Lease::via`] unchanged. Returns the registered
+    /// TTL, and the time of the previous heartbeat.
     pub fn renew_observed(&self, now: u64) -> Option<(u64, u64)> {
         let heartbeat = |word| {
             let word = Word(word);
@@ -289,11 +289,11 @@ impl Lease {
         unchanged.then(|| self.renew(None, via, now)).flatten()
     }
 
-    /// Records a registration or update, and returns the new deadline. A concurrent heartbeat is
-    /// not lost.
+    /// Renews the lease for a registration or update at revision `touched`, and returns the new
+    /// deadline.
     ///
-    /// If the session is marked for eviction, this removes the mark. The `Evict` command that may
-    /// have been proposed carries a revision older than `touched`, so the state machine ignores it.
+    /// If the session is marked for eviction, this removes the mark. An `Evict` command that was
+    /// already proposed carries an older revision, so the state machine ignores it.
     pub fn touch(&self, ttl_ms: u64, touched: Revision, now: u64, scale: ScalePercent) -> u64 {
         let mut last_touched = self.touched.lock();
         *last_touched = Touched::at(touched);
@@ -304,7 +304,8 @@ impl Lease {
         }
     }
 
-    /// Compares the deadline with `now`. An expired lease can still be renewed.
+    /// Compares the deadline with `now`. Changes nothing, so a heartbeat can still renew a lease
+    /// that this call reports as expired.
     pub fn check_deadline(&self, now: u64, scale: ScalePercent) -> DeadlineCheck {
         let touched = self.touched.lock();
         let word = self.word();
@@ -418,8 +419,8 @@ impl Lease {
         self.scheduled.load(Ordering::Acquire)
     }
 
-    /// Retires the lease of a session that ended: its entry in the timer wheel is ignored from now
-    /// on, and a cached heartbeat batch that still points to the lease cannot renew it.
+    /// Retires the lease of a session that ended. The timer wheel then ignores the lease, and
+    /// heartbeats can no longer renew it, even through a cached reference.
     pub fn withdraw(&self) {
         self.scheduled.store(UNSCHEDULED, Ordering::Release);
         self.word.fetch_or(ENDING, Ordering::AcqRel);

@@ -6,11 +6,11 @@
 //! numbers):
 //!
 //! 1. The leader receives a heartbeat, then confirms its leadership, then renews, then answers.
-//! 2. A new leader opens its lease table once its first read index is applied, and gives every
-//!    session a full TTL plus one leader lease.
+//! 2. A new leader first applies the log up to its first read index. Then it gives every session a
+//!    full TTL plus one leader lease.
 //! 3. A heartbeat is not acknowledged once the session's eviction may have been proposed.
-//! 4. An eviction carries the revision of the last registration that the leader saw. Apply ignores
-//!    the eviction if the session has registered again since.
+//! 4. An eviction carries the revision of the last registration that the leader saw. The state
+//!    machine ignores the eviction if the session has registered again since.
 //! 5. Time during which the leader itself is stalled does not count towards session deadlines.
 
 pub mod batch_cache;
@@ -69,11 +69,11 @@ pub struct Leases {
     /// Locked while the state machine reports applied changes, and while a new lease table is
     /// installed, so that the new table misses no change.
     opening: Mutex<()>,
-    /// The epochs (versions) of rings that their workers have acknowledged; `None` while the node
+    /// The epochs (versions) of each ring that its workers have acknowledged; `None` while the node
     /// does not lead.
     ring_epochs: Mutex<Option<RingEpochs>>,
-    /// Instance ids for which several processes send heartbeats; empty while the node does not
-    /// lead.
+    /// Instance ids that several processes use at once, as their heartbeats reveal. Empty while the
+    /// node does not lead.
     pub shared_ids: SharedIds,
     applied: watch::Sender<u64>,
     heartbeats: EventCounter,
@@ -124,9 +124,9 @@ impl Leases {
     /// lease (`lease_ms`) from now on, because the old leader may acknowledge heartbeats until its
     /// leader lease ends (rule 2 in the module documentation).
     ///
-    /// Heartbeats and apply use the table while it is being filled: a million sessions take up to
-    /// two seconds, and neither may wait that long. Returns `None` if the leadership ends meanwhile,
-    /// so that the node's next leadership does not wait for a table that nobody needs.
+    /// Adding a million sessions takes up to two seconds, so heartbeats and the state machine
+    /// already use the table meanwhile. Stops early and returns `None` if the node loses its
+    /// leadership.
     pub async fn open(
         &self,
         term: u64,
@@ -273,8 +273,7 @@ impl Observer for Leases {
                         Event::InstancePut { now: began, ttl_ms, before: None, .. } => {
                             let began = &began.instance;
                             table.touch(began.session, *ttl_ms, revision, now);
-                            // The catalogue lacks the session if a later change in this batch ended
-                            // it.
+                            // A later change in this batch may have ended the session.
                             if let Some(session) = version.catalog.session(began.session) {
                                 table.index_by_name(
                                     began.session,

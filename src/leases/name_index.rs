@@ -24,14 +24,14 @@ use super::stable_vec::StableVec;
 /// growing never blocks lookups for long.
 const PARTS: u64 = 256;
 
-/// Number of hash table slots per allocation, which then takes 4 KiB. Smaller allocations would
-/// need more pointers, and fewer of the pointers would stay in the CPU caches.
+/// Number of hash table slots in each separately allocated chunk (4 KiB). Smaller chunks would need
+/// more pointers, which would fit less well into the CPU caches.
 const SLOTS_PER_CHUNK: usize = 256;
 
 /// Finds the lease of an instance by its app and id. Each leader builds its own index.
 #[derive(Debug)]
 pub struct NameIndex {
-    /// A random key, so that clients cannot construct colliding names; nothing else depends on it.
+    /// The SipHash key. Random, so that clients cannot construct colliding names.
     key: [u8; 16],
     parts: Vec<RwLock<Part>>,
 }
@@ -280,8 +280,8 @@ mod tests {
     }
 
     proptest! {
-        /// Uses hashes that map to both ends of the table, so that probing wraps around, and many
-        /// that map to the same slot.
+        /// Many of the generated hashes map to the first or the last slot, so that they collide and
+        /// probing wraps around.
         #[test]
         fn a_part_behaves_like_a_map(
             actions in prop::collection::vec(

@@ -2,7 +2,7 @@
 //! a NAT that all report the same address. Only heartbeats that identify their sender are checked.
 //!
 //! The module reads no clock. Callers pass times in milliseconds of the leader's monotonic clock
-//! for leases (see [`super::clock`]). Only the start time that alarms report is wall-clock time.
+//! (see [`super::clock`]). Only the time at which an id became shared is wall-clock time.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use parking_lot::Mutex;
 use roster_api::registry::Sender;
 use roster_registry::names::InstanceKey;
 
-/// Maximum number of processes that are tracked, and listed in the alarm, for one instance id.
+/// Maximum number of processes that are tracked and reported for one instance id.
 const PROCESSES_MAX: usize = 16;
 
 /// Maximum number of ids that [`SharedIds::describe`] describes individually. The rest are only
 /// counted.
 const DESCRIBED_MAX: usize = 20;
 
-/// Instance ids that may be shared, because a heartbeat for them came from a process other than the
-/// registered one.
+/// Instance ids that several processes might be using, because a heartbeat for them came from a
+/// process other than the registered one.
 #[derive(Debug, Default)]
 pub struct SharedIds(Mutex<BTreeMap<InstanceKey, Users>>);
 
@@ -36,7 +36,7 @@ struct Users {
 #[derive(Debug)]
 struct Process {
     sender: Sender,
-    /// The times of the process's first and last heartbeat.
+    /// The times of the process's first and last heartbeat, in monotonic milliseconds.
     first: u64,
     last: u64,
 }
@@ -204,8 +204,8 @@ mod tests {
         for host in ["1 from 10.0.0.1", "2 from 10.0.0.2", "3 from 10.0.0.3", "172.17.0.2:8719"] {
             assert!(text.contains(host), "{host}: {text}");
         }
-        // Only the third process still sends heartbeats. The id stops counting as shared, so that
-        // process may replace the registered one.
+        // Only process 3 still sends heartbeats. The id stops counting as shared, which allows
+        // process 3 to replace the registered process.
         assert!(!heartbeat(&ids, "3", "2", 90_000));
         assert_eq!(ids.count(90_000), 0);
         assert!(!heartbeat(&ids, "3", "3", 100_000));

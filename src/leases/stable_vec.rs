@@ -1,9 +1,8 @@
 //! Vector that grows without moving its items.
 //!
-//! The lease table is split into parts that fill evenly, so plain vectors would all reallocate at
-//! the same time. With a million sessions, they copied 50 MB within a few hundred registrations.
-//! Together with the parts' hash tables, which doubled at the same time, that blocked all other
-//! work for 60 ms. When this vector grows, it copies only one pointer per chunk.
+//! The lease table uses it to avoid pauses. The table's parts fill evenly, so plain vectors would
+//! all reallocate at about the same time, and copy 50 MB at a million sessions. When this vector
+//! grows, it copies only one pointer per chunk.
 
 use std::ops::{Index, IndexMut};
 

@@ -51,11 +51,11 @@ const RESCHEDULED_PER_CALL: usize = 8_192;
 /// a partition with few leases wastes at most that much memory.
 const LEASES_PER_CHUNK: usize = 64;
 
-/// Session whose deadline has passed, but which can still be renewed. The table has taken its lease
-/// out of the timer wheel. The lease returns to the wheel after [`LeaseTable::put_back`], after a
-/// registration or update, or when [`LeaseTable::mark_for_eviction`] or [`LeaseTable::recheck`]
-/// finds that it was renewed. After that, the table may report the session as expired again, even
-/// while the caller still holds the first report.
+/// Session whose deadline has passed, but which can still be renewed.
+///
+/// Its lease is out of the timer wheel until [`LeaseTable::put_back`], a registration or an update,
+/// or until [`LeaseTable::mark_for_eviction`] or [`LeaseTable::recheck`] finds it renewed. Once the
+/// lease is back, the table may report the same session as expired again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiredLease {
     pub session: SessionId,
@@ -100,8 +100,8 @@ pub enum NotRenewed {
     Ending,
 }
 
-/// Last heartbeat from a session's own client, as opposed to those that other processes send on its
-/// behalf.
+/// Last heartbeat from a session's own client. Heartbeats that other processes send on its behalf
+/// do not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastHeard {
     /// Milliseconds since the session's own last heartbeat, or since this leader opened its lease
@@ -129,9 +129,8 @@ impl ObservedHeartbeat {
     /// the session's latest. `heard` is the time of the session's last heartbeat from any sender.
     /// `via` is the node that received the last heartbeat from the session's own client.
     ///
-    /// Comparing the times is not enough, because different heartbeats can have the same time: a
-    /// new leader records all heartbeats during its first leader lease with the time at which that
-    /// lease ends.
+    /// Equal times alone do not prove it: just after an election, the leader records all heartbeats
+    /// with the same time, `LeaseTable::heard_at_least`.
     fn is_last(&self, heard: u64, via: Via) -> bool {
         self.at == heard && (self.own.is_some() || via == Via::NONE)
     }
@@ -149,7 +148,7 @@ pub struct RenewedByName {
     pub position: Option<LeasePosition>,
 }
 
-/// Numbers of sessions that missed a heartbeat, by the node that received their last one.
+/// Counts of sessions that missed a heartbeat, by the node that received their last heartbeat.
 #[derive(Debug, Default)]
 pub struct LateCount {
     /// Number of partitions of the lease table that have been counted so far.
@@ -167,8 +166,8 @@ impl LateCount {
         self.by_node.get(&node).copied().unwrap_or(0) + self.by_nobody
     }
 
-    /// Raises each number in `self` to at least the corresponding number in `other`, which may be
-    /// an unfinished count.
+    /// Raises each counter to at least its value in `other`, which may cover only part of the lease
+    /// table.
     pub fn raise_to(&mut self, other: &Self) {
         for (node, late) in &other.by_node {
             let known = self.by_node.entry(*node).or_default();
@@ -191,8 +190,8 @@ pub struct LeaseTable {
     parts: Vec<RwLock<Part>>,
     receiving_nodes: ReceivingNodes,
     wheel: Mutex<Wheel>,
-    /// TTL scale: the percentage by which all TTLs are multiplied. 100 is normal. A higher value
-    /// lets clients send fewer heartbeats while the leader gets too many.
+    /// TTL scale: the percentage by which all TTLs are multiplied, normally 100. A leader that gets
+    /// too many heartbeats raises it, so that clients can send fewer.
     scale: AtomicU32,
     /// Next lease to reschedule in the timer wheel after [`LeaseTable::set_scale`] has shortened
     /// all TTLs; `None` if no rescheduling is in progress.
@@ -208,10 +207,10 @@ pub struct LeaseTable {
 /// One partition of the lease table.
 #[derive(Debug, Default)]
 struct Part {
-    /// Indexes in `leases`, by session.
+    /// Hash table that maps a session to the index of its lease in `leases`.
     index: HashTable<u32>,
-    /// Leases, including those of ended sessions, because the timer wheel may still refer to them.
-    /// Their indexes are in `free` until new sessions reuse them.
+    /// The leases. Those of ended sessions stay, because the timer wheel may still refer to them;
+    /// `free` lists their indexes for reuse by new sessions.
     leases: StableVec<Lease, LEASES_PER_CHUNK>,
     free: Vec<u32>,
     /// Sessions on whose behalf other processes sent heartbeats. Usually there are few or none.
@@ -298,9 +297,9 @@ impl Default for ReceivingNodes {
 }
 
 impl ReceivingNodes {
-    /// Returns the number of a node, and assigns one on first use. Known nodes need no lock. Once
-    /// [`Via::COUNT`] numbers are assigned, further nodes get [`Via::NONE`], but a cluster never
-    /// has that many members during one leadership.
+    /// Returns the small number that stands for a node id in leases, and assigns one on first use.
+    /// Returns [`Via::NONE`] if all [`Via::COUNT`] numbers are taken, but a cluster never has that
+    /// many members during one leadership.
     fn number(&self, node: NodeId) -> Via {
         let is_its = |known: &OnceLock<NodeId>| *known.get_or_init(|| node) == node;
         self.0.iter().position(is_its).map_or(Via::NONE, Via::numbered)
@@ -368,8 +367,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns a table to be filled with the sessions that exist at `revision`, each with its last
-    /// heartbeat at `heard`. Filling ends with [`LeaseTable::finish_filling`].
+    /// Returns an empty table, which a new leader fills with the sessions that exist at `revision`
+    /// before it calls [`LeaseTable::finish_filling`]. Their TTLs start at the time `heard`.
     pub fn start_filling(term: u64, heard: u64, revision: Revision) -> Self {
         let parts = (0..PARTS)
             .map(|_| RwLock::new(Part { ended: Some(HashSet::new()), ..Part::default() }));
@@ -444,8 +443,8 @@ impl LeaseTable {
         }
     }
 
-    /// Records that a session was opened, or touched by a registration or update, at the revision
-    /// `touched`. The session lives for a full TTL from the time `heard`.
+    /// Records that a session was opened, or had a registration or update. `touched` is the
+    /// revision of that change. The session's TTL restarts at the time `heard`.
     pub fn touch(&self, session: SessionId, ttl_ms: u64, touched: Revision, heard: u64) {
         let touch_known = |part: &Part| {
             let Some((number, lease)) = part.find(session) else { return false };
@@ -465,8 +464,8 @@ impl LeaseTable {
     }
 
     /// Makes a session's lease findable by the app and id of its instance. Does nothing unless the
-    /// session is private, which means that it belongs to one instance. `began` is the instance's
-    /// incarnation if it has just registered.
+    /// session is private, which means that it belongs to one instance. If the instance has just
+    /// registered, `began` is the revision of that registration.
     pub fn index_by_name(&self, id: SessionId, session: &Session, began: Option<Incarnation>) {
         let Some((app, instance)) = session.instance() else { return };
         let number = {
@@ -497,7 +496,7 @@ impl LeaseTable {
         }
     }
 
-    /// Removes a deleted instance of this session from the name index.
+    /// Removes a deleted instance from the index that finds leases by app and id.
     pub fn remove_name(&self, key: &InstanceKey, session: SessionId) {
         self.name_index.remove(self.name_index.name(key.app.as_str(), key.id.as_str()), session);
     }
@@ -554,9 +553,9 @@ impl LeaseTable {
     /// instance's app and id. Returns `None` if the caller must look the instance up in the
     /// catalogue instead, for example because it shares its session with others.
     ///
-    /// The result is also `None` if the table cannot verify `incarnation`. A lease knows the
-    /// incarnation after a registration or [`LeaseTable::record_incarnation`], and only until the
-    /// instance is updated.
+    /// Also returns `None` if the table cannot confirm that `incarnation` is the instance's current
+    /// registration. The table learns the incarnation at registration or from
+    /// [`LeaseTable::record_incarnation`], and forgets it when the instance is updated.
     pub fn renew_named(
         &self,
         (app, id): (&str, &str),
@@ -577,10 +576,11 @@ impl LeaseTable {
         Some(RenewedByName { session: lease.session, ttl_ms, position })
     }
 
-    /// Returns the position of a session's lease, for the cache of heartbeat batches. Returns
-    /// `None` while a new leader is still adding the existing sessions to the table: an old session
-    /// may then take over the position of one that ended, and [`LeaseTable::renew_at`] only detects
-    /// reuse by a newly opened session.
+    /// Returns the position of a session's lease, for the cache of heartbeat batches.
+    ///
+    /// Returns `None` while a new leader is still adding the existing sessions to the table. One of
+    /// them could reuse the position, and [`LeaseTable::renew_at`] would not notice: it detects
+    /// only reuse by newly opened sessions.
     pub fn position(&self, session: SessionId) -> Option<LeasePosition> {
         let part = self.part(session).read();
         let number = part.number(session).filter(|_| part.ended.is_none())?;
@@ -591,8 +591,8 @@ impl LeaseTable {
     /// of the catalogue when the position was cached.
     ///
     /// Returns `None` if the caller must look the session up again: it has ended, is being evicted,
-    /// or had a registration or update after `seen`. The last check also protects a new session
-    /// that has taken over the position, because it was opened after `seen`.
+    /// or was opened or updated after `seen`. So a new session that reuses the position is not
+    /// renewed by mistake.
     pub fn renew_at(
         &self,
         position: LeasePosition,
@@ -731,9 +731,9 @@ impl LeaseTable {
         heard == self.heard_at_least && heard > 0
     }
 
-    /// Returns whether this leader has only received heartbeats that other processes sent on the
-    /// session's behalf, the last one at `heard`. The session may be sending its own heartbeats to
-    /// a node that the leader cannot reach.
+    /// Returns whether all heartbeats that this leader has received for the session came from other
+    /// processes, the last one at the time `heard`. If so, the session's own heartbeats may be
+    /// going to a node that the leader cannot reach.
     pub fn was_only_observed(&self, session: SessionId, heard: u64) -> bool {
         let part = self.part(session).read();
         let observed = part.observed.lock();
@@ -1141,8 +1141,8 @@ mod tests {
         assert_eq!(table.renew(ended, None, VIA, begun), Err(NotRenewed::Unknown));
         assert!(!table.fill(ended, 1_000, Revision(1)), "it may have ended before it was opened");
         assert_eq!(table.len(), 3);
-        // The TTLs start one leader lease after the table was created, because the old leader may
-        // have acknowledged heartbeats until then.
+        // The TTLs start only at `begun + lease`: the old leader may have acknowledged heartbeats
+        // until its Raft leader lease ran out.
         assert_eq!(taken(&table, begun + lease + 999), []);
         assert_eq!(taken(&table, begun + lease + 1_000 + SLOT_MS).len(), 1);
         assert_eq!(taken(&table, begun + lease + 1_999), []);
@@ -1251,7 +1251,7 @@ mod tests {
         }
     }
 
-    /// Sets the flag that stops the other threads when dropped, even if `Race::apply` panics.
+    /// Guard that stops the other threads when it is dropped, even if `Race::apply` panics.
     struct Ends<'a>(&'a AtomicBool);
 
     impl Drop for Ends<'_> {
@@ -1331,8 +1331,8 @@ mod tests {
 
     #[derive(Clone, Copy, Debug, PartialEq)]
     enum ModelState {
-        /// The session is in the timer wheel. The table returns it once its deadline passed, but
-        /// not before the time `from`.
+        /// The session is in the timer wheel. The table reports it as expired once both its
+        /// deadline and the time `from` have passed.
         Scheduled {
             from: u64,
         },

@@ -5,9 +5,8 @@
 //! [`cluster`] those of Raft, the registry and the leader. `docs/metrics.md` lists all families; a
 //! test compares it with a live node.
 //!
-//! To keep the number of series bounded, label values are constants of this program, route
-//! templates and the ids of member nodes. The only names chosen by clients are those of apps whose
-//! policy opts in to metrics.
+//! To keep the number of series bounded, label values are limited to constants, route templates,
+//! node ids, and the names of apps that have opted in to per-app metrics.
 
 mod cluster;
 pub mod counts;

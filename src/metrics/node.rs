@@ -10,7 +10,7 @@ use super::{MetricsSource, flag};
 use crate::VERSION;
 use crate::node::process;
 
-/// Writes the metrics that every node has from its start.
+/// Writes the metrics that are available even while the node is still starting.
 pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     service(source, to)?;
     http(source, to)?;

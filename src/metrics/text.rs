@@ -23,7 +23,7 @@ pub fn from_open_metrics(open_metrics: &str) -> String {
     text
 }
 
-/// Appends a header line, with `end` added to the family's name.
+/// Appends a `# HELP` or `# TYPE` line, with the suffix `end` added to the metric's name.
 fn push_with_end(text: &mut String, begin: &str, line: &str, end: &str) {
     let (name, rest) = line[begin.len()..].split_once(' ').unwrap_or_default();
     text.extend([begin, name, end, " ", rest, "\n"]);

@@ -32,8 +32,8 @@ pub struct AdminSocket {
 }
 
 impl AdminSocket {
-    /// Binds the socket on `runtime`, which will serve its connections. Replaces a
-    /// stale socket left by an earlier process. The error names the setting.
+    /// Binds the socket on `runtime`, which will serve its connections. Replaces a stale socket
+    /// left by an earlier process.
     pub fn bind(path: PathBuf, runtime: &Handle) -> Result<Self, ConfigError> {
         let _runtime_guard = runtime.enter();
         match listen(&path).and_then(UnixListener::from_std) {
@@ -120,7 +120,7 @@ mod tests {
     #[tokio::test]
     async fn the_socket_of_an_ended_process_is_replaced_and_no_other_file() {
         let folder = tempfile::tempdir().expect("a folder");
-        // The path is longer than the address of a socket may be.
+        // Also test a path that is too long for the address of a Unix socket.
         let deep = folder.path().join("d".repeat(200));
         fs::create_dir(&deep).expect("a folder");
         for folder in [folder.path(), &deep] {

@@ -1,10 +1,9 @@
 //! Runs slow work, such as searches, on the background threads, a few tasks at a time. A task is
 //! refused before it starts if too many tasks are waiting or if it has waited too long.
 //!
-//! Work that produces the next part of a streaming response, such as a watch's initial state, is
-//! never refused, because the response has already started. Such parts have separate slots, so that
-//! neither kind of work waits for the other. Filters are parsed in these slots too, because that is
-//! short, and thousands of watchers may reconnect at the same time.
+//! Some short tasks are never refused, such as producing the next part of a streaming response that
+//! has already started, or parsing a filter. They have a separate concurrency limit, so they and
+//! the slow tasks do not queue behind each other.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -42,7 +41,7 @@ pub struct BackgroundPool {
     /// Maximum time that a task with [`IfBusy::Refuse`] waits for a slot before it is refused.
     wait_max: Duration,
     refused: AtomicU64,
-    /// Total of `slots` and `response_slots`.
+    /// Total number of permits in `slots` and `response_slots`, free or taken.
     slots_max: usize,
 }
 

@@ -90,7 +90,8 @@ impl DiskGuard {
         self.full.subscribe()
     }
 
-    /// Waits until no majority of the nodes has free disk space, then returns the reason.
+    /// Waits until so many disks are full that no majority can store a write. Returns a message for
+    /// users that says so.
     pub async fn majority_is_full(&self) -> String {
         let mut changes = self.changes();
         loop {
@@ -135,7 +136,7 @@ impl DiskGuard {
         });
     }
 
-    /// Returns the free bytes on the disk that this user may use.
+    /// Returns the free bytes on the disk, without those that are reserved for root.
     pub fn free_bytes(&self) -> std::io::Result<u64> {
         let fs = rustix::fs::statvfs(&self.path)?;
         Ok(fs.f_bavail.saturating_mul(fs.f_frsize))

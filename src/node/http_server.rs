@@ -74,13 +74,12 @@ const CLIENT_BUFFER_BYTES: usize = 128 * 1024;
 /// yet, then yields so that their tasks can end.
 const YIELDS_AT_LIMIT: usize = 64;
 
-/// Age at which a connection that is not [`InUse`] may be closed to make room for a new one. A
-/// client has this long to finish its TLS handshake and send the head of its first request.
+/// Time that a new connection gets to send its first accepted request (see [`InUse`]), including
+/// the TLS handshake. After that, it may be closed to make room for another connection.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
 
-/// Time that a connection gets to finish its current response when the server closes it for not
-/// being [`InUse`]: none of its requests passed authentication. An example is a connection that
-/// carries only health checks.
+/// Time that a connection gets to finish its current response when the server closes it because
+/// none of its requests has passed authentication (see [`InUse`]).
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections that one call of [`Opening::close_oldest`] examines when it makes
@@ -162,7 +161,7 @@ pub enum Callers {
     Nodes(Arc<Refusals>),
 }
 
-/// HTTP service that is always ready for a request.
+/// A request handler that the server may call without `poll_ready`.
 pub trait HttpService:
     Service<hyper::Request<Incoming>, Response = Response, Error = Infallible, Future: Send>
     + Clone
@@ -287,8 +286,8 @@ impl Opening {
         }
     }
 
-    /// Returns a token for a new connection, which is cancelled once enough newer connections have
-    /// arrived. The connection then closes if it is still unused.
+    /// Tracks a new connection. The returned token is cancelled once enough newer connections have
+    /// arrived. That closes the connection, unless it is [`InUse`] by then.
     fn begin(&self, stop: &CancellationToken) -> CancellationToken {
         let token = stop.child_token();
         let mut newest = self.newest.lock();
@@ -328,8 +327,8 @@ enum Protocol {
     Tls,
 }
 
-/// Detects the protocol without consuming bytes. hyper's own detection costs each HTTP/1 connection
-/// a second read buffer, which matters with ten thousand watchers.
+/// Detects the protocol without consuming bytes. This replaces hyper's own detection, which would
+/// cost each HTTP/1 connection a second read buffer.
 async fn detect(stream: &TcpStream) -> std::io::Result<Protocol> {
     let mut begin = [0; HTTP2.len()];
     loop {
@@ -434,8 +433,8 @@ pub struct Caller {
 }
 
 /// Serves a connection until it ends. Once `stop` is cancelled, finishes the current requests and
-/// accepts no new ones. A connection that is not [`InUse`] yet is closed early: when `closed` is
-/// cancelled or [`HEAD_TIMEOUT`] has passed, whichever comes first.
+/// accepts no new ones. Closes the connection if it has had no accepted request (see [`InUse`])
+/// when `closed` is cancelled or [`HEAD_TIMEOUT`] has passed.
 pub async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     http2: bool,
@@ -584,7 +583,7 @@ mod tests {
         });
         let connect =
             async |port: usize| TcpStream::connect(ports[port]).await.expect("it is open");
-        // Shorter than `HEAD_TIMEOUT`, so a connection closed by then was closed to make room.
+        // Wait less than `HEAD_TIMEOUT`, which would close the idle connections anyway.
         let soon = HEAD_TIMEOUT / 2;
         let mut unused = Vec::new();
         for port in [0, 0, 1, 1] {

@@ -87,8 +87,8 @@ fn log_new_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
     }
 }
 
-/// Bytes appended to the Raft log since the last snapshot was triggered. The increases are added up
-/// check by check, because a purge shrinks the log, so its size does not show the growth.
+/// Bytes appended to the Raft log since the last snapshot was triggered. Sums the increases between
+/// measurements, because purges shrink the log and so hide growth from its total size.
 #[derive(Debug, Default)]
 struct Growth {
     bytes: u64,
@@ -151,9 +151,8 @@ async fn snapshot_if_due(
         || (new > 0 && growth.bytes >= staggered(limit))
         || running.snapshots.newest().is_some_and(|snapshot| snapshot.is_damaged());
     // Skip the snapshot if it may not fit on the disk, because a failed snapshot stops the node.
-    // The log then grows until the disk counts as full. `growth_max` estimates how much the state
-    // has grown since the last snapshot. The estimate is capped, because most log entries only
-    // overwrite existing records.
+    // `growth_max` estimates the state's growth since the last snapshot. It is the log's growth,
+    // but capped, because most log entries only overwrite existing records.
     let growth_max = growth.bytes.min(newest / 4 + USUAL_GROWTH_BYTES);
     if is_due && has_room_for_snapshot(running, growth_max, problem) {
         growth.bytes = 0;
@@ -190,7 +189,7 @@ async fn free_disk_space(
     problem: &mut RepeatedProblem,
 ) -> Result<(), Fatal> {
     let progress = Progress::of(running);
-    // The state is at most as large as the last snapshot plus the log written since.
+    // The state cannot have grown more than the log, so `growth.bytes` is a safe estimate.
     if was_writable
         && progress.applied > progress.snapshot
         && has_room_for_snapshot(running, growth.bytes, problem)
@@ -198,9 +197,8 @@ async fn free_disk_space(
         growth.bytes = 0;
         running.raft.trigger().snapshot().await?;
     }
-    // The spare file holds disk space for the next snapshot. The first check that finds the disk
-    // full keeps the file for the snapshot above. Later checks delete it, because no further
-    // snapshot is due soon.
+    // The spare file reserves disk space for the next snapshot. If the disk has just become full,
+    // the snapshot above needs the file. Afterwards no snapshot is due soon, so delete it.
     if !was_writable && let Err(e) = running.snapshots.delete_spare() {
         problem.report(format!("cannot release the disk space reserved for snapshots: {e}"));
     }
@@ -215,9 +213,8 @@ async fn purge(running: &RaftNode, progress: &Progress) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Checks periodically that a leader answers, until the node stops. A known leader may be dead or
-/// have no majority. Without an answer, this node reports that it is not ready, so that clients use
-/// another node.
+/// Checks periodically that a leader with a majority answers, until this node stops. Without an
+/// answer, this node reports that it is not ready, so that clients use another node.
 ///
 /// Each check also finds out whether full disks block the cluster's writes, and samples the load
 /// for the dashboard's charts.

@@ -290,7 +290,7 @@ impl RaftNode {
                 Some(answer) => {
                     member.silent_for = Duration::ZERO;
                     member.lag = match answer.disk_full {
-                        // A node with a full disk cannot store further entries.
+                        // A node with a full disk cannot catch up, so count it as far behind.
                         Some(_) => UNKNOWN_LAG,
                         None => self.lag(member.lag, &answer),
                     };
@@ -311,8 +311,8 @@ impl RaftNode {
             NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(NodeRefusal::NotReady)),
             NodeChange::Remove { shrink } => match self.plan_removal(&seen, id, shrink) {
                 Err(refusal) => Ok(Err(refusal)),
-                // A sole voter has no other voter to transfer its leadership to. Its successor is
-                // elected only after the removal, so the successor must be able to lead.
+                // Removing the only voter makes another node the voter. That node must be able to
+                // lead, or the cluster is left without a leader.
                 Ok(ChangeMembers::ReplaceAllVoters(next))
                     if seen.members.voters().len() == 1 && next.is_disjoint(&able_to_lead) =>
                 {
@@ -339,10 +339,9 @@ impl RaftNode {
         }
     }
 
-    /// Returns the number of log entries that a member lacks. `known` is the lag according to Raft,
-    /// or [`UNKNOWN_LAG`] until the member has acknowledged an entry to this leader, which a member
-    /// with a full disk never does. An unknown lag is estimated from the applied index in the
-    /// member's status `answer`.
+    /// Returns the number of log entries that a member lacks. `known` is that number according to
+    /// Raft. If it is [`UNKNOWN_LAG`], the result is estimated from the applied index that the
+    /// member reports in `answer`.
     fn lag(&self, known: u64, answer: &StatusAnswer) -> u64 {
         match known {
             UNKNOWN_LAG => {

@@ -86,8 +86,8 @@ impl RaftNode {
         self.raft.voter_ids().filter(|id| *id != self.config.node_id).collect()
     }
 
-    /// Returns whether the member answers at its address and still has the disk id that the
-    /// membership records for it.
+    /// Returns whether the member answers at its address and still has the data folder (disk id)
+    /// that the membership records for it.
     pub(super) async fn answers(&self, id: NodeId, member: &PeerNode) -> bool {
         let link = self.peers.link_to(id, member.clone(), Purpose::Status);
         link.call::<_, StatusAnswer>(path::STATUS, &(), STATUS_TIMEOUT).await.is_ok()
@@ -115,7 +115,7 @@ impl RaftNode {
         }
     }
 
-    /// Returns the problems that only this node knows of, except a full disk.
+    /// Returns the problems that only this node knows of. A full disk is reported separately.
     fn own_alarms(&self) -> Vec<Alarm> {
         let mut alarms = Vec::from_iter(self.round_trips.alarm());
         if let Err(why) = self.check_addresses() {
@@ -248,8 +248,8 @@ impl RaftNode {
         tokio::select! {
             biased;
             applied = self.wait_applied(seen.0, limit) => match applied {
-                // `limit` may have run out before the leader answered the check in the branch
-                // below. Repeats that check without `limit` before reporting a timeout.
+                // The timeout may have come before the leader answered the check in the branch
+                // below. Repeat that check before reporting a timeout.
                 Err(Unavailable::Timeout(_)) if self.is_of_earlier_cluster(seen).await => Ok(false),
                 applied => applied.map(|()| true),
             },

@@ -45,9 +45,8 @@ impl Node {
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving()?;
         running.disk.writable().map_err(Unavailable::ReadOnly)?;
-        // The cluster's level is the version of the commands that all nodes can read. Checking this
-        // node's copy is safe even if it is stale: the level never falls, so a stale level can only
-        // refuse a command, never admit one that some node cannot read.
+        // The cluster's level is the newest command version that all nodes can read. The level
+        // never falls, so a stale copy on this node can only make the check too strict.
         let level = running.published.load().catalog.clock().level;
         if command.level() > level {
             return Err(Unavailable::NeedsUpgrade(format!(
@@ -75,17 +74,16 @@ impl Node {
         };
         let cluster = match self.refusals.recent() {
             _ if running.members().is_empty() => Err(self.waiting.lock().clone()),
-            // Nodes refuse calls if the cluster id or disk id is not the expected one. A recent
-            // refusal makes this node unready only if no leader answers it. If a leader answers,
-            // the cluster accepts this node, so the other node of the refused call is at fault.
+            // A call from or to this node was refused recently, for example for a wrong cluster id.
+            // That makes this node unready only if no leader answers it. Otherwise the cluster
+            // accepts this node, and the other side is at fault.
             Some(refused) if leader.is_err() => Err(refused),
             Some(_) | None => running.check_addresses(),
         };
         let caught_up = match (running.applied(), running.commit()) {
             (0, 1..) => Err("the leader has not sent the state yet".into()),
             (applied, commit) if commit.saturating_sub(applied) <= CAUGHT_UP_WITHIN => {
-                // This message omits which disks are full, since the readiness check named `disk`
-                // reports that.
+                // The error's details are dropped, since the `disk` check already reports them.
                 running.can_apply(commit).map_err(|_| {
                     format!("full disks keep this node from applying revision {commit}")
                 })
@@ -168,8 +166,8 @@ impl Registry for Node {
     ) -> Result<Arc<Version>, Unavailable> {
         let running = self.serving()?;
         let wanted = match consistency {
-            // `min_revision` can be ignored: the read index is at least as high as any revision
-            // that a client can have seen in this cluster.
+            // `min_revision` can be ignored: revisions are log indexes, and no client can have seen
+            // one above Raft's read index.
             Consistency::Linearizable => Revision(running.forward.read_index().await?),
             Consistency::Stale => min_revision.unwrap_or_default(),
         };
@@ -204,7 +202,7 @@ impl Registry for Node {
             Ok(true) => {}
             Ok(false) => return Err(SubscribeError::Compacted { restart_from: current() }),
             Err(Unavailable::Timeout(_)) => {
-                // The revision may have been applied just after the timeout, so this checks again.
+                // Checks again: revision `after` may have been applied just after the timeout.
                 let current = current();
                 if current < after {
                     return Err(SubscribeError::Ahead { current });

@@ -16,8 +16,8 @@ pub const SLOW_NETWORK: &str = "slow-network";
 /// busy node is slow only sometimes, whereas a distant node is always slow.
 const ANSWERS: usize = 10;
 
-/// Time after a node's last answer at which its response times are ignored as outdated. A follower
-/// measures the other followers only while no leader answers, so these measurements can be old.
+/// Time after a node's last answer at which its response times are ignored as outdated. They can
+/// get old because a follower measures the other followers only while no leader answers.
 const RECENT: Duration = Duration::from_secs(60);
 
 /// Election timeout that the alarm recommends, as a multiple of the round trip.
@@ -27,7 +27,7 @@ const ROUND_TRIPS_ADVISED: u64 = 4;
 /// unreachable.
 const LOST_AFTER: u32 = 5;
 
-/// Round trips from this node, measured by its status requests.
+/// Round-trip times from this node to the others, measured when it asks them for their status.
 #[derive(Debug)]
 pub struct RoundTrips {
     node: NodeId,
@@ -49,8 +49,8 @@ struct State {
 
 #[derive(Debug)]
 struct Answers {
-    /// Latest response times, newest first. Unused slots are zero, so no alarm is raised until all
-    /// slots are filled.
+    /// Latest response times, newest first. The shortest counts as the round trip, and unused slots
+    /// are zero, so the alarm needs all slots filled.
     took: [Duration; ANSWERS],
     last: Instant,
 }

@@ -22,8 +22,8 @@ const BACKGROUND_NICE: i32 = 10;
 /// service manager kills the process.
 const LAST_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Duration of the dummy timer of [`keep_early_timer`]. Must be shorter than the HTTP header
-/// timeout, so that a request's timer is never tokio's earliest, which would cost a system call.
+/// Duration of the timer that [`keep_early_timer`] keeps pending to save a system call per request.
+/// That works only if this is shorter than the HTTP header timeout.
 pub const EARLY_TIMER: Duration = Duration::from_secs(5);
 
 /// Number of worker threads in each of the node's three tokio runtimes.

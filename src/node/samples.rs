@@ -39,7 +39,7 @@ impl Series {
         Self { every_ms, count_max, samples: VecDeque::new() }
     }
 
-    /// Returns whether the next sample is due. It is also due after the clock has jumped.
+    /// Returns whether the next sample is due. A clock jump of `every_ms` backwards counts, too.
     fn is_due(&self, now_ms: u64) -> bool {
         self.samples.back().is_none_or(|last| now_ms.abs_diff(last.at_ms) >= self.every_ms)
     }

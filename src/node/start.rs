@@ -1,6 +1,6 @@
-//! Starts, runs and stops a node. The settings have already been parsed at this point. The node
-//! binds its ports early: before that, it writes only its data folder and its identity file. Errors
-//! name the setting or file that caused them.
+//! Starts, runs and stops a node, given its parsed settings. Startup errors name the setting or
+//! file that caused them. A port that is in use stops the start early, when only the data folder
+//! and its identity file have been written.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -103,8 +103,8 @@ pub async fn run(
     };
     let admin = match AdminSocket::bind(config.admin_socket.clone(), &runtimes.clients) {
         Ok(admin) => Some(admin),
-        // Some file systems do not support Unix sockets. If the socket's path is in the data
-        // folder, as it is by default, the node therefore starts without the socket.
+        // Start without the socket if it cannot be created in the data folder, its default place:
+        // that folder's file system may not support Unix sockets.
         Err(why) if config.admin_socket.starts_with(&config.data_dir) => {
             tracing::warn!(
                 "this node has no admin socket, so the first token cannot be created on it: {why}"

@@ -1,5 +1,5 @@
-//! Keeps a copy of the tokens in the data folder, `access.json`, so that a node can authenticate
-//! heartbeats while it loads its state.
+//! Keeps a copy of the access tokens in the data folder's `access.json`, so that a node can
+//! authenticate heartbeats while it loads its state.
 
 use std::io;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub fn load(data: &DataDir) -> Option<Arc<Access>> {
     }
 }
 
-/// Writes the tokens whenever they have changed, until the node stops.
+/// Writes the access tokens to [`FILE`] whenever they change, until the node stops.
 pub async fn keep(running: Arc<RaftNode>, data: Arc<DataDir>) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -49,8 +49,8 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(5);
 /// so each cluster has higher revisions than all earlier ones.
 const REVISIONS_PER_MS: u64 = 1_000;
 
-/// Number of revisions that a restored cluster skips after the backup's last revision, if the
-/// starting revision derived from the clock is not higher than that revision. The old cluster may
+/// Number of revisions that a restored cluster skips after the end of its backup. Applies only if
+/// the usual starting revision, derived from the clock, is not past that end. The old cluster may
 /// have written more log entries after the backup, but not this many.
 const REVISIONS_AFTER_BACKUP: u64 = 1 << 40;
 
@@ -277,7 +277,7 @@ fn all_answered(node: &Arc<Node>, answers: &Answers) -> bool {
 /// The members of a new cluster, and what they agree on before its first state is written.
 pub struct NewCluster {
     pub members: BTreeMap<NodeId, PeerNode>,
-    /// The revision after which the cluster's log begins.
+    /// The newest format version of commands and records that all members' binaries can read.
     pub began_after: Revision,
     /// The highest level (version of the commands and records) that all members' binaries can read.
     pub level: u32,
@@ -316,11 +316,12 @@ pub async fn form_cluster(node: &Arc<Node>, backup: Summary) -> Result<NewCluste
     }
 }
 
-/// Returns the revision after which a new cluster begins: the current time in microseconds. So
-/// revisions, and everything that is numbered by them, are higher than those of every earlier
-/// cluster at the same addresses, and clients cannot confuse the two clusters. Uses the clock that
-/// is furthest ahead, since any node's clock may be behind. If a restored backup ends at an even
-/// later revision, `backup_end`, the cluster begins [`REVISIONS_AFTER_BACKUP`] after that.
+/// Returns the revision after which a new cluster begins: the current time in microseconds, by the
+/// node clock that is furthest ahead. So its revisions are higher than those of any earlier
+/// cluster, and clients cannot confuse the two.
+///
+/// If a restored backup already reaches that revision, returns `backup_end` plus
+/// [`REVISIONS_AFTER_BACKUP`] instead.
 fn began_after(clocks_ms: impl Iterator<Item = u64>, backup_end: Revision) -> Revision {
     let now_ms = clocks_ms.fold(wall_ms(), u64::max);
     match Revision(now_ms.saturating_mul(REVISIONS_PER_MS).min(BEGAN_AFTER_MAX)) {

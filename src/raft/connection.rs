@@ -28,9 +28,8 @@ pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// peer that lost power or network, and so could not close the connection itself.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Enables TCP keep-alive on a connection between nodes. The probes detect a dead peer while the
-/// connection is idle. Idle connections stay open because opening a new one may have to wait for
-/// DNS.
+/// Enables TCP keep-alive on a connection between nodes. Nodes keep idle connections open, to avoid
+/// slow DNS lookups, and the probes detect a peer that dies meanwhile.
 pub fn keep_alive(stream: &TcpStream) -> std::io::Result<()> {
     set_tcp_keepidle(stream, KEEP_ALIVE_EVERY)?;
     set_tcp_keepintvl(stream, KEEP_ALIVE_EVERY)?;

@@ -54,7 +54,7 @@ impl Lookups {
     }
 }
 
-/// Returns whether a lookup is still running, or succeeded recently enough.
+/// Returns whether a lookup can be reused: it is running, or succeeded within [`ANSWER_KEPT`].
 fn is_usable(lookup: &Lookup, now: Instant) -> bool {
     let good = |(found, at): (Found, Instant)| {
         found.is_ok() && now.saturating_duration_since(at) < ANSWER_KEPT

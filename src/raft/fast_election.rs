@@ -38,9 +38,8 @@ const ROUND_TRIPS: u32 = 3;
 /// Time limit for measuring the round trip to the leader.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time after which [`elect_if_down`] stops trying to elect a new leader. By then, either the
-/// leader is alive or there is no majority. If the leader is still unreachable, [`watch_leader`]
-/// calls the function again, which resets the growing wait between elections.
+/// Time after which [`elect_if_down`] gives up. If the leader is still unreachable,
+/// [`watch_leader`] calls it again, so this limit resets the exponential backoff between elections.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
 /// Time within which a connection attempt must fail to count as a sign that the leader's process is
@@ -121,10 +120,10 @@ async fn elect_if_down(raft: &Raft, link: &Link, position: u32, round_trip: Dura
         if asked.elapsed() >= REFUSED_WITHIN {
             continue;
         }
-        // Read the vote from Raft's core, not from the metrics. The core does not answer while it
-        // writes a vote to disk, so this call pauses the loop during such a write. Without the
-        // pause, the loop would keep queueing pre-votes, which would all run after the write. For
-        // the same reason, there must be no await between this line and `elect` below.
+        // Read the vote from Raft's core, not from the metrics: the core does not answer while it
+        // writes a vote to disk, so the loop waits for that write. Otherwise pre-votes would pile
+        // up and all run after the write. For the same reason, do not await anything between this
+        // line and `elect` below.
         let Ok(vote) = raft.with_raft_state(|state| *state.vote_ref()).await else { return };
         if voted != Some(vote) {
             (voted, since) = (Some(vote), Instant::now());

@@ -86,9 +86,9 @@ impl LeaderStatus {
         service.answered = answered;
     }
 
-    /// Returns the leader that this node reports to clients. This node names itself only if a
-    /// majority acknowledged it within the leader lease. It names another node only if the last
-    /// availability check succeeded, which shows that the leader has a majority.
+    /// Returns the leader that this node reports to clients, or `None` if that leader may have lost
+    /// its majority. This node counts as leader only while its leader lease is valid. Another node
+    /// counts only if it answered this node's last periodic check.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = known_leader(&self.raft)?;
         let serves = match leader == *self.raft.node_id() {

@@ -1,5 +1,5 @@
-//! Connection to one peer for one purpose, opened on demand and dropped at the first error. Pooled
-//! connections that outlive their peer are a known cause of endless elections.
+//! Connection to one peer for one purpose. It is opened on demand and dropped at the first error,
+//! because reusing a dead connection is a known cause of endless Raft elections.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::tls::Encryption;
 /// attempt continues in the background, see [`KeptConnection::opening`].
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum size of a peer's response. The results of a batch of forwarded requests are far smaller.
+/// Maximum size of a peer's response. Far above what even a batch of forwarded requests needs.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Reason why a call failed. The variant tells the caller whether the request may have been
@@ -50,9 +50,8 @@ pub enum CallError {
     Unanswered(String),
 }
 
-/// State that all links of this node share: the identity sent with each call, the TLS settings, the
-/// DNS cache, and the places to report that a peer has refused this node or says that it was
-/// removed.
+/// State shared by all of this node's links to its peers. `refusals` and `removal` record that a
+/// peer has refused this node, or has reported that this node was removed from the cluster.
 #[derive(Debug)]
 pub struct LinkContext {
     identity: watch::Receiver<Identity>,
@@ -73,7 +72,7 @@ impl LinkContext {
         Self { identity, encryption, refusals, removal, lookups }
     }
 
-    /// Creates the context of a node with a new disk.
+    /// Creates the context of a node that has an empty data folder and no cluster yet.
     #[cfg(test)]
     pub fn of_new_disk(refusals: Arc<Refusals>) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
@@ -211,8 +210,8 @@ impl Link {
         let (status, bytes) = match answer.unwrap_or_else(late) {
             Ok(answer) => answer,
             Err(e) => {
-                // An HTTP/1.1 connection belongs to this call alone. It is dropped, and so closed,
-                // at the end of this function.
+                // Only HTTP/2 needs an explicit disconnect. An HTTP/1.1 connection belongs to this
+                // call alone, and closes when the function returns.
                 if self.protocol == Protocol::Http2 {
                     self.disconnect().await;
                 }
@@ -231,7 +230,7 @@ impl Link {
     }
 
     fn call_error(&self, e: &TrySendError<http::Request<Body>>) -> CallError {
-        // hyper returns the request if it was never sent.
+        // `e.message()` holds the request if hyper never sent it.
         if e.message().is_some() || was_not_processed(e.error()) {
             tracing::debug!("{self} did not process a call: {:?}", e.error());
             return CallError::Refused(format!(
@@ -312,8 +311,7 @@ fn was_not_processed(e: &hyper::Error) -> bool {
     let h2_error = e.source().and_then(|source| source.downcast_ref::<h2::Error>());
     h2_error.filter(|h2_error| h2_error.is_remote()).is_some_and(|h2_error| {
         match h2_error.reason() {
-            // A GOAWAY names the last stream that the peer processed. Only calls on later streams fail
-            // with this error.
+            // A graceful GOAWAY fails only the calls that the peer has not processed.
             Some(h2::Reason::NO_ERROR) => h2_error.is_go_away(),
             reason => h2_error.is_reset() && reason == Some(h2::Reason::REFUSED_STREAM),
         }
@@ -423,8 +421,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_call_that_the_peer_did_not_process_may_be_repeated() {
-        // GOAWAY frames. The call uses stream 1. In order: the last processed stream is 0; it is 1;
-        // it is 0, with INTERNAL_ERROR.
+        // GOAWAY frames. The first says that the call (stream 1) was not processed, the second that
+        // it may have been. The third is like the first, but with INTERNAL_ERROR.
         let stops: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         let stops_after_it: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
         let is_lost: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];

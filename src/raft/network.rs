@@ -297,9 +297,8 @@ async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, turn: Semaphore
     }
 }
 
-/// Builds the request body for sending a snapshot: the length of `head`, `head` itself, and the
-/// snapshot's bytes, read on a blocking thread. `progress` changes with each chunk that is sent and
-/// is dropped after the last one.
+/// Builds the request body for sending a snapshot: the length of `head`, then `head`, then the
+/// snapshot file. Notifies `progress` of each chunk that is sent, and drops it after the last.
 fn snapshot_body(
     head: &SnapshotHead,
     snapshot: SnapshotFile,
@@ -316,7 +315,8 @@ fn snapshot_body(
             && let Err(e) = snapshot.send(SNAPSHOT_CHUNK_BYTES, |piece| take(piece.into()))
         {
             tracing::error!("{e}. This node writes a new snapshot; check its disk");
-            // Sending fails only if the call to the peer has already ended, so ignore the result.
+            // Pass the error on to the request body. If the body is gone, the call has already
+            // ended.
             drop(pieces.blocking_send(Err(e.into())));
         }
     });
@@ -372,8 +372,8 @@ mod tests {
         drop(next.expect("in time").expect("it is open"));
     }
 
-    /// A heartbeat must be answered with a revision at least as high as any that a node has
-    /// reported before (invariant S2).
+    /// The leader must record a commit index before followers can show it to clients, so that its
+    /// heartbeat responses never have a lower revision (invariant S2).
     #[tokio::test]
     async fn a_commit_index_is_recorded_before_it_is_sent() {
         let any_port = ([127, 0, 0, 1], 0).into();

@@ -50,7 +50,7 @@ pub struct Peers {
 
 impl Peers {
     /// Creates an empty set of links. The current runtime will drive their connections, except
-    /// those for heartbeats, which run on `heartbeat_runtime`.
+    /// those that forward clients' heartbeats, which run on `heartbeat_runtime`.
     pub fn new(link_context: Arc<LinkContext>, heartbeat_runtime: Handle) -> Self {
         Self {
             link_context,

@@ -192,8 +192,8 @@ pub struct StatusAnswer {
     pub alarms: Vec<Alarm>,
 }
 
-/// Header of a transferred snapshot, sent before its bytes and preceded by its own length in four
-/// bytes.
+/// Header of a snapshot transfer. The stream has the header's length (four bytes), the header, and
+/// then the snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SnapshotHead {
     pub vote: Vote,

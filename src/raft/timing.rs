@@ -32,11 +32,10 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         enable_heartbeat: false,
         election_timeout_min: ms(election * 4 / 5),
         election_timeout_max: ms(election),
-        // A leader that has lost its majority pauses its heartbeats for this long. Otherwise the
-        // nodes that it still reaches would never vote for a new leader. These nodes wait
-        // `SILENT_TIMEOUTS` election timeouts first; the rest of the pause allows two election
-        // attempts. Clusters of up to three nodes need no pause: a leader that reaches another node
-        // has a majority.
+        // A leader that has lost its majority pauses its heartbeats for this long, so that the
+        // followers that it still reaches can vote for a new leader. The pause covers their wait of
+        // `SILENT_TIMEOUTS` election timeouts plus two election attempts. With up to three nodes no
+        // pause is needed: a leader that reaches any follower has a majority.
         quorum_loss_probe_interval: (members > 3).then(|| ms(election * (SILENT_TIMEOUTS + 4))),
         install_snapshot_timeout: ms(SNAPSHOT_TRANSFER),
         // Snapshots are triggered by the maintenance loop, staggered by node.

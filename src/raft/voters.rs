@@ -46,8 +46,8 @@ impl Members {
         member.is_some_and(|member| member.silent_for < limits.lease && member.lag < LAG_MAX)
     }
 
-    /// Returns the standbys that are running and caught up, so that they can become voters now. The
-    /// one with the smallest lag comes first.
+    /// Returns the standbys (non-voting members) that are running and caught up, so that they can
+    /// become voters. The one with the smallest lag comes first.
     fn ready_standbys(&self, limits: VoterLimits) -> Vec<NodeId> {
         let standbys = self.all.iter().filter(|(id, m)| !m.votes && self.is_up(**id, limits));
         let mut standbys: Vec<_> = standbys.map(|(id, member)| (member.lag, *id)).collect();
@@ -75,8 +75,8 @@ impl Members {
     /// safe. `wanted` is the target number of voters. Only an operator lowers that number; the loss
     /// of nodes never does.
     ///
-    /// A majority of both the present and the next voters must be up, so no change can cost the
-    /// cluster its majority.
+    /// A change is safe only if a majority of the present voters and a majority of the next voters
+    /// are up.
     pub fn next_voters(&self, wanted: usize, limits: VoterLimits) -> Option<BTreeSet<NodeId>> {
         let voters = self.voters();
         let mut next = self.voters();
@@ -123,7 +123,7 @@ mod tests {
     const DOWN: Duration = Duration::from_secs(5);
     const LOST: Duration = Duration::from_mins(11);
 
-    /// Members with ids from 1 on, led by the first one.
+    /// Builds members with ids 1, 2, … from `(votes, silent_for)` pairs. Member 1 is the leader.
     fn members(all: &[(bool, Duration)]) -> Members {
         let status = |&(votes, silent_for)| MemberStatus { votes, silent_for, lag: 0 };
         Members { leader: 1, all: (1..).zip(all.iter().map(status)).collect() }

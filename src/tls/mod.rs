@@ -42,16 +42,16 @@ pub const FIRST_BYTE: u8 = 0x16;
 /// thousands of clients connect at the same time.
 const KEY_EXCHANGES: usize = 4;
 
-/// Time before a certificate expires at which the node raises the `certificate-expires` alarm.
+/// The node raises the `certificate-expires` alarm this long before a certificate expires.
 const ALARM_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Encryption of the connections to the ports of a node and between nodes.
+/// The node's use of TLS, for connections from clients and between nodes.
 #[derive(Clone, Debug, Default)]
 pub enum Encryption {
     #[default]
     Off,
-    /// Both ports accept connections with and without TLS. Calls to other nodes use TLS if those
-    /// nodes accept it.
+    /// The API port and the peer port accept connections with and without TLS. Calls to other nodes
+    /// use TLS if those nodes accept it.
     Optional(Arc<Certificates>),
     Required(Arc<Certificates>),
 }
@@ -180,7 +180,7 @@ fn describe(e: std::io::Error) -> String {
     };
     match reason {
         Error::NoCertificatesPresented => "it has no certificate".into(),
-        // The signature is wrong if another CA with the same name has signed the certificate.
+        // `BadSignature` means that the certificate comes from another CA with the same name.
         Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
         ) => "its certificate is not signed by a CA in ca.crt".into(),

@@ -1,6 +1,6 @@
-//! Reads past changes: recent ones from the watch cache, older ones from the history on disk.
-//! Ranges that this node does not keep are skipped; [`Watches::covered_ranges`] reports which
-//! ranges are complete.
+//! Reads past changes: recent ones from memory (the watch cache), older ones from the history on
+//! disk. Skips revisions that this node does not keep; [`Watches::covered_ranges`] lists those that
+//! it keeps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +13,22 @@ use tokio::time::sleep;
 
 use crate::watch::Watches;
 
-/// Maximum number of changes read from the watch cache while holding its lock once.
+/// Maximum number of changes read at a time from the in-memory cache, to hold its lock briefly.
 const STEP: usize = 1_024;
 
 /// Interval at which a query checks whether the watch cache (the recent changes in memory) has
 /// reached the requested revision.
 const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum number of times that a query checks whether the watch cache has reached the requested
-/// revision, before it goes on with what the cache has.
+/// Maximum number of times that a query checks whether the in-memory cache of changes has reached
+/// the requested revision. The query then goes on with what the cache has.
 const CACHE_POLLS_MAX: u32 = 500;
 
 /// Delay before a reader checks again whether changes were written to the history.
 const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Watches {
-    /// Reads one page of past changes in the requested order. The page may be empty if the next
-    /// changes are about to be written to the history.
+    /// Reads one page of past changes in the requested order. Returns an empty page while the
+    /// changes for it are still being written to disk; the caller then asks again.
     pub async fn query_history(&self, query: HistoryQuery) -> HistoryPage {
         self.wait_for(query.upto).await;
         let in_memory = match query.newest_first {
@@ -90,8 +90,8 @@ impl Watches {
                 sleep(HISTORY_POLL_INTERVAL).await;
                 matching(Vec::new(), &query, query.after)
             }
-            // The history ends before the watch cache begins. The changes between them are not
-            // kept.
+            // The history on disk ends before the cache in memory begins. This node does not have
+            // the changes in between, so skip them.
             Some((Ok(_), _)) | None => matching(Vec::new(), &query, to_memory),
             Some((Err(gap), _)) => {
                 matching(Vec::new(), &query, gap.upto.max(next(query.after)).min(to_memory))
@@ -125,8 +125,8 @@ impl Watches {
         }
     }
 
-    /// Returns the ranges of revisions whose changes are all kept on this node, first and last
-    /// included.
+    /// Returns the ranges of revisions for which this node has every change, as pairs of first and
+    /// last revision.
     pub async fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
         let mut covered = self.read_history(History::covered_ranges).await.unwrap_or_default();
         let (floor, newest) = {
@@ -236,8 +236,8 @@ mod tests {
         watches.keep_history(temp_dir.path().join("history"), unlimited);
         for (revision, minute) in (1..).zip(MINUTES) {
             watches.cache().lock().push(change(revision, minute));
-            // Makes sure that the first changes are in the history before the cache drops them. The
-            // last changes may be in memory only.
+            // The cache holds only four changes. `before_snapshot` waits until these are on disk,
+            // so that none is lost when the next ones displace them.
             if revision == 4 {
                 watches.before_snapshot(Revision(revision));
             }

@@ -1,10 +1,9 @@
-//! Writes the history of changes to disk. A dedicated thread copies the changes from the watch
-//! cache, so that applying entries need not wait for the disk.
+//! Writes the event history to disk. A dedicated thread copies changes from the watch cache (the
+//! recent changes in memory), so that applying entries need not wait for the disk.
 //!
-//! Only a snapshot waits for the history to catch up. A restart replays the log only from the
-//! newest snapshot, so changes before the snapshot that are not in the history by then would be
-//! missing for good. Changes that leave the watch cache before they are written become a gap with a
-//! recorded reason. An error turns the history off, and the node continues without it.
+//! A Raft snapshot does wait for this thread, because a restart cannot replay the changes before
+//! the newest snapshot. Changes that leave the cache before they are written are recorded as a gap.
+//! After an error, the node continues without the history.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,8 +19,8 @@ use roster_storage::history::{GapReason, History, HistoryError, HistoryLimits};
 
 use crate::wall_ms;
 
-/// Maximum time until a change is written to disk. Changes that a crash loses within this time
-/// return to the history when the Raft log is replayed.
+/// Maximum time until a change is written to the on-disk event history. If a crash loses unwritten
+/// changes, replaying the Raft log produces them again.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Size in bytes of buffered changes at which the writer syncs them to disk without further delay.
@@ -32,9 +31,9 @@ const SYNC_BYTES: usize = 1 << 20;
 /// memory) before it releases the cache's lock.
 const TAKE_MAX: usize = 1_024;
 
-/// Only one in this many [`HistoryHandle::wake`] calls wakes the writer while it has buffered
-/// changes and sleeps until their sync is due. The writer cannot ignore all calls, because it must
-/// copy new changes before the in-memory [`WatchCache`] drops them.
+/// A writer that sleeps until its next sync is woken by only one in this many calls of
+/// [`HistoryHandle::wake`]. It must wake now and then to copy new changes before the in-memory
+/// [`WatchCache`] drops them.
 const WAKES_MAX: u64 = 16;
 
 /// Interval at which the writer looks for changes that are too old to be kept.
@@ -67,7 +66,7 @@ pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 pub fn start(folder: PathBuf, cache: SharedWatchCache, limits: HistoryLimits) -> HistoryHandle {
     let shared = Arc::new(Shared::default());
     let handle = HistoryHandle { shared: shared.clone() };
-    // Wakes all threads that wait for the writer when its thread ends, even by a panic.
+    // A guard that wakes all waiting threads when the writer thread exits or panics.
     let ending = WakeOnExit(shared.clone());
     let clock = AgeClock::new(wall_ms());
     let writer =
@@ -118,16 +117,15 @@ impl HistoryHandle {
         }
     }
 
-    /// Notifies the writer that a snapshot from the leader replaced the state at revision `upto`.
-    /// Earlier changes that the history lacks are recorded as a gap with the reason
-    /// [`GapReason::SnapshotInstalled`].
+    /// Notifies the writer that this node has installed the leader's snapshot of revision `upto`.
+    /// The writer records the skipped changes as a gap ([`GapReason::SnapshotInstalled`]).
     pub fn jumped(&self, upto: Revision) {
         self.shared.jumped.fetch_max(upto.0, Ordering::Relaxed);
         self.wake();
     }
 
-    /// Waits until every change up to `upto` is durable in the history or recorded as a gap. Gives
-    /// up after 30 seconds, and returns immediately if the history is off.
+    /// Waits until the event history has all changes up to `upto` on disk, or has recorded them as
+    /// missing. Gives up after 30 seconds, and returns at once if the history is off.
     pub fn before_snapshot(&self, upto: Revision) {
         let deadline = Instant::now() + SNAPSHOT_WAIT_MAX;
         let mut state = self.shared.state.lock();
@@ -170,9 +168,8 @@ struct Shared {
     /// Notified when the state changes.
     changed: Condvar,
     thread: OnceLock<Thread>,
-    /// True while the writer has no unwritten changes, and so needs a wake-up for every new change.
-    /// The writer sets this flag before it checks the watch cache, so that it cannot miss a change
-    /// added after the check.
+    /// True while the writer has no unwritten changes, so that every new change must wake it. The
+    /// writer sets this flag before it looks for new changes, so that it misses no wake-up.
     idle: AtomicBool,
     /// Number of calls of [`HistoryHandle::wake`] since startup.
     wakes: AtomicU64,
@@ -186,7 +183,7 @@ struct State {
     /// Revision up to which the history has synced every change to disk, or has recorded it as
     /// missing (a gap).
     durable_upto: Revision,
-    /// Highest revision that a snapshot is waiting for.
+    /// Revision up to which the history must be synced before a Raft snapshot can proceed.
     wanted: Revision,
     stopping: bool,
 }
@@ -230,9 +227,8 @@ impl Drop for WakeOnExit {
 struct Writer {
     shared: Arc<Shared>,
     cache: SharedWatchCache,
-    /// True once the writer has read the watch cache. If the first read finds a gap between the
-    /// history and the cache, the changes were lost before this process started. A gap found later
-    /// means that the writer fell behind.
+    /// True once the writer has read the [`WatchCache`]. Changes missing at the first read were
+    /// lost before this process started. Changes missing later mean that the writer fell behind.
     began: bool,
     /// Time at which the writer buffered the oldest change that is not on disk yet.
     unwritten_since: Option<Instant>,
@@ -243,11 +239,11 @@ impl Writer {
     fn run(mut self, folder: PathBuf, limits: HistoryLimits) {
         let Some(history) = self.open(&folder, limits) else { return };
         let history = Arc::new(history);
-        // Starts from the time of the newest stored change, so that a clock jump that happened
-        // while the node was down is detected, too.
+        // Sets the clock that expires old changes to the time of the newest stored change, so that
+        // it also detects a clock jump from while the node was down.
         self.clock = AgeClock::new(history.newest_ms().unwrap_or_else(wall_ms));
         self.shared.update_state(|state| state.stage = Stage::Open(history.clone()));
-        // `log_history_messages` logs the error.
+        // The result can be ignored, because the next line logs any error.
         let _ = self.follow(&history);
         log_history_messages(&history);
     }
@@ -291,16 +287,14 @@ impl Writer {
                 self.sync(history)?;
             }
             log_history_messages(history);
-            // Ends the writer if a reader of the history has hit an error, which disables the
-            // history.
+            // Ends the writer if a read error on another thread has disabled the history.
             history.check_enabled()?;
             if stopping {
                 return Ok(());
             }
             if due {
-                // Checks the cache again instead of sleeping. Changes may have arrived during the
-                // sync without a wake-up, because `wake` ignores most calls while the writer has
-                // unwritten changes.
+                // Checks the cache again instead of sleeping, because changes that arrived during
+                // the sync may not have caused a wake-up.
                 continue;
             }
             self.shared.idle.store(self.unwritten_since.is_none(), Ordering::Relaxed);
@@ -331,7 +325,7 @@ impl Writer {
         let (from, newest, read) = {
             let cache = self.cache.lock();
             if cache.newest() == Revision(0) {
-                // This node has no state yet. Its history begins with the leader's snapshot.
+                // This node has no state yet, so there is nothing to write to the event history.
                 return false;
             }
             let from = appended.unwrap_or(cache.floor());
@@ -352,8 +346,7 @@ impl Writer {
         }
     }
 
-    /// Returns the reason for a gap in the history: the in-memory [`WatchCache`] has only the
-    /// changes after `floor`, and the writer has not copied all earlier ones.
+    /// Returns why the changes up to `floor` left the [`WatchCache`] before the writer copied them.
     fn reason(&self, floor: Revision) -> GapReason {
         if floor.0 <= self.shared.jumped.load(Ordering::Relaxed) {
             GapReason::SnapshotInstalled
@@ -532,7 +525,7 @@ mod tests {
         }
         assert_eq!(history.newest(), None);
         push(&shared, 1..=9);
-        // The last entry caused no event.
+        // Revision 10 is a log entry that causes no event.
         shared.lock().advance_to(Revision(10));
         waiting.join().expect("it returns");
         assert_eq!(history.newest(), Some(Revision(10)));
@@ -544,7 +537,7 @@ mod tests {
         let folder = temp_dir.path().join("history");
         let shared = new_cache(0, 100);
         let handle = start(folder.clone(), shared.clone(), LIMITS);
-        // Nothing can be written until the history is open.
+        // Waits until the history is open, so that `stop` can write to it.
         drop(reader(&handle));
         push(&shared, 1..=40);
         handle.stop();
@@ -576,8 +569,7 @@ mod tests {
         push(&shared, 1..=10);
         handle.before_snapshot(Revision(10));
         {
-            // While the lock is held the writer cannot copy changes from the cache, as if it were
-            // slow.
+            // Holding the cache's lock keeps the writer from copying, as if it were slow.
             let mut cache = shared.lock();
             cache.reset_to(Revision(20));
             handle.jumped(Revision(20));

@@ -1,11 +1,11 @@
 //! Watchers of changes, and the dispatcher that wakes them.
 //!
 //! The state machine only adds applied changes to the watch cache, which keeps the most recent
-//! changes in memory. One task, the dispatcher, passes each new change to the watchers that are
-//! interested in it. It puts a pointer into each watcher's bounded queue: a change is stored and
-//! encoded once, however many watchers get it, and unrelated changes wake nobody. A watcher whose
-//! queue overflows continues from the watch cache, or from the history on disk if the cache no
-//! longer has its next changes. A watcher that stops reading altogether is notified and closed.
+//! changes in memory. One task, the dispatcher, puts each new change into the bounded queues of the
+//! watchers that want it, and wakes only those. The queues hold pointers, so a change is stored and
+//! encoded once. A watcher whose queue overflows continues from the watch cache, or from the
+//! history on disk if the cache no longer has its next changes. A watcher that stops reading
+//! altogether is notified and closed.
 
 pub mod history_reader;
 pub mod history_writer;
@@ -39,7 +39,7 @@ use crate::watch::history_writer::HistoryHandle;
 /// Maximum number of changes that one read takes from the watch cache or the history.
 const STEP: usize = 256;
 
-/// Number of filter checks after which the dispatcher yields to other tasks.
+/// Number of watcher filters that the [`dispatch`] task checks before it yields to other tasks.
 const CHECKED_AT_ONCE: usize = 1_000;
 
 /// Number of watchers that the dispatcher wakes before it yields to other tasks. Each woken watcher
@@ -50,14 +50,14 @@ const WOKEN_AT_ONCE: usize = 64;
 /// A watcher whose queue overflowed and that read nothing for this long is closed as stalled.
 const STALLED: Duration = Duration::from_secs(10);
 
-/// Maximum time that a watcher waits for changes that have left the watch cache and are not written
-/// to the history yet.
+/// Maximum time that a watcher waits for changes that are no longer in the in-memory cache and not
+/// yet in the on-disk history.
 const HISTORY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Interval at which a reader polls the on-disk event history until the history is open, or has the
 /// changes that the reader needs.
 const HISTORY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Maximum concurrent reads of the history.
+/// Maximum number of concurrent reads of the on-disk event history.
 const HISTORY_READERS_MAX: usize = 4;
 
 /// Limits for the number of watchers and their queues.
@@ -89,8 +89,8 @@ pub struct Watches {
     /// Runtime on whose threads the on-disk event history is read.
     background: Handle,
     stopping: CancellationToken,
-    /// Set while full disks keep this node from applying committed entries. Its watchers are then
-    /// asked to resume on another node.
+    /// Set while this node cannot apply committed entries because its disk is full. Its watchers
+    /// are then asked to resume on another node.
     behind: AtomicBool,
     /// The clients' access tokens as of the last applied entry, kept to detect when one changes.
     access: Mutex<Arc<Access>>,
@@ -168,8 +168,8 @@ struct Queue {
     /// True if the queue overflowed and was emptied. The watcher must then read the dropped changes
     /// from the watch cache.
     overflowed: bool,
-    /// Revision before the first change in the queue. After an overflow, the watcher continues from
-    /// there.
+    /// The revision just before the first queued change. An overflow keeps this value, so that the
+    /// watcher knows where to resume.
     passed: Revision,
 }
 
@@ -236,7 +236,7 @@ impl Watches {
         }
     }
 
-    /// Returns the history if it is open and works.
+    /// Returns the on-disk event history, unless it is not open or has failed.
     pub fn history_now(&self) -> Option<Arc<History>> {
         self.history.get()?.reader().filter(|history| history.check_enabled().is_ok())
     }
@@ -251,7 +251,7 @@ impl Watches {
         &self.cache
     }
 
-    /// Waits until the history is open and returns it; `None` if there is none.
+    /// Waits until the on-disk event history is open and returns it; `None` if there is none.
     pub async fn opened_history(&self) -> Option<Arc<History>> {
         let handle = self.history.get()?;
         while handle.is_opening() && !self.stopping.is_cancelled() {
@@ -288,12 +288,12 @@ impl Watches {
         }
     }
 
-    /// Wakes all watchers to check their permissions again if an access token has changed in
-    /// `version`. So revoking a token also ends its idle watches and long polls.
+    /// Wakes all watchers to check their permissions again if the access tokens in the new state
+    /// `version` have changed. This ends even the idle watches of a revoked token.
     fn notify_of_changed_tokens(&self, version: &Version) {
         let newest = version.catalog.access();
         let before = std::mem::replace(&mut *self.access.lock(), newest.clone());
-        // Usually both are the same `Arc`, whose content is then not compared.
+        // Usually cheap: `==` skips the content if both are the same `Arc`.
         if before == *newest {
             return;
         }
@@ -310,7 +310,7 @@ impl Watches {
         }
     }
 
-    /// Dispatches some of the new changes. Returns whether there may be more.
+    /// Passes one batch of new changes to the watchers. Returns whether there may be more.
     async fn dispatch_some(&self) -> bool {
         let newest = self.cache.lock().newest();
         // Without watchers, there is nobody to dispatch to, so skip to `newest`. A watcher that is
@@ -357,7 +357,7 @@ impl Watches {
     }
 
     /// Queues a change for the watchers that want it, and adds those watchers to `woken`. Returns
-    /// the work done, as a number of checks, so that the dispatcher knows when to yield.
+    /// the number of events and filters checked, so that the caller knows when to yield.
     fn dispatch_change(&self, change: &Arc<Change>, woken: &mut Vec<Arc<Watcher>>) -> usize {
         let watchers = self.watchers.read();
         let mut count = change.events.len();
@@ -374,12 +374,10 @@ impl Watches {
         count
     }
 
-    /// Queues a change for one watcher if its filter matches. Returns the number of filter checks,
-    /// at least one.
+    /// Queues a change for one watcher if its filter matches. Returns the number of filter checks.
     ///
-    /// `kinds` are the kinds of the change's events in the watcher's [`Topic`]. Comparing them with
-    /// the filter is enough, unless `narrow` is true: then the filter has further conditions, such
-    /// as an instance id, and is checked against each event.
+    /// `kinds` are the event kinds that the change has in the watcher's [`Topic`]. `narrow` means
+    /// that the filter has further conditions, such as an instance id, so each event is checked.
     fn offer(
         &self,
         watcher: &Arc<Watcher>,
@@ -420,7 +418,7 @@ async fn wake(watchers: &[Arc<Watcher>]) {
     }
 }
 
-/// Dispatches applied changes until the node stops.
+/// Passes applied changes to the watchers until the node stops.
 pub async fn dispatch(watches: Arc<Watches>) {
     loop {
         watches.grown.notified().await;
@@ -490,7 +488,7 @@ fn topics_of(event: &Event) -> impl Iterator<Item = Topic> {
     topics.into_iter().flatten()
 }
 
-/// Returns the topics that cover every event that a filter can match.
+/// Returns the topics under which a watcher with the filter `interest` must be indexed.
 fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
     if let Some((lock, by)) = interest.lock_request.clone() {
         return vec![Topic::LockRequest(lock, by)];
@@ -612,10 +610,10 @@ struct Subscription {
     /// True while the watcher is catching up, and so reads from the watch cache or the history
     /// instead of its queue.
     behind: bool,
-    /// Time of the last message, if there was one.
+    /// Time at which `next` last returned an item, if it has.
     sent_at: Option<Instant>,
-    /// Time that the consumer took to ask for more after the last message. A long time combined
-    /// with a queue overflow means that the client has stalled.
+    /// Time between the last item and the following call of `next`. If it is long and the queue has
+    /// overflowed, the client counts as stalled.
     idle: Duration,
     /// Time at which the watcher began to wait for changes that the in-memory cache has dropped and
     /// the on-disk history does not have yet.

@@ -31,9 +31,11 @@
 //!
 //! Damage that is not in the table above keeps the node from starting: a flipped byte, a missing
 //! chunk or snapshot, a log that begins after its snapshot. Starting anyway could lose acknowledged
-//! writes or votes, or serve an empty registry (invariant S8). Refusing is safe, since the other
-//! nodes still have the data. A failed write or fsync stops the node and is never retried, since
-//! the content of the disk is unknown after such a failure.
+//! writes or votes, or serve an empty registry (invariant S8 in ARCHITECTURE.md). Refusing is safe,
+//! since the other nodes still have the data.
+//!
+//! A failed write or fsync stops the node and is never retried, since the content of the disk is
+//! then unknown.
 
 mod backup;
 mod codec;
@@ -119,7 +121,7 @@ impl DiskError {
     }
 }
 
-/// openraft's storage traits return I/O errors only.
+/// Needed because openraft's storage traits return only `io::Error`.
 impl From<DiskError> for io::Error {
     fn from(e: DiskError) -> Self {
         Self::other(e)

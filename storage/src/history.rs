@@ -61,14 +61,13 @@ pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
 /// A search for the revision that precedes all changes made after a given wall time.
 /// [`Self::observe`] must be called with all changes, oldest first.
 ///
-/// Each change has the time of the leader that proposed it, and the clocks of two leaders may
-/// differ by minutes. So a change may have an earlier time than its predecessor. Since it really
-/// happened later, the search counts it as made after the given time whenever its predecessor was.
+/// Each change is stamped by the leader that proposed it, and the clocks of two leaders may differ
+/// by minutes. If a change is stamped earlier than a preceding one, its real time is unknown, so
+/// the search never picks its revision as the result.
 #[derive(Clone, Copy, Debug)]
 pub struct Since {
     wall_ms: u64,
-    /// The highest wall time observed so far that does not exceed `wall_ms`. `after` is the
-    /// revision of the last change with this time.
+    /// The timestamp of revision `after`: the latest one so far that is not later than `wall_ms`.
     latest_ms: u64,
     after: Revision,
     found: bool,
@@ -104,9 +103,8 @@ impl Since {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// The maximum total size of the stored blocks of changes, after compression. The folder takes
-    /// more disk space than this: sled, which stores the small blocks, reuses the space of
-    /// rewritten pages only in whole segments. And a file of large blocks stays until none of its
-    /// blocks is needed.
+    /// more disk space than this, because space is freed only in whole sled segments and whole
+    /// block files.
     pub bytes_max: u64,
     /// The maximum age of changes by their wall time, in milliseconds.
     pub age_max_ms: u64,
@@ -123,8 +121,8 @@ pub struct Sizes {
     pub growing_bytes: usize,
     /// The maximum size of a value in sled. A larger block is split into several values.
     pub value_bytes: usize,
-    /// The segment size of sled. A sled page holds up to 17 values and must stay below a quarter of
-    /// a segment, see `store.rs`.
+    /// The segment size of sled. Must exceed four times the largest sled page (17 values of
+    /// `value_bytes`), or sled writes such pages to files that are never synced.
     pub segment_bytes: usize,
     /// The size at which a file of large blocks is full, so that the next block begins a new file.
     pub file_bytes: u64,
@@ -135,8 +133,8 @@ impl Default for Sizes {
         Self {
             block_bytes: 256 * 1024,
             growing_bytes: 32 * 1024,
-            // Larger sizes do not help: values of 32 KiB in segments of 4 MiB took the same CPU
-            // time and 50 % more disk space.
+            // Measured: raising `value_bytes` to 32 KiB and `segment_bytes` to 4 MiB saved no CPU
+            // time and took 50 % more disk space.
             value_bytes: 7 * 1024,
             segment_bytes: 512 * 1024,
             file_bytes: 4 * 1024 * 1024,
@@ -155,8 +153,7 @@ const TRIM_BLOCKS_MAX: usize = 256;
 /// The maximum number of sled keys that one call of [`History::remove`] deletes.
 const TRIM_KEYS_MAX: usize = 4_096;
 
-/// The number of newest blocks that are checked for damage on opening. New blocks continue where
-/// the last intact one ends.
+/// The number of newest blocks that are checked for damage when the history is opened.
 const CHECKED_AT_OPEN: usize = 16;
 
 /// The number of recently read blocks that are cached in decoded form, so that several readers of
@@ -224,7 +221,7 @@ pub struct Gap {
 /// The reason why the history cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    /// Another process uses the folder, or is about to close it. Worth a retry.
+    /// Another process still has the folder locked. The caller may retry.
     #[error("the history in {} is in use: {why}", folder.display())]
     Busy { folder: PathBuf, why: String },
     #[error(
@@ -375,9 +372,9 @@ impl History {
         self.state.read().coverage.rows().next_back().map(|row| row.newest_ms)
     }
 
-    /// Buffers changes in memory. `changes` must be complete from `from` (exclusive) to `upto`.
-    /// Changes that the history already has are skipped. If the history ends before `from`, the
-    /// revisions in between become a gap.
+    /// Buffers changes in memory until the next sync. The caller must pass all changes after `from`
+    /// up to `upto`. Skips those that the history already has. If the history ends before `from`,
+    /// the revisions in between become a gap.
     pub fn append(&self, from: Revision, upto: Revision, changes: &[Arc<Change>]) {
         self.note_gap(from, GapReason::Overflow);
         let mut pending = self.pending.lock();
@@ -464,8 +461,8 @@ impl History {
         let written = self.write(&pending, &mut blocks, &removed);
         let expired_gaps = written.map_err(|e| self.fail(e))?;
         self.publish(&pending.gap_records, blocks, &removed, &expired_gaps);
-        // A crash or an unreadable block can leave unused block files of any age. So all files are
-        // checked on the first sync and after a block was lost.
+        // Normally only the oldest block files become unused. After a crash or the loss of a block,
+        // any file may be unused, so check all of them on the first sync and after a loss.
         let check_all = !pending.swept || !pending.lost.is_empty();
         self.trim_files(check_all).map_err(|e| self.fail(e))?;
         pending.swept = true;
@@ -491,8 +488,8 @@ impl History {
         let coverage = &self.state.read().coverage;
         let cutoff_ms = now_ms.saturating_sub(self.limits.age_max_ms);
         let coming_from = coming.first().map(|block| block.row.from);
-        // Removal stops at the first new block or, without new blocks, at the newest stored one.
-        // The first new block may be a grown copy of the newest stored one, which it then replaces.
+        // Never remove the newest block or any block in `coming`. The first block in `coming` may
+        // be a longer version of the newest stored block.
         let stays = coming_from.or(coverage.rows().next_back().map(|row| row.from));
         let mut bytes = coverage.bytes() + coming.iter().map(|block| block.row.bytes).sum::<u64>();
         let oldest = coverage.rows().take_while(|row| Some(row.from) != stays);
@@ -579,8 +576,8 @@ impl History {
         batch.insert(row.key(), row.value());
     }
 
-    /// Adds to `batch` the deletion of the sled values that hold the blocks beginning within the
-    /// range. The blocks' index rows stay.
+    /// Extends `batch` to delete the data that sled stores for each block whose first revision is
+    /// in the given range. The blocks' index rows stay.
     fn remove(
         &self,
         batch: &mut Batch,
@@ -695,10 +692,10 @@ impl History {
         Ok((visible, upto))
     }
 
-    /// Returns the changes before `revision` (exclusive) that match `interest`, newest first, and
-    /// the revision (exclusive) down to which they are complete; 0 means that nothing older exists.
-    /// Returns at most about `count` changes. More may follow even if the result is empty. Fails if
-    /// the revisions directly before `revision` are missing.
+    /// Returns up to about `count` changes before `revision` that match `interest`, newest first.
+    /// Also returns the newest revision that the read has not reached, or 0 if nothing older
+    /// exists. More changes may follow even if none is returned. Fails if the revisions directly
+    /// before `revision` are missing.
     pub fn before(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let start = before(revision).unwrap_or_default();
@@ -735,8 +732,8 @@ impl History {
         Ok((visible, downto))
     }
 
-    /// Starts a search for the changes since a wall time, in milliseconds since 1970. This method
-    /// searches the changes on disk. The caller passes the newer changes to [`Since::observe`].
+    /// Searches the disk for the revision that precedes all changes after `wall_ms` (Unix time). To
+    /// finish the search, pass the changes that are not on disk yet to [`Since::observe`].
     pub fn since(&self, wall_ms: u64) -> Since {
         let rows: Vec<_> = {
             let state = self.state.read();
@@ -744,8 +741,8 @@ impl History {
         };
         let is_later = |row: &Arc<Row>| row.newest_ms > wall_ms;
         let later = rows.iter().position(is_later).unwrap_or(rows.len());
-        // Only two blocks matter: the one with the latest time up to `wall_ms`, and the first one
-        // with a later time.
+        // The result lies in one of two blocks: the first block with a change after `wall_ms`, or
+        // the preceding block that has the latest timestamp. Decode only these.
         let newest = rows[..later].iter().max_by_key(|row| row.newest_ms);
         let mut since = Since::new(wall_ms);
         for row in newest.into_iter().chain(rows.get(later)) {
@@ -758,9 +755,9 @@ impl History {
         since
     }
 
-    /// Returns the highest revision whose change was made before a wall time, given in milliseconds
-    /// since 1970. `None` if no stored change is that old. Wall clocks may have gone back, so this
-    /// is not always the change that is closest in time.
+    /// Returns the highest revision whose change is stamped earlier than `wall_ms` (Unix time), or
+    /// `None` if no stored change is that old. Timestamps need not rise with revisions, because
+    /// wall clocks may go back.
     pub fn last_revision_before(&self, wall_ms: u64) -> Option<Revision> {
         let rows: Vec<_> = {
             let state = self.state.read();
@@ -1030,8 +1027,7 @@ mod tests {
     use roster_registry::events::Event;
     use roster_registry::names::AppName;
 
-    /// Checks only that the history fsyncs each block file, since a test cannot find out which data
-    /// a power failure would lose.
+    /// A test cannot simulate a power failure, so this one checks that block files are fsynced.
     #[test]
     fn a_sync_leaves_no_file_unsynced() {
         let temp_dir = tempfile::tempdir().expect("a folder");

@@ -1,4 +1,4 @@
-//! The openraft types as instantiated for Roster. The other modules use these names only.
+//! Roster's type configuration for openraft, and short aliases for the resulting types.
 
 use std::fmt;
 

@@ -22,9 +22,9 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns the initial state of a new cluster, in which all `members` vote. A cluster's
-    /// revisions do not start at 0 but after `began_after`. That value becomes the applied index,
-    /// so the Raft log begins after it.
+    /// Returns the initial state of a new cluster, in which all `members` vote. The cluster's Raft
+    /// log does not start at index 0, but after the catalog's revision `began_after`. So that
+    /// revision becomes the applied index.
     pub fn of_new_cluster(mut catalog: Catalog, members: BTreeMap<NodeId, PeerNode>) -> Self {
         catalog.set_voters(members.len() as u32);
         let applied = Some(LogId::new_term_index(0, catalog.clock().began_after.0));
@@ -93,9 +93,9 @@ pub trait Observer: Send + Sync + 'static {
         let _ = loaded;
     }
 
-    /// Called before a snapshot is written; may block. A starting node replays the log only from
-    /// the latest snapshot on, so the observer will not see the entries up to `upto` again. Before
-    /// it returns, it must store what it derived from them, such as the event history.
+    /// Called before a snapshot is written; may block. This method must persist whatever the
+    /// observer derived from the entries up to `upto`, such as the event history. A restarted node
+    /// replays only the entries after the snapshot.
     fn before_snapshot(&self, upto: Revision) {
         let _ = upto;
     }

@@ -21,8 +21,8 @@ fn bench_scale(folder: &Path, arguments: &[&str]) -> Child {
         .args(arguments)
         .arg("--data-dir")
         .arg(folder)
-        // The servers would refuse this invalid setting: the benchmark must not pass the caller's
-        // settings on to them.
+        // An invalid value, so that the servers fail to start if the benchmark wrongly passes its
+        // environment on to them.
         .env("ROSTER_ELECTION_TIMEOUT", "no duration")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::run::{ended, out};
 
-/// Runs `roster cert create` in this directory.
+/// Runs `roster cert create` with `folder` as the output directory.
 async fn create(folder: &Path, arguments: &[&str]) -> crate::run::Ended {
     let folder = folder.to_str().expect("text");
     ended(&[&["cert", "create", folder], arguments].concat(), "").await

@@ -13,8 +13,8 @@ use crate::commands::Terminal;
 use crate::run::{Cluster, out, roster, within};
 use crate::scripted::{Action, Scripted, Then, endpoints, stream};
 
-/// Makes child processes react to SIGHUP even if the tests run under `nohup`. Children inherit an
-/// ignored signal, so this installs a handler, which `exec` resets to the default action.
+/// Makes child processes react to SIGHUP even if the tests run under `nohup`, which ignores it.
+/// Children inherit "ignore", but not a handler, so installing one gives them the default action.
 fn unignore_hangups() {
     drop(signal(SignalKind::hangup()).expect("signals"));
 }

@@ -50,7 +50,7 @@ async fn the_manual_lists_exit_codes_and_all_contains_every_page() {
     }
     let all = out(&["man", "--all"], "").await;
     assert!(all.starts_with(&page));
-    // `commands` starts with an empty entry for `roster` itself.
+    // Expect one manual page per command. `commands` includes `roster` itself.
     let commands = all_commands().await;
     assert_eq!(all.lines().filter(|line| line.starts_with(".TH ")).count(), commands.len());
     assert!(all.is_ascii(), "roff reads input byte by byte");

@@ -1,4 +1,4 @@
-//! Lists: paging, tables, names, JSON and limits.
+//! Tests of the commands that print lists: paging, `--limit`, and output as tables, names or JSON.
 
 use axum::response::Response;
 use serde_json::{Value, json};

@@ -131,7 +131,7 @@ async fn the_welcome_text_has_the_dashboard_address_and_a_working_demo_command()
     let dashboard = format!("http://{}/ui/", cluster.nodes[0]);
     assert!(cluster.welcome.iter().any(|line| line.contains(&dashboard)), "{:?}", cluster.welcome);
     let demo = cluster.welcome.iter().find(|line| line.contains(" demo ")).expect("the command");
-    // The printed command is meant for a shell. The test runs its arguments directly.
+    // The printed command may begin with `cargo`, so take only the arguments from `demo` on.
     let (program, arguments) = demo.trim().split_once(' ').expect("arguments");
     assert!(program.ends_with("roster") || program == "cargo", "{demo}");
     let arguments: Vec<&str> = arguments.split(' ').skip_while(|word| *word != "demo").collect();

@@ -126,7 +126,7 @@ impl Cluster {
         panic!("no free ports in five tries");
     }
 
-    /// Returns `None` if another process took a port meanwhile.
+    /// Starts a cluster on free ports. Returns `None` if another process took one of them first.
     async fn try_start(nodes: u16) -> Option<Self> {
         let (api, peer) = (free_ports(nodes), free_ports(nodes));
         let count = nodes.to_string();

@@ -10,7 +10,7 @@ const OPEN: &str = "POST /v1/sessions";
 const HEARTBEAT: &str = "PUT /v1/sessions/4/heartbeat";
 const CLOSE: &str = "DELETE /v1/sessions/4";
 
-/// Answers that a session was opened, with a TTL of only three heartbeat intervals.
+/// Returns the scripted response to opening a session. The TTL is only three heartbeat intervals.
 fn opened() -> Action {
     let session =
         json!({"session": "4", "ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4});

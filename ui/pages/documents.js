@@ -10,7 +10,7 @@ import { rowTable } from '../table.js';
 
 /** Maximum number of events per request to the event history. */
 const EVENTS_MAX = 100;
-/** Number of versions after which `load` stops until the user asks for older ones. */
+/** Number of earlier document versions to load before the user has to ask for more. */
 const VERSIONS_MAX = 20;
 
 /** Number of unchanged lines that a diff shows around each change. */
@@ -157,8 +157,8 @@ async function openDocument({ parts: [app, id], root, signal }) {
   }
 
   /**
-   * Shows how `text` differs from the newest version. After confirmation, saves it unless the document has changed
-   * since.
+   * Shows how `text` differs from the newest version, and saves it if the user confirms. The save fails if somebody
+   * else has changed the document meanwhile.
    */
   async function review(text, texts) {
     const base = newest;

@@ -1,4 +1,4 @@
-// The event history, newest first, with new events at the top.
+// The Events page: lists past events, newest first, and adds new ones live.
 
 import { caller, get, may, revisionOf } from '../api.js';
 import { button, el, escaped, fill, plural, showRevision, time } from '../dom.js';
@@ -11,7 +11,7 @@ const PAGE_SIZE = 100;
 /** Milliseconds until the events are read again if the node did not answer. */
 const RETRY = 3_000;
 
-/** Number of events read in one step of a search. */
+/** Number of events per request while the browser, not the node, filters them. */
 const STEP = 2_000;
 
 /** Milliseconds after which a search with few matches stops until the user asks for older events. */

@@ -9,11 +9,10 @@ import { rowTable, sortedTable } from '../table.js';
 /** Maximum number of rings listed. */
 const RINGS_MAX = 500;
 
-/** Maximum number of slots drawn one by one; a worker holds one slot per unit of weight. Rings with more slots are
- *  drawn as one arc per worker. */
+/** Maximum number of ring slots for which the picture has one arc per slot. Larger rings get one arc per worker. */
 const ARCS_MAX = 720;
 
-/** Maximum number of workers listed as gaining keys. */
+/** Maximum number of workers listed in the preview of who would gain keys if a worker left. */
 const GAINS_MAX = 12;
 
 export function title([app]) {
@@ -216,8 +215,8 @@ function workersOf(ring, shares) {
   }));
 }
 
-/** Minimum number of sample keys per slot of the ring. With fewer, the workers' measured shares of the keys are too
- *  noisy, so the page does not show how far they deviate from the workers' weights. */
+/** Minimum number of sample keys per ring slot for showing the figure "Deviation from fair shares". With fewer keys,
+ *  the workers' measured shares are too noisy. */
 const KEYS_PER_SLOT_MIN = 100;
 
 function ringFigures(ring, workers, shares) {

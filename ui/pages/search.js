@@ -10,7 +10,7 @@ import { sortedTable } from '../table.js';
 /** Number of matching live instances after which the search pauses, until the user clicks "Find more". */
 const FOUND_MAX = 200;
 
-/** Maximum number of results each for apps, shard sets, locks, elections and instances that left. */
+/** Maximum number of results per kind: apps, shard sets, locks, elections, removed instances. */
 const OTHERS_MAX = 50;
 
 /** Maximum number of locks, and of elections, whose names are searched. This is the API's largest page size. */
@@ -37,7 +37,7 @@ async function findRemoved(text, signal) {
   const seen = new Set();
   return events.filter((event) => {
     const key = `${event.app}\n${event.id}`;
-    // Only the newest event tells whether the instance is still there.
+    // Events come newest first. Only an instance's newest event tells whether it is gone.
     if (seen.has(key)) return false;
     seen.add(key);
     return event.event === 'delete' && key.toLowerCase().includes(text);

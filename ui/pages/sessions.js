@@ -7,10 +7,10 @@ import { every, throttled } from '../live.js';
 import { ROWS_MAX, sessionLink } from '../requests.js';
 import { rowTable } from '../table.js';
 
-/** Milliseconds between two polls of the displayed session. Watches do not report heartbeats. */
+/** Milliseconds between two polls of the displayed session. The page polls because watches omit heartbeats. */
 const READ_EVERY = 2_000;
 
-/** Milliseconds between two polls of the session list. Watches do not report sessions. */
+/** Milliseconds between two polls of the session list. The page polls because watches omit sessions. */
 const LIST_EVERY = 3_000;
 
 export function title(parts) {

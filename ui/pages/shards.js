@@ -1,4 +1,4 @@
-// Shard sets: the holder of each shard, the shards that are being revoked, the load of the workers, and their number.
+// Pages for shard sets: the holder of each shard, pending handovers, the workers' load, and the desired worker count.
 
 import { dryRun, get, path } from '../api.js';
 import { colourVars, palette, swatch } from '../colour.js';
@@ -14,7 +14,7 @@ const PAGE_SIZE = 1_500;
 /** Maximum number of workers that are listed and get a colour. */
 const WORKERS_MAX = 500;
 
-/** Maximum number of workers listed as gaining shards. */
+/** Maximum number of workers listed in the preview of who would gain shards if a worker left. */
 const GAINS_MAX = 12;
 
 export function title([set]) {
@@ -220,7 +220,7 @@ async function showSet({ parts: [set], query, root, signal }) {
   watch({ set }, from, { signal, onEvents: refresh, onCompacted: read });
 }
 
-/** Describes the holder of a shard, and whether the shard is being revoked. */
+/** Describes the holder of a shard, and whether the shard is about to move or be deleted. */
 export function assignment(shard, workersApp) {
   return [
     shard.holder ? ['held by ', link(route('apps', workersApp, shard.holder), name(shard.holder)), ' with fencing token ', showRevision(shard.fencing_token)] : 'unassigned',

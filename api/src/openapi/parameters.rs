@@ -214,7 +214,7 @@ parameters! {
         required(query("index", reference::<Number>(), "The revision after which changes are listed.")),
         query("wait", reference::<Millis>(), "Maximum wait for the first change, at most 10m [default: 0s]."),
     ]
-    /// Selects an override of self-preservation: the one for all apps, or that for one app.
+    /// Selects an operator's order to allow or suspend evictions: for all apps, or for one.
     WhichScope [
         query("scope", words(&["all", "app"]), "`all` apps, or one `app`."),
         query("app", reference::<Name>(), "The app, with scope `app`."),

@@ -58,7 +58,7 @@ pub(crate) enum RenewedOrRegistered<'a> {
     Renewed(RenewedView),
 }
 
-/// The fields that Sentinel's transports send, in the query or in the form.
+/// The fields of a Sentinel client's heartbeat, sent as query parameters or as a form body.
 #[derive(Deserialize, ToSchema)]
 pub(crate) struct MachineForm {
     app: Option<String>,
@@ -72,14 +72,14 @@ pub(crate) struct MachineForm {
     start_time: Option<String>,
 }
 
-/// The machine to remove, in the query or in the form.
+/// The address of the Sentinel client to remove, sent as query parameters or as a form body.
 #[derive(Deserialize, ToSchema)]
 pub(crate) struct RemovedForm {
     ip: Option<String>,
     port: Option<String>,
 }
 
-/// An answer of Sentinel's dashboard without data.
+/// A response that only reports success or failure, in the format of Sentinel's dashboard.
 #[derive(ToSchema)]
 pub(crate) struct SentinelAnswer {
     success: bool,

@@ -107,8 +107,8 @@ pub(super) async fn upgrade(api: Api, params: Params) -> HandlerResult {
     Ok(Answer::json(&UpgradedView { level, revision: revision.0 }).at(revision))
 }
 
-/// Returns the reason why `node` blocks raising the cluster to this binary's level, or `None` if
-/// the node supports that level.
+/// Returns why `node` blocks an upgrade of the cluster to this binary's level (its version of the
+/// commands and records), or `None` if the node supports that level.
 fn outdated(node: &ClusterNode) -> Option<String> {
     let ClusterNode { id, answer, .. } = node;
     match answer {

@@ -1,8 +1,8 @@
 //! Eureka's REST interface, for clients that register, send heartbeats and list other instances.
 //!
-//! Eureka clients write app names in upper case, and Roster shows them only apps with such names.
-//! This keeps them from finding, say, an app `pay` that Sentinel clients registered. Those
-//! instances advertise the port for Sentinel's commands, which does not serve application requests.
+//! Eureka clients see only apps with upper-case names, which is how Eureka writes them. This hides
+//! apps such as `pay` that Sentinel clients registered. Sentinel clients advertise their command
+//! port, which does not serve application requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,13 +44,13 @@ use crate::wire::sentinel::is_machine;
 /// clients fetch every 30 s to update their copy of the registry.
 const DELTA_MS: u64 = 3 * 60 * 1000;
 
-/// The `reason` stored in the state overrides that Eureka clients set. It distinguishes them from
-/// overrides set through Roster's own API.
+/// The `reason` stored when a Eureka client overrides an instance's status, as with
+/// `OUT_OF_SERVICE`. It tells these overrides from those set through Roster's own API.
 const BY_EUREKA: &str = "set in Eureka";
 
-/// Maximum age of a cached delta (Eureka's list of recent changes) once newer changes exist. A
-/// client applies each delta to its copy of the registry, so a delta older than that copy would
-/// undo changes. This age is far below the clients' polling interval of 30 s, which prevents that.
+/// Maximum age of a cached delta (Eureka's list of recent changes) once newer changes exist. Must
+/// be far below the clients' polling interval of 30 s: a delta that is older than a client's copy
+/// of the registry would undo changes in that copy.
 const DELTA_AGE: Duration = Duration::from_secs(2);
 
 /// Maximum age of a cached delta (Eureka's list of recent changes) while nothing changes. Even then
@@ -217,7 +217,7 @@ impl Delta {
 }
 
 /// Returns an instance as Eureka's clients see it; `None` if its app's name is not in upper case,
-/// if it is a Sentinel machine, or if it has no address.
+/// if a Sentinel client registered it, or if it has no address.
 fn member<'a>(
     catalog: &Catalog,
     app: &'a AppName,
@@ -370,8 +370,7 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
     Ok(Delta { read_at, revision, quiet_since, hash, apps })
 }
 
-/// The instances that changed. The value is the last state of a deleted instance, and `None` for a
-/// live one.
+/// Maps each changed instance to its last state if it was deleted, or to `None` if it still exists.
 type Changed = BTreeMap<InstanceKey, Option<InstanceState>>;
 
 /// Returns the instances that changed in the last [`DELTA_MS`] up to `version`, or `None` if this
@@ -379,8 +378,8 @@ type Changed = BTreeMap<InstanceKey, Option<InstanceState>>;
 /// verify their copy of the registry only by instance counts, so they would not notice that one
 /// instance has replaced another.
 ///
-/// `quiet` is the time since the last change. The state's clock advances only with log entries, so
-/// `quiet` is added to it to estimate the current time.
+/// `quiet` is the time since the last change. The current time is estimated as the timestamp of the
+/// last log entry plus `quiet`.
 async fn changed(
     api: &Api,
     version: &Version,
@@ -573,8 +572,8 @@ pub(super) async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Ans
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(Command::Deregister(command)).await?;
-    // Failing to remove the status override is harmless: the next registration with this id tries
-    // again.
+    // Ignore a failure to remove a status such as `OUT_OF_SERVICE`: the next registration with this
+    // id tries again.
     drop(forget_status(&api, key).await);
     Ok(Answer::empty().at(revision))
 }

@@ -145,9 +145,9 @@ pub(super) async fn session(
     renew(&api, heartbeat, acks_epochs).await
 }
 
-/// Sends a heartbeat to the leader and renders the answer. Unlike [`one`], never registers a
-/// missing instance. If `acks_epochs` is true, the answer includes each ring's stable epoch (the
-/// newest one that all its workers have acknowledged).
+/// Sends a heartbeat to the leader and renders the answer. Never registers a missing instance. If
+/// `acks_epochs` is true, the answer includes each ring's stable epoch: the newest version of the
+/// ring that all its workers have acknowledged.
 pub(crate) async fn renew(api: &Api, heartbeat: Heartbeat, acks_epochs: bool) -> HandlerResult {
     let key = match &heartbeat.target {
         HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {

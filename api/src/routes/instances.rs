@@ -217,7 +217,7 @@ pub(super) async fn deregister(
     mut params: Params,
 ) -> HandlerResult {
     let incarnation = params.number("incarnation")?.map(Incarnation);
-    // Only operators give a reason. Instances that deregister themselves do not.
+    // A `reason` marks this as a removal by an operator, not by the instance itself.
     let given_reason = params.text("reason").map(reason).transpose()?;
     params.end()?;
     let (by_operator, reason) = (given_reason.is_some(), given_reason.unwrap_or_default());

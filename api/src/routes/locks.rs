@@ -21,9 +21,9 @@ use crate::wire::lock::{
     LockChanged, LockView, ReleaseBody, ResignBody,
 };
 
-/// Defines the handlers that locks and elections share: list, read, release, check and break. Each
-/// takes its doc comment, its function name, its operation id, and the types that differ between
-/// locks and elections.
+/// Defines the handlers that locks and elections share: list, read, release, check and break. For
+/// each handler, the caller gives a doc comment, a function name, an OpenAPI operation id, and the
+/// types that differ between locks and elections.
 macro_rules! common_routes {
     (
         $kind:ident, $tag:literal, $unknown:ident;
@@ -161,7 +161,7 @@ common_routes! {
     list_locks, "listLocks", LockList, LockView::new;
     /// Reads a lock: its holders and the number of waiters.
     read_lock, "readLock", LockView;
-    /// Releases a lock by its fencing token, or removes an owner that holds it or waits for it.
+    /// Releases a lock by its fencing token, or removes a holder or waiter by session and owner.
     release, "releaseLock", ReleaseBody;
     /// Checks whether the fencing token of a lock is still the current one.
     check_lock, "checkLock";

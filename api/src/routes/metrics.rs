@@ -30,7 +30,7 @@ use crate::state::Api;
         Refused::<{ ANY | NOT_READY | TIMEOUT }>,
     ),
 )]
-// Runs in the background, since rendering is expensive.
+// Renders the metrics on a background thread, since that is expensive.
 pub(super) async fn metrics(
     api: Api,
     headers: HeaderMap,

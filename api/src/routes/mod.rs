@@ -42,9 +42,9 @@ use crate::error::ApiError;
 use crate::foreign_paths::UnservedConsulPath;
 use crate::state::{Api, ApiState};
 
-/// Defines `described_routes` and `Descriptions` from one list of handlers, so that every route is
-/// in the OpenAPI document. The attribute `utoipa::path` of a handler has its path and methods, and
-/// generates the type `__path_HANDLER`.
+/// Defines the router (`described_routes`) and its OpenAPI description (`Descriptions`) from one
+/// list of handlers, so that no route is left undocumented. A route's path and methods come from
+/// the type `__path_HANDLER`, which the handler's `utoipa::path` attribute generates.
 macro_rules! routes {
     ($($module:ident::$handler:ident,)*) => {
         /// The descriptions of all routes.
@@ -105,10 +105,9 @@ routes! {
     openapi::document,
 }
 
-/// Returns the router of all paths.
 pub(crate) fn router() -> Router<Arc<ApiState>> {
-    // Sentinel's dashboard accepts every method on these two paths. The OpenAPI document only
-    // describes the methods that clients use.
+    // Accept every method on these two paths, as Sentinel's dashboard does. The OpenAPI document
+    // only describes the methods that clients use.
     described_routes()
         .route(&sentinel::__path_heartbeat::path(), any(DynHandler::new(sentinel::heartbeat)))
         .route(&sentinel::__path_remove::path(), any(DynHandler::new(sentinel::remove)))

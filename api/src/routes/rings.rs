@@ -28,7 +28,7 @@ use crate::wire::ring::{
 };
 use crate::wire::scalar::Integer;
 
-/// Number of keys to generate for a simulation if the request has none.
+/// Number of keys that `POST …/ring/simulate` generates if the request has no keys.
 const PROBES: usize = 10_000;
 
 /// Maximum number of keys that the request's own task looks up. Requests with more keys run on a

@@ -257,8 +257,8 @@ async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<A
         // Several processes send heartbeats with this address. Do not update the instance's record,
         // or they would keep overwriting each other's data.
         Ok(renewed) if renewed.is_shared => answered_at,
-        // While this node is still loading its state, `known` is a `not-ready` error and there is
-        // no record to compare. The heartbeat still succeeds, since the leader renewed the session.
+        // The leader renewed the session. Update the instance if the heartbeat's fields differ from
+        // it. A node that is still loading its state cannot compare them, and just reports success.
         Ok(_) => match (&known, live) {
             (Ok(version), Some(live)) if has_restarted => {
                 begin(api, &machine, machine.restart(version, live)).await?
@@ -384,9 +384,9 @@ impl MachineHeartbeat {
         machine_process(&live.profile) == self.process()
     }
 
-    /// Returns whether the heartbeat comes from the same process as the registered instance `live`,
-    /// judging by process id and start time. Some Sentinel clients omit these values. So if the
-    /// process is the same, fills in the heartbeat's missing values from `live`.
+    /// Returns whether the heartbeat comes from the same process as the registered instance `live`.
+    /// Compares process id and start time, where both sides have them. If the process is the same,
+    /// also copies the values that the heartbeat lacks from `live`.
     fn continues(&mut self, live: &Instance) -> bool {
         let recorded = PROCESS_KEYS.map(|key| live.profile.metadata().get(key));
         let mut pairs = self.of_process.iter().zip(recorded);
@@ -497,8 +497,8 @@ impl MachineHeartbeat {
     }
 }
 
-/// Returns the apps that have instances registered by Sentinel clients, and the apps without any
-/// instance. The web page of Sentinel's dashboard hides the empty apps itself.
+/// Returns the apps that the Sentinel API lists: those with an instance that a Sentinel client
+/// registered, and those without any instance.
 fn apps(version: &Version) -> impl Iterator<Item = (&AppName, &AppEntry)> {
     let apps = version.catalog.apps_after(None).map(|(name, app)| (name, &**app));
     apps.filter(|(_, app)| app.instances.is_empty() || machines_of(app).next().is_some())

@@ -1,4 +1,4 @@
-//! `/v1/tokens`: names, secrets and grants of clients. `/v1/whoami`: name and grants of the caller.
+//! `/v1/tokens` manages access tokens. `/v1/whoami` returns the caller's name and grants.
 
 use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
 

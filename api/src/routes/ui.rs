@@ -15,8 +15,8 @@ use crate::error::ApiError;
 use crate::openapi::parameters::{Cached, DashboardFile};
 use crate::openapi::refusals::{INVALID, OVERLOADED, Refused, UNKNOWN_ROUTE};
 
-/// The content security policy. Names of instances are arbitrary text from clients. Should a bug
-/// render one as HTML, it could not run scripts, load anything or send data to other sites.
+/// The content security policy. Instance names are arbitrary text from clients. If a bug renders a
+/// name as HTML, this policy keeps it from running scripts or contacting other sites.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",

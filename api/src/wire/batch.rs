@@ -99,7 +99,6 @@ struct ItemBody<'a> {
     session: Option<SmolStr>,
 }
 
-/// Parses a single item.
 fn item(raw: &RawValue, session_ids: SessionIds) -> Result<BatchItem, ItemFailed> {
     let body: ItemBody<'_> = item_from_json(raw.get()).map_err(|(code, detail)| ItemFailed {
         code,
@@ -173,9 +172,9 @@ pub(crate) struct ItemFailed {
 }
 
 impl ItemFailed {
-    /// Marks this error as having had no effect (outcome `none`). When one log entry of a batch
-    /// fails, the later entries are never proposed. Their items get the same error, but certainly
-    /// did not take effect, even if the failed entry's outcome is unknown.
+    /// Sets the outcome to `none` (no effect), for an item that was never proposed. A large batch
+    /// takes several log entries. If one fails, the later entries are not proposed, and their items
+    /// get a copy of its error.
     pub fn never_sent(mut self) -> Self {
         self.outcome = "none";
         self

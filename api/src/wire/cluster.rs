@@ -1,4 +1,4 @@
-//! The cluster and its nodes.
+//! JSON types of the API for the cluster and its nodes.
 
 use roster_registry::catalog::Catalog;
 use serde::{Deserialize, Serialize};
@@ -69,7 +69,7 @@ pub(crate) struct DiagnosticsView<'a> {
     /// The node's settings, including those left at their defaults.
     #[schema(value_type = HashMap<String, Value>)]
     pub settings: &'a Map<String, Value>,
-    /// The last lines of the node's log, oldest first.
+    /// The node's most recent log messages, oldest first.
     pub log: Vec<String>,
 }
 
@@ -90,8 +90,8 @@ pub(crate) struct ClusterView<'a> {
     voters: usize,
     nodes: Vec<MemberView>,
     alarms: Vec<AlarmView>,
-    /// Active self-preservation, and operators' orders to allow or suspend evictions (overrides);
-    /// null if there are neither.
+    /// The state of self-preservation, including operators' orders to allow or suspend evictions.
+    /// Null if it is inactive and there are no such orders.
     #[schema(required)]
     self_preservation: Option<SelfPreservationView<'a>>,
     counts: CountsView,
@@ -177,8 +177,8 @@ impl From<Sample> for SampleView {
     }
 }
 
-/// The answer to an upgrade, which raises the cluster's level: the newest version of commands that
-/// it may write to its log.
+/// The answer to an upgrade. `level` is the newest command version that the cluster may write to
+/// its Raft log from now on.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct UpgradedView {
     pub level: u32,
@@ -190,7 +190,7 @@ pub(crate) struct UpgradedView {
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({"count": 5})))]
 pub(crate) struct VotersBody {
-    /// 1, 3, 5 or 7.
+    /// The number of voters: 1, 3, 5 or 7.
     #[schema(value_type = u32)]
     pub count: Integer<u32>,
 }
@@ -217,8 +217,8 @@ pub(crate) struct NodeChanged {
 struct TtlScaleView {
     /// The factor applied to the TTLs and heartbeat intervals in answers to clients.
     advertised: u32,
-    /// The factor that the leader applies to session deadlines. Stays higher than `advertised`
-    /// while clients may still rely on an earlier, longer TTL.
+    /// The factor that the leader applies to TTLs when it checks for expiry. Stays higher than
+    /// `advertised` while clients may still rely on an earlier, longer TTL.
     enforced: u32,
 }
 

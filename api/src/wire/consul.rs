@@ -12,11 +12,10 @@ use utoipa::ToSchema;
 use crate::discovery::Member;
 use crate::openapi::schemas::MetadataText;
 
-/// The only datacentre.
+/// The name of the only Consul datacentre that Roster reports.
 pub(crate) const DATACENTER: &str = "dc1";
 
 /// Returns a metadata entry as a Consul tag: `key=value`, or the key alone if the value is empty.
-/// For example, labels for Traefik can be stored as metadata.
 pub(crate) fn tag<'a>((key, value): (&'a str, &'a str)) -> Cow<'a, str> {
     if value.is_empty() { key.into() } else { format!("{key}={value}").into() }
 }

@@ -329,8 +329,8 @@ impl<'a> InstanceView<'a> {
         }
     }
 
-    /// Adds the time of the instance's last heartbeat, and whether only heartbeats from other
-    /// processes keep it registered (`observed`).
+    /// Adds the time of the instance's last heartbeat, and `observed`: whether it stays registered
+    /// only because other processes send heartbeats on its behalf.
     pub fn with_last_heartbeat(mut self, last: Option<LastHeartbeat>) -> Self {
         self.last_heartbeat = Some(last.map(|last| Moment(last.wall_ms)));
         self.observed = last.map(|last| last.is_observed);
@@ -380,7 +380,7 @@ pub(crate) fn expires_in(text: &str) -> Result<u64, Invalid> {
     if ms == 0 { Err(wrong()) } else { Ok(ms) }
 }
 
-/// The reason for an override, and the times at which it was set and expires.
+/// The reason why an operator has overridden an instance's state, and the override's start and end.
 #[derive(Serialize, ToSchema)]
 struct SetOverrideView<'a> {
     reason: &'a str,

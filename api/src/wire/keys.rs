@@ -65,7 +65,7 @@ pub(crate) fn key_within_limit(key: &[u8]) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Parses an array of strings, or of binaries in MessagePack.
+/// Parses an array of strings. In MessagePack, the elements may also be byte strings.
 impl<'de> Deserialize<'de> for Keys {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Array;

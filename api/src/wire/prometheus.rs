@@ -29,7 +29,7 @@ impl<'a> From<Member<'a>> for TargetGroup<'a> {
     }
 }
 
-/// The labels of a target. Prometheus refuses a list in which any value is not a string.
+/// The labels of a target. All values must be strings, or Prometheus refuses the whole target list.
 struct Labels<'a>(Member<'a>);
 
 impl Serialize for Labels<'_> {

@@ -19,7 +19,7 @@ use crate::openapi::schemas::{Name, Replicas, Seed, Weight};
 /// Larger requests fail with `too-large`.
 pub(crate) const SIMULATED_MAX: usize = 10_000;
 
-/// Maximum number of moved keys that a simulation lists. The rest are only counted.
+/// Maximum number of moved keys that a dry run of a ring change lists. The rest are only counted.
 const MOVES_MAX: usize = 1_000;
 
 /// The settings of a ring. Fields that are left out get their default values.
@@ -44,7 +44,7 @@ impl RingBody {
     }
 }
 
-/// Checks the number of workers that hold a key.
+/// Checks that `replicas`, the number of workers that hold each key, is in the allowed range.
 pub(crate) fn replicas(number: u64) -> Result<u8, Invalid> {
     u8::try_from(number)
         .ok()
@@ -256,8 +256,8 @@ pub(crate) struct SimulatedView<'a> {
     /// Number of keys whose owner would change.
     moved: usize,
     moves: Vec<KeyMoved<'a>>,
-    /// Number of moved keys that `moves` omits. It lists at most 1,000 keys, and only keys that the
-    /// request named.
+    /// Number of moved keys that are not in `moves`. `moves` lists at most 1,000 keys, and none if
+    /// the request named no keys.
     moves_left_off: usize,
     workers: Vec<WorkerShare<'a>>,
 }

@@ -295,8 +295,7 @@ pub(crate) struct EvictionOverrideBody {
     mode: OverrideMode,
     #[schema(value_type = Option<ReasonText>)]
     reason: Option<SmolStr>,
-    /// The end of the override: a duration from now (`"2h"`), or a time in the format that `GET`
-    /// returns.
+    /// The end of the override: a duration from now (`"2h"`), or an RFC 3339 time.
     #[schema(value_type = Option<Expires>)]
     expires: Option<SmolStr>,
 }
@@ -331,8 +330,7 @@ impl EvictionOverrideBody {
     }
 }
 
-/// Returns the instances that a query's `scope` and `app` parameters select: those of one app if
-/// `app` is given, else all.
+/// Parses a query's `scope` and `app` parameters, which select one app or all apps.
 pub(crate) fn scope_named(scope: Option<&str>, app: Option<String>) -> Result<Scope, Invalid> {
     let kind = match scope {
         Some("all") => ScopeKind::All,

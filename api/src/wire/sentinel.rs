@@ -15,8 +15,8 @@ use crate::registry::LastHeartbeat;
 /// The metadata key that stores the `app_type` parameter of a Sentinel client's heartbeats.
 pub(crate) const APP_TYPE: &str = "app_type";
 
-/// Returns whether a Sentinel client registered this instance, which Sentinel calls a machine.
-/// Sentinel's heartbeats always store an app type in the metadata, which serves as the marker.
+/// Returns whether this instance is a Sentinel client, which Sentinel calls a machine. Such an
+/// instance is recognized by the metadata key [`APP_TYPE`], which its heartbeats always set.
 pub(crate) fn is_machine(instance: &Instance) -> bool {
     instance.profile.metadata().get(APP_TYPE).is_some()
 }
@@ -35,7 +35,7 @@ pub fn machine_process(profile: &PackedProfile) -> SmolStr {
     process(profile.hostname(), profile.version(), app_type, of_process)
 }
 
-/// Describes the process that sent a heartbeat. `of_process` holds its process id and start time.
+/// Returns a text that identifies a heartbeat's sender. `of_process` is its pid and start time.
 pub(crate) fn process(
     hostname: &str,
     version: &str,

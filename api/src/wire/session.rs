@@ -129,8 +129,8 @@ impl<'a> SessionView<'a> {
     }
 }
 
-/// Maximum number of instances that a list of sessions shows for each session. The same limit
-/// applies to a session's locks and candidacies together.
+/// Maximum number of instances that a list of sessions shows for each session. It shows up to the
+/// same number of the session's requests for locks and elections.
 const SHOWN_IN_LIST: usize = 10;
 
 impl<'a> SessionView<'a> {

@@ -21,8 +21,8 @@ use crate::registry::{Alarm, DesiredWorkers};
 /// The wildcard in `apps`. It stands for all apps except the workers' own app.
 const ALL: &str = "*";
 
-/// Default time for which fewer workers must have been enough before the desired number of workers
-/// decreases.
+/// Default cooldown: the desired number of workers drops only after fewer workers would have
+/// sufficed for this long.
 const COOLDOWN: Millis = Millis(5 * 60 * 1000);
 
 /// Maximum number of shard moves that a dry run lists. The rest are only counted.
@@ -59,8 +59,8 @@ struct ScalingBody {
     min: Option<Integer<u32>>,
     #[schema(value_type = Option<Count>)]
     max: Option<Integer<u32>>,
-    /// Time for which fewer workers must have been enough before the desired number of workers
-    /// decreases [default: 5m].
+    /// The desired number of workers drops only after fewer workers would have sufficed for this
+    /// long [default: 5m].
     cooldown: Option<Millis>,
 }
 
@@ -373,8 +373,8 @@ struct MoveView<'a> {
     to: Option<&'a str>,
 }
 
-/// The number of shards planned for a worker before and after the change; 0 while the worker does
-/// not exist.
+/// The number of shards planned for a worker before and after the simulated joins and leaves; 0
+/// while the worker is not in the set.
 #[derive(Serialize, ToSchema)]
 struct LoadView<'a> {
     worker: &'a str,

@@ -130,7 +130,6 @@ impl<'a> TokenView<'a> {
     }
 }
 
-/// Returns grants as text.
 fn texts(grants: &Grants) -> Vec<String> {
     grants.0.iter().map(ToString::to_string).collect()
 }

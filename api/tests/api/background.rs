@@ -17,7 +17,7 @@ async fn register(server: &Server, app: &str, count: usize) {
     assert_eq!(reply.status, StatusCode::OK, "{}", reply.text());
 }
 
-/// Returns the background jobs since the last call.
+/// Returns the [`IfBusy`] mode of each background job submitted since the last call.
 fn background_jobs(server: &Server) -> Vec<IfBusy> {
     take(&mut *server.registry.background_calls.lock())
 }

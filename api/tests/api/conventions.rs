@@ -160,7 +160,7 @@ async fn times_with_an_offset_are_accepted() {
     let override_body = r#"{"state":"draining","expires":"9999-12-31T23:59:59+08:00"}"#;
     let put = server.call(&format!("PUT {INSTANCE}/override"), override_body).await;
     assert_eq!(put.status, 200, "{}", put.text());
-    // The test server's fixed clock dates the PUT above at 20:36:17.352Z, 1 ms after `since`.
+    // `since` is 1 ms before the time that the test server's fixed clock gave the override.
     for since in ["2026-11-22T04:36:17.351%2B08:00", "2026-11-22T04:36:17.351+08:00"] {
         let reply = server.get(&format!("/v1/events?since={since}&order=asc")).await;
         assert_eq!(reply.status, 200, "{}", reply.text());
@@ -518,7 +518,7 @@ async fn the_fast_path_for_heartbeats_answers_and_counts_like_the_router() {
         let line = format!("PUT {target}/heartbeat");
         let of_one_id = [("request-id", "one")];
         let mut plain = server.call_with(&line, &of_one_id, "").await;
-        // Any query, even an empty one, bypasses the fast path and goes through the router.
+        // Plain heartbeats bypass the router. Any query, even an empty one, prevents that.
         let mut routed = server.call_with(&format!("{line}?"), &of_one_id, "").await;
         // Ignore `Content-Length` in the comparison: the HTTP server adds it to answers that lack
         // it, so clients see no difference.
@@ -626,9 +626,8 @@ async fn errors_in_heartbeat_batches_are_found_by_the_node_that_received_them() 
         requests.push(("application/json", body.as_bytes().to_vec(), code));
         let Some(body) = msgpack(body) else { continue };
         requests.push(("application/msgpack", body.clone(), code));
-        // With a trailing byte, the body has two errors. The parser reports the trailing byte
-        // before an invalid value, but after an invalid structure, so the test accepts either
-        // error.
+        // Append a stray byte, which makes the body `malformed`. If the body already has an error,
+        // the parser may report either of the two.
         let extra = [&body[..], b"\x93"].concat();
         let reply = call(&server, "application/msgpack", extra).await;
         assert!(["malformed", code].contains(&&*reply.problem().1), "{}", reply.text());

@@ -68,7 +68,7 @@ async fn a_registered_instance_is_listed_with_the_fields_that_clients_know_and_n
     let xml = server.get(APPS).await;
     assert_eq!(xml.header("content-type"), "application/xml");
     insta::assert_snapshot!(xml.text(), @r#"<applications><versions__delta>1</versions__delta><apps__hashcode>UP_1_</apps__hashcode><application><instance><actionType>ADDED</actionType><app>PAY</app><countryId>1</countryId><dataCenterInfo class="com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"><name>MyOwn</name></dataCenterInfo><healthCheckUrl>http://host-1:8080/actuator/health</healthCheckUrl><hostName>host-1</hostName><instanceId>host-1:pay:8080</instanceId><ipAddr>10.0.0.1</ipAddr><isCoordinatingDiscoveryServer>false</isCoordinatingDiscoveryServer><lastDirtyTimestamp>1795293377351</lastDirtyTimestamp><lastUpdatedTimestamp>1795293377351</lastUpdatedTimestamp><leaseInfo><durationInSecs>90</durationInSecs><evictionTimestamp>0</evictionTimestamp><lastRenewalTimestamp>1795293377351</lastRenewalTimestamp><registrationTimestamp>1795293377351</registrationTimestamp><renewalIntervalInSecs>30</renewalIntervalInSecs><serviceUpTimestamp>1795293377351</serviceUpTimestamp></leaseInfo><metadata></metadata><overriddenstatus>UNKNOWN</overriddenstatus><port enabled="true">8080</port><securePort enabled="false">0</securePort><status>UP</status><vipAddress>pay</vipAddress></instance><name>PAY</name></application></applications>"#);
-    // Some clients write a slash at the end.
+    // Some clients end the path with a slash.
     assert_eq!(server.stream(&format!("{APPS}/"), &[]).await.status, 200);
     let known = instance("", "");
     let known: BTreeSet<_> = known["instance"].as_object().expect("fields").keys().collect();
@@ -153,8 +153,8 @@ async fn an_override_ends_with_its_instance() {
         register(&server, "PAY", &instance("a", "UP")).await;
         assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED"]);
         server.call(&format!("PUT {APPS}/PAY/a/status?value=OUT_OF_SERVICE"), "").await;
-        // The second path removes the instance through Roster's own API. This stands in for an
-        // expiry, which also ends the instance without a request from its client.
+        // If `leaves` is false, simulate an expiry: remove the instance through Roster's own API,
+        // without a request from its Eureka client.
         let path = match leaves {
             true => format!("{APPS}/PAY/a"),
             false => "/v1/apps/PAY/instances/a".into(),
@@ -180,7 +180,7 @@ async fn a_delta_lists_all_added_and_removed_instances() {
     let delta = listed(&server, "/eureka/apps/delta").await;
     assert_eq!(delta.2, ["a UP DELETED", "b UP ADDED", "c UP ADDED"]);
     assert_eq!(delta.1, hash);
-    // Python's client ignores a delta with the same version and hash as the last one.
+    // The version must change: py-eureka-client ignores a delta if version and hash are unchanged.
     assert_ne!(delta.0, version);
 }
 

@@ -427,8 +427,8 @@ async fn repeated_requests_of_an_owner_share_one_place_which_the_last_one_contro
     assert_eq!((acquired_token(&first), acquired_token(&second)), (fencing_token, fencing_token));
 }
 
-/// When a node crashes, its waiting clients repeat their requests at another node with the
-/// remaining wait time, which may be zero.
+/// This happens after a node crashes: its waiting clients repeat their requests at another node
+/// with the remaining wait time, which may be zero.
 #[tokio::test]
 async fn a_repeated_request_without_a_wait_leaves_the_queue() {
     let server = with_sessions(2).await;
@@ -466,8 +466,8 @@ async fn a_lock_acquired_in_a_compacted_revision_is_found() {
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
     server.registry.log.forget();
     let fencing_token = acquired_token(&answer_in_time(waiting).await);
-    // Session 3 missed the compacted changes too, but has not got the lock. Its request reads the
-    // current state and keeps waiting from that revision on.
+    // The request of session 3 also missed the events that `forget` dropped. It rereads the lock,
+    // finds itself still queued, and keeps waiting.
     assert!(poll!(&mut third).is_pending());
     let release = release(&server, "backup", json!({"fencing_token": fencing_token}));
     let (third, released) = join(answer_in_time(third), release).await;
@@ -519,8 +519,8 @@ async fn a_lock_request_leaves_the_queue_if_the_node_cannot_wait_for_it() {
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let full = Unavailable::Overloaded("too many wait".into());
     let written = server.registry.written() as u64;
-    // From now on, subscribing to events fails, so the request cannot wait. The next two writes
-    // still succeed: joining the queue and leaving it.
+    // Make subscribing to events fail, so that the request cannot wait for the lock. Allow two more
+    // writes, with which the request joins the queue and leaves it.
     server.registry.fail_after.store(written + 2, Ordering::Relaxed);
     *server.registry.fail.lock() = Some(full);
     let refused = acquire(&server, "backup", json!({"session": "2", "wait": "1m"})).await;

@@ -143,7 +143,7 @@ async fn every_answer_to_a_read_has_the_revision_that_was_read() {
             statuses.insert((operation.id(), status.as_u16()));
             let revision: u64 =
                 headers["roster-revision"].to_str().expect("text").parse().expect(&line);
-            // `listChanges` reads a revision and then answers with all changes up to a later one.
+            // `listChanges` may report a newer revision: the one up to which it lists changes.
             let fits =
                 revision == read_at.0 || (operation.id() == "listChanges" && revision > read_at.0);
             assert!(fits, "{line}: {status} at {revision}, but read at {read_at}");
@@ -159,7 +159,7 @@ async fn every_answer_to_a_read_has_the_revision_that_was_read() {
     }
 }
 
-/// Requests that create one object of each kind, with the name `7` that [`line`] uses.
+/// Requests that create one object of each kind, all named `7`, as in the paths from [`line`].
 const NAMED_7: [(&str, &str); 12] = [
     ("PUT /v1/apps/7/instances/7", "{}"),
     ("PUT /v1/apps/7/documents/7", "{}"),
@@ -192,7 +192,7 @@ async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_int
         for probe in probes(document, &body["content"]["application/json"]["schema"]) {
             let line = format!("{} {}", operation.method.to_uppercase(), named_7(operation.path));
             let reply = server.call(&line, &probe.to_string()).await;
-            // The node may refuse the body for missing fields, but not for a wrong type.
+            // The body is incomplete, so the node may refuse it, but never for a wrong type.
             let text = reply.text();
             assert!(!text.contains("invalid type"), "{line} {probe}: {text}");
             fields += 1;
@@ -201,8 +201,8 @@ async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_int
     assert!(fields > 50, "only {fields} fields were tried");
 }
 
-/// Returns test values for a schema: for each optional field a value in which it is null, and for
-/// each integer a value in which it is `1.0`.
+/// Returns JSON values that each test one field of `schema`: they set an optional field to null, or
+/// an integer field to `1.0`.
 fn probes(document: &Document, schema: &Value) -> Vec<Value> {
     let schema = document.resolved(schema);
     let among = |name: &str| schema[name].as_array().into_iter().flatten();
@@ -272,7 +272,8 @@ fn line(operation: &Operation<'_>, name: &str) -> String {
     format!("{} {path}?{query}", operation.method.to_uppercase())
 }
 
-/// Common requests, in an order in which each can use the objects of the previous ones.
+/// Request line, body schema and expected status of common requests. Later requests use the objects
+/// that earlier ones create.
 const BODIES_WITH_EXAMPLES: [(&str, &str, u16); 10] = [
     ("POST /v1/sessions", "SessionBody", 201),
     ("PUT /v1/apps/pay", "PolicyBody", 201),

@@ -1,5 +1,5 @@
-//! The list of targets for Prometheus, which rejects a whole list because of a single value that it
-//! does not expect.
+//! Tests of the target list for Prometheus. A single unexpected value would make Prometheus reject
+//! the whole list.
 
 use serde_json::{Value, json};
 
@@ -94,7 +94,7 @@ async fn targets_can_be_selected_by_app_and_filter_and_are_never_paged() {
     assert_eq!(wrong.problem(), (400, "invalid-filter".into()));
 }
 
-/// The answer comes from a cache, which has to notice each of these changes.
+/// The node caches the list of targets, so every kind of change must invalidate that cache.
 #[tokio::test]
 async fn every_change_of_an_instance_is_in_the_next_answer() {
     let server = Server::new();

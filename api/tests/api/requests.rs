@@ -10,7 +10,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Dispatch, Event, Metadata, Subscriber};
 
-/// A subscriber that counts spans and log lines up to a level.
+/// A `tracing` subscriber that counts the spans and log lines that the log level `level` enables.
 #[derive(Clone)]
 struct Counting {
     level: LevelFilter,

@@ -1,4 +1,4 @@
-//! Rings over HTTP: descriptions, owners of keys and epochs.
+//! The HTTP API of hash rings: their settings, workers and versions (epochs), and key lookups.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

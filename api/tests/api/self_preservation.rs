@@ -1,4 +1,4 @@
-//! Self-preservation over HTTP: its status, its alarms and operators' overrides.
+//! Self-preservation over HTTP: its status, its alarms, and how operators suspend evictions.
 
 use crate::support::Server;
 use roster_api::registry::Registry;

@@ -132,8 +132,8 @@ async fn only_the_files_are_served_and_they_are_read_only() {
     assert_eq!(put.problem(), (405, "method-not-allowed".into()));
 }
 
-/// Code that turns text into markup or into a program, or that the content security policy would
-/// block.
+/// Snippets that the dashboard must not contain: they turn text into HTML or code, or the content
+/// security policy blocks them.
 const FORBIDDEN: [&str; 13] = [
     "innerHTML",
     "outerHTML",

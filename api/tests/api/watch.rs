@@ -233,8 +233,8 @@ async fn an_invalid_watch_is_refused_with_the_name_of_the_field() {
     assert_eq!((full.problem(), full.header("retry-after")), ((503, "overloaded".into()), "1"));
 }
 
-/// Runs a long poll that must ignore `unrelated` and return after `write`; returns its status and
-/// revision.
+/// Runs a long poll of `path`, and returns its status and revision. The changes made by `unrelated`
+/// must not end the poll; those made by `write` must.
 async fn polled<F: Future<Output = ()>>(
     server: &Server,
     path: &str,

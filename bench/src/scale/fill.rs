@@ -20,10 +20,9 @@ const HEARTBEAT_CONNECTIONS: usize = 6;
 /// to the system.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// CPU usage, in cores, below which the servers count as idle. The usage is summed over all servers
-/// and averaged over `REST_SAMPLE_TIME`. Three idle nodes use a few hundredths of a core, and
-/// several times as much in a debug build. If they are still busy after `REST_WITHIN`, measuring
-/// starts nevertheless.
+/// CPU usage, in cores, below which the servers count as idle. Applies to all servers together,
+/// averaged over `REST_SAMPLE_TIME`. Three idle nodes use a few hundredths of a core, and several
+/// times as much in a debug build.
 const CORES_AT_REST: f64 = if cfg!(debug_assertions) { 0.6 } else { 0.15 };
 const REST_SAMPLE_TIME: Duration = Duration::from_millis(400);
 const REST_WITHIN: Duration = Duration::from_secs(60);

@@ -3,9 +3,8 @@
 /// Bytes of metadata per instance.
 pub const METADATA_BYTES: usize = 200;
 
-/// Appends realistic metadata: some is the same for many instances, most is not. Does not use
-/// `format!`, which would take a twentieth of the machine's CPU time while the instances are being
-/// registered.
+/// Appends realistic metadata: some is the same for many instances, most is not. Avoids `format!`,
+/// which would take 5% of the machine's CPU time during registration.
 pub fn metadata(text: &mut String, number: usize) {
     let start = text.len();
     let (day, second) = (number % 28 + 1, number % 60);

@@ -117,8 +117,7 @@ async fn longest_outage(
     }
 }
 
-/// Receives the latest successful call of the probes, the tasks that send requests continuously to
-/// detect outages.
+/// A channel with the latest successful call of the tasks that [`start_probes`] starts.
 type Probed = watch::Receiver<Option<Call>>;
 
 /// Starts one task per node that sends requests continuously. The tasks end when the returned
@@ -175,9 +174,9 @@ async fn probe_steadily(
 
 /// The recovery times of a killed node, in seconds since it was started again.
 pub struct Restart {
-    /// Time until a linearizable read at the node counts all instances.
+    /// Time until the node reports the correct number of instances in a linearizable read.
     pub counted: f64,
-    /// Time until all instances have also been read from the node.
+    /// Time until a client has downloaded all instances from the node. Includes `counted`.
     pub read: f64,
 }
 
@@ -198,7 +197,8 @@ pub async fn restart(servers: &mut Servers, fleet: usize) -> Result<Restart, Str
     Ok(Restart { counted, read: begun.elapsed().as_secs_f64() })
 }
 
-/// Waits until a linearizable read at a node that is starting counts all instances.
+/// Waits until a starting node serves a linearizable read. Fails unless the node then reports
+/// `fleet` instances.
 pub async fn wait_for_fleet(servers: &Servers, node: usize, fleet: usize) -> Result<(), String> {
     let begun = Instant::now();
     loop {

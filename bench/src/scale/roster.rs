@@ -72,8 +72,8 @@ impl Roster {
         Ok(send(address, Request::get("/v1/node")).await?.json::<Node>()?.role == "leader")
     }
 
-    /// Returns a registration whose metadata contains `number`, so that each new number changes the
-    /// state.
+    /// Returns a request that registers an instance with `number` in its metadata, so that each new
+    /// number changes the state.
     pub fn write(&self, number: usize) -> Request {
         let path = format!("/v1/apps/probe/instances/writer-{}", number % NODES);
         Request::new(Method::PUT, path).json(format!(

@@ -28,12 +28,12 @@ const BATCH_DIVISOR: usize = 25;
 /// Maximum number of instances whose crash the demo simulates at the same time.
 const CRASH_BATCH_MAX: usize = 3;
 
-/// Maximum number of simulated crashes of instances and workers within [`DEATHS_WITHIN`]. If more
-/// than 10 instances of one app expired, self-preservation would slow evictions down.
+/// Maximum number of simulated crashes of instances and workers within [`DEATHS_WITHIN`]. Low
+/// enough not to trigger self-preservation, which would slow evictions down.
 const DEATHS_MAX: usize = 8;
 const DEATHS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Limits for the number of members of the demo's ring, which the demo calls caches.
+/// Minimum and maximum number of caches, the instances that form the demo's ring.
 const CACHES_MIN: usize = 3;
 const CACHES_MAX: usize = 8;
 

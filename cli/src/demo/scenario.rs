@@ -120,8 +120,8 @@ impl<'a> Scenario<'a> {
             of_each.entry(holder).or_default().push(shard);
         }
         for shards in of_each.values_mut() {
-            // Shard names are `app/id`. Sort by id, so that the first shards, which are chosen
-            // below, do not all belong to the same app.
+            // Shard names are `app/id`. Sort by id, so that the victims taken from the front of
+            // each list do not all belong to the same app.
             shards.sort_by_key(|shard| shard.split('/').next_back());
         }
         let longest = of_each.values().map(Vec::len).max().unwrap_or(0);
@@ -240,7 +240,7 @@ fn report(error: Error) -> String {
     error.to_string()
 }
 
-/// Reads the watch until it has reported this many deletions.
+/// Reads the watch until it has reported `count` deletions.
 async fn deletions(watch: &mut Watch, count: usize) -> Result<Vec<Event>, String> {
     let mut deleted = Vec::new();
     let all = async {

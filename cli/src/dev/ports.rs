@@ -44,8 +44,8 @@ impl Ports {
     /// were free when checked, but are not reserved.
     ///
     /// # Errors
-    /// [`CommandError::Usage`] for impossible ports; [`CommandError::Failed`] if one of them is in
-    /// use.
+    /// [`CommandError::Usage`] if the ports overlap or exceed 65535; [`CommandError::Failed`] if
+    /// one is in use.
     pub fn choose(asked: Self, nodes: u16) -> Result<Self, CommandError> {
         let api = row("--api-port", asked.api, nodes)?;
         let peer = row("--peer-port", asked.peer, nodes)?;

@@ -169,7 +169,7 @@ pub(super) struct Poller {
     nodes: Vec<(String, Client)>,
     at: usize,
     hashes: BTreeMap<u64, BTreeMap<String, String>>,
-    /// Recent instance events, each as the time at which a poll saw it and the name of its app.
+    /// One entry per recent instance event: the time at which a poll saw it, and its app.
     changes: VecDeque<(Instant, String)>,
     newest_counted: Option<u64>,
 }

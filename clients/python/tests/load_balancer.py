@@ -11,10 +11,9 @@ from typing import List, Optional, Type
 
 
 class LoadBalancer:
-    """Connects each new connection to the next node. A connection on which nothing has passed for
-    ``silence`` seconds is closed, as by a proxy, even if a request waits for its answer. With
-    ``drops``, the connection stays open, but data is dropped, as by a firewall that has forgotten
-    the connection."""
+    """Forwards connections to the nodes in turn. Closes a connection that has been idle for
+    ``silence`` seconds, as a proxy does, even if a request waits for its answer. If ``drops`` is
+    true, it leaves such a connection open but stops forwarding, as a firewall does."""
 
     def __init__(self, nodes: str, silence: float, *, drops: bool = False, port: int = 0) -> None:
         self._nodes = cycle(nodes.split(","))
@@ -77,7 +76,7 @@ class LoadBalancer:
     def _close(*connections: socket.socket) -> None:
         for connection in connections:
             try:
-                # A shutdown wakes the thread that waits for the connection.
+                # Unlike close(), shutdown() wakes a thread that is blocked on the socket.
                 connection.shutdown(socket.SHUT_RDWR)
             except OSError:
                 pass

@@ -140,11 +140,9 @@ class ScriptedServer:
         self._server.server_close()
 
     def wait_until_closed(self) -> None:
-        """Waits until the test closes this server."""
         self.closed.wait()
 
     def received(self, method: str, suffix: str = "") -> List[Request]:
-        """Returns the requests with this method whose path has this suffix."""
         return [r for r in self.requests if r.method == method and r.path.endswith(suffix)]
 
     def answer(self, handler: BaseHTTPRequestHandler) -> None:

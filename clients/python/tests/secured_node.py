@@ -68,7 +68,7 @@ class SecuredNode:
         """Creates a token with these grants and writes it to a file. If a token of this name
         exists, it gets a new secret, and its earlier secret becomes invalid."""
         token = f"rst_{name}_{secrets.token_urlsafe(32)}"
-        # Write the file first, so that clients that are refused find the new token there.
+        # Write the file first: a client whose old secret is refused rereads it at once.
         file.write_text(f"{token}\n")
         digest = hashlib.sha256(token.encode()).hexdigest()
         status = self._call("PUT", f"/v1/tokens/{name}", {"grants": grants, "sha256": digest})

@@ -113,7 +113,7 @@ def test_an_instance_with_heartbeats_outlives_its_ttl_and_returns_after_a_deregi
         if event.event == "put" and event.incarnation != first:
             break
     watch.close()
-    # The only deletion is the deregistration, so the instance did not expire before it.
+    # An expiry before the deregistration would show up as another delete event.
     assert [event.reason for event in seen if event.event == "delete"] == ["deregistered"]
     wait_until(lambda: keep.safe_incarnation() == seen[-1].incarnation, "the next incarnation")
     keep.leave()

@@ -1,5 +1,4 @@
-"""Tokens: how clients send them, replace them, and report that a node refuses them; and the
-replacement of CAs."""
+"""Tests how clients send and replace tokens, report refused tokens, and pick up a new CA."""
 
 from __future__ import annotations
 
@@ -116,7 +115,7 @@ def test_a_node_of_a_new_ca_is_trusted_as_soon_as_the_file_has_that_ca(
             client.session("3")
         assert "No such file" in caplog.text
         file.write_text(old + new)
-        # Send directly to the node, bypassing the client's retries: the first attempt must succeed.
+        # The very first attempt must trust the new CA, so bypass the client's retries.
         answer = client._transport.current().send(Call("GET", "/v1/sessions/3"), TIMEOUT_SECONDS)
         assert answer.json() == client.session("3") == SESSION
 

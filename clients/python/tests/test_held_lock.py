@@ -14,8 +14,8 @@ from roster_client.clock import lease_now
 from .scripted_server import TIMEOUT_SECONDS, Drop, Reply, Request, ScriptedServer, problem, wait_until
 
 class Node:
-    """A node with one lock and one election. ``answers`` maps the last part of a path to an answer
-    that replaces the usual one."""
+    """A fake node with one lock and one election. To override its default answer to a request, set
+    ``answers[<last segment of the path>]``."""
 
     def __init__(self) -> None:
         self.answers: Dict[str, Union[Reply, Drop]] = {}

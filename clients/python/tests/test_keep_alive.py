@@ -299,7 +299,7 @@ def test_leaving_deregisters_only_the_own_incarnation() -> None:
 
 
 def acked_epochs(node: ScriptedServer) -> List[str]:
-    """Returns the epochs that heartbeats have acked, in order."""
+    """Returns the ring versions (epochs) that heartbeats have acked, in order."""
     epochs = (request.one("acked_epoch") for request in heartbeats(node))
     return [epoch for epoch in epochs if epoch is not None]
 

@@ -120,7 +120,7 @@ def test_only_members_that_answer_at_their_address_are_learned(
 
 
 def test_no_call_waits_for_a_silent_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The client may wait an hour for the silent member, so the test hangs if a call waits for it.
+    # Raise the timeout to an hour, so that the test hangs if a call waits for the silent member.
     monkeypatch.setattr("roster_client.transport._MEMBERS_TIMEOUT_SECONDS", 3600.0)
     with ScriptedServer(hangs) as silent, ScriptedServer(lambda _: Reply(REGISTERED)) as node:
         node.members = members(silent.endpoint)

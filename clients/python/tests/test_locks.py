@@ -101,8 +101,8 @@ def test_a_wait_continues_if_an_interrupted_request_has_taken_the_owner_out_of_t
     with ScriptedServer(lambda _: replies.pop(0)) as node:
         assert client_of(node).acquire_lock("l", "17", wait=60).fencing_token == 813
     assert len(node.requests) == 3
-    # Without an interrupted request, the client does not retry after `lock-held`: another thread
-    # may have taken the owner out of the queue on purpose.
+    # If no connection broke before, the client does not retry after `lock-held`: another thread may
+    # have ended the wait on purpose.
     with ScriptedServer(lambda _: problem(409, "lock-held")) as node:
         with pytest.raises(LockHeld):
             client_of(node).acquire_lock("l", "17", wait=60)

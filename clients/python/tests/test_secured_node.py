@@ -76,7 +76,7 @@ def test_a_refused_connection_says_what_to_change(
     resolve = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda _, *more: resolve("127.0.0.1", *more))
     port = node.endpoints[0].rpartition(":")[2]
-    # This timeout is far longer than any test, so the calls must fail at once.
+    # The timeout is so long that the test hangs if the client retries instead of failing at once.
     settings: Any = {"timeout": 3600}
     with pytest.raises(Untrusted, match="certificate is refused: .*; set ca_file"):
         Client(f"https://127.0.0.1:{port}", **settings).session("1")

@@ -176,13 +176,13 @@ def test_a_worker_whose_id_was_taken_over_stops_and_never_sees_the_shards_of_its
     harness: Harness,
 ) -> None:
     def taken_over(request: Request) -> Reply:
-        # The next process with this id has incarnation 9.
+        # Another process has registered with the worker's id, as incarnation 9.
         if request.one("incarnation") not in (None, "9"):
             return problem(409, "stale-incarnation", incarnation=9)
         return harness.shards(request)
 
     harness.node.script = taken_over
-    # End the poll in progress, which the earlier script still answers, with unchanged shards.
+    # The worker's current long poll still uses the old script. End it without changing the shards.
     harness.shards.set(**harness.shards.held)
     harness.wait_for_running()
     harness.shards.set(s1=(13, False))
@@ -202,7 +202,7 @@ def test_all_work_stops_before_that_of_the_next_incarnation_starts(harness: Harn
 
 def test_all_work_restarts_with_another_incarnation_even_if_the_lease_never_looked_unsafe() -> None:
     shards, lease = Shards(), FakeLease()
-    # With this much time left, the worker checks its lease as rarely as possible.
+    # The lease has so much time left that the worker checks it as rarely as possible.
     lease.left = 1_000.0
     held = {"s1": (5, False), "s2": (5, False)}
     shards.set(**held)
@@ -308,8 +308,8 @@ def test_no_shard_runs_after_the_stop(harness: Harness) -> None:
 def test_a_released_shard_is_not_started_again_under_the_same_fencing_token(
     harness: Harness,
 ) -> None:
-    """The revocation is cancelled while the release is on its way. The release may still take
-    effect."""
+    """The cluster cancels the revocation of shard s1 while the worker is releasing it. The release
+    may still take effect, so s1 must not restart."""
     harness.shards.refuse_releases = True
     harness.shards.set(s1=(5, True), s2=(5, False), s3=(6, False))
     wait_until(lambda: bool(harness.releases()), "a release")
@@ -328,7 +328,7 @@ def test_a_large_release_is_split_into_several_calls() -> None:
     shards = Shards()
     shards.set(**{f"s{number}": (5, True) for number in range(10_001)})
     with ScriptedServer(shards) as node:
-        # A large release takes time, and one that times out would be repeated.
+        # The timeout is long so that the worker does not time out and repeat the large release.
         harness = Harness(node, shards, FakeLease(), timeout=20.0)
         wait_until(lambda: not shards.held, "the releases")
         harness.worker.stop()
@@ -378,8 +378,8 @@ def test_a_failed_stop_after_the_end_of_the_lease_is_retried_with_backoff(
 
 
 def test_a_delayed_retry_does_not_delay_the_stop_of_other_shards(harness: Harness) -> None:
-    """The failed ``stop`` of s1 waits for its retry. Meanwhile s9 appears, as if the worker had got
-    a new lease and lost it again. s9 must be stopped without that wait."""
+    """Stopping shard s1 fails, and the retry is delayed. Shard s9, which the test adds as running
+    while the worker has no lease, must be stopped without that delay."""
     harness.work.broken.add("stop s1")
     harness.lease.incarnation = None
     harness.wait_for_running(s1=5)

@@ -10,7 +10,7 @@ use rustls::RootCertStore;
 use crate::credentials::{read_cas, trusting};
 use crate::error::Error;
 
-/// Limit for establishing a TCP connection. Nodes are expected to be on the same network.
+/// Timeout for opening a TCP connection. Short, since nodes are expected on the client's network.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Interval of TCP keep-alive probes on idle connections, so that firewalls do not drop them.
@@ -79,8 +79,8 @@ impl Connections {
         self.http.load_full()
     }
 
-    /// Reads the CA file again after the clients in `used` rejected a node's certificate. Returns
-    /// whether `used` has been replaced by clients with other CAs, so that a retry may succeed.
+    /// Reloads the CA file after a request rejected a node's certificate. Returns true if a retry
+    /// may succeed, because the CAs have changed since that request got its clients (`used`).
     pub fn read_again(&self, used: &Arc<HttpClients>) -> bool {
         // The last CAs stay in use if the file cannot be read, for example while it is being
         // replaced.

@@ -92,7 +92,7 @@ impl Authorization {
         self.header.load().as_deref().cloned()
     }
 
-    /// Reads the file again after a node refused the token in `sent`. Returns whether the client
+    /// Reloads the token file after a node refused the header `sent`. Returns whether the client
     /// now has a different token, so that a retry may succeed.
     pub fn read_again(&self, sent: Option<&HeaderValue>) -> bool {
         // The last token stays in use if the file cannot be read, for example while it is being
@@ -115,7 +115,7 @@ pub fn tls_config(ca_file: Option<&Path>) -> Result<ClientConfig, Error> {
     trusting(ca_file.map(read_cas).transpose()?)
 }
 
-/// Returns TLS settings that trust these CAs, or those of the system with `None`.
+/// Returns TLS settings that trust `cas`, or the system's CAs if `cas` is `None`.
 pub(super) fn trusting(cas: Option<RootCertStore>) -> Result<ClientConfig, Error> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()

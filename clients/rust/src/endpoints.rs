@@ -92,8 +92,8 @@ pub(super) struct Endpoints {
     configured: Vec<Endpoint>,
     /// Other nodes, whose addresses the cluster has reported.
     learned: ArcSwap<Vec<Endpoint>>,
-    /// The endpoints that are asked in turn: the configured ones, followed by the learned ones
-    /// while no configured one answers.
+    /// The endpoints that are asked in turn. Normally only `configured`; if none of those answers,
+    /// `learned` is appended.
     asked: ArcSwap<Vec<Endpoint>>,
     /// Number of attempts without an answer at each configured endpoint, counted since any endpoint
     /// last answered.
@@ -237,7 +237,6 @@ impl Endpoints {
     /// already moved away from `failed`.
     pub fn fail_over_from(&self, failed: usize) {
         let next = self.after(failed);
-        // If the exchange fails, another call has already moved on to the next endpoint.
         let _ = self.current.compare_exchange(failed, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }

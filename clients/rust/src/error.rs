@@ -24,7 +24,7 @@ pub enum Error {
     /// The request is malformed and was never sent.
     #[error("{0}")]
     Invalid(String),
-    /// A background task has failed or is late, for example the one that stops the work on shards.
+    /// A background task has failed or takes too long, such as stopping the work on a shard.
     #[error("{0}")]
     Background(String),
     /// A node refused the call.
@@ -33,20 +33,18 @@ pub enum Error {
     /// No response: the connection failed or broke, or the node took too long.
     #[error("{endpoint}: {detail}")]
     NoAnswer {
-        /// The address of the node that was asked. If the call tried several nodes, lists those
-        /// that failed in the same way.
+        /// The node's address, or the addresses of several nodes that failed with this error.
         endpoint: String,
         /// The cause of the last failure.
         detail: String,
-        /// [`Outcome::Nothing`] if no connection was established.
+        /// The effect that the call may have had; [`Outcome::Nothing`] if it never connected.
         outcome: Outcome,
     },
     /// No encrypted connection: the node's certificate is not trusted, or the node does not use
     /// TLS.
     #[error("{endpoint}: {detail}")]
     Untrusted {
-        /// The address of the node that was asked. If the call tried several nodes, lists those
-        /// that failed in the same way.
+        /// The node's address, or the addresses of several nodes that failed with this error.
         endpoint: String,
         /// The problem, and what to change.
         detail: String,
@@ -69,7 +67,7 @@ pub enum Error {
          with it; retry when the cluster answers"
     )]
     Unacknowledged {
-        /// The number of the session. A session id has the form `<number>.<secret>`.
+        /// The session's id without its secret: the first part of `<number>.<secret>`.
         session: String,
     },
     /// All nodes have compacted (discarded) changes that follow the requested revision.
@@ -84,7 +82,7 @@ pub enum Error {
         /// The explanation from the node.
         detail: String,
     },
-    /// One revision has more changes than a watch can buffer; a revision is always delivered whole.
+    /// One revision has more changes than fit in the watch's buffer, which must hold them all.
     #[error(
         "the changes of revision {revision} exceed the {bytes_max} bytes that a watch can \
          buffer; watch fewer apps or kinds, or list again and watch from a later revision"
@@ -92,7 +90,7 @@ pub enum Error {
     TooLarge {
         /// The revision that was not delivered. All earlier ones were.
         revision: Revision,
-        /// The size limit, in bytes of the received lines.
+        /// The size of the watch's buffer, in bytes as received from the node.
         bytes_max: usize,
     },
 }
@@ -270,7 +268,7 @@ pub struct Problem {
     /// For the code `stale-incarnation`, which means that the instance was registered anew: the
     /// incarnation that identifies the new registration.
     pub incarnation: Option<Incarnation>,
-    /// For `compacted`: the revision from which to list again.
+    /// For the code `compacted`: the minimum revision at which to list the objects again.
     pub restart_from: Option<Revision>,
     /// The `Retry-After` header.
     pub retry_after: Option<Duration>,

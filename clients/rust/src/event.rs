@@ -39,12 +39,11 @@ pub struct Event {
     pub time: Option<String>,
     /// The app of the object; empty for locks and elections.
     pub app: String,
-    /// The id of the object within its kind. The id of an app or a ring is the app's name. The id
-    /// of a shard begins with its app's name.
+    /// The id of the object. For an app, a ring, a lock or an election, this is the name. The id of
+    /// a shard begins with its app's name. For a `worker` event, this is the worker's id.
     ///
-    /// Several objects can share an id. All `worker` events of one worker have its id, and differ
-    /// in `set` and `shard`. All events of one lock or election have its name, and differ in
-    /// `value`.
+    /// The id is not always unique: the assignments of one worker differ only in `set` and `shard`,
+    /// and the requests for one lock or election only in `value`.
     pub id: String,
     /// The incarnation of the instance: the revision at which its registration began.
     pub incarnation: Option<Incarnation>,
@@ -84,7 +83,7 @@ pub struct Event {
     pub line: Box<str>,
 }
 
-/// A shard set that contained a deleted shard.
+/// A shard set that contained a shard until its deletion, with the shard's last holder in that set.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct FormerHolder {
     /// The name of the shard set.
@@ -101,8 +100,7 @@ impl Event {
 
     /// Parses an event of the history.
     pub fn parse(json: &str) -> Result<Self, String> {
-        // Line breaks can only occur between JSON tokens, where they have no meaning, so they can
-        // be replaced.
+        // `Event::line` must be a single line. In JSON, line breaks are only whitespace.
         let line = json.replace(['\n', '\r'], " ");
         match Message::parse(line)? {
             Message::Change(event) => Ok(*event),

@@ -11,7 +11,7 @@ use crate::error::{Error, NO_CONNECTION, Outcome};
 #[derive(Debug)]
 pub(super) struct Failures(Vec<Option<Error>>);
 
-/// How informative a failure is, in ascending order.
+/// The kinds of failure, from least to most informative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FailureKind {
     /// No connection could be opened, or the node closed it without an answer.

@@ -38,10 +38,9 @@ const FIRST_RETRY_MAX: Duration = Duration::from_secs(1);
 /// lease ends.
 const SAFE_PARTS: u32 = 2;
 
-/// Longest pause between failed heartbeats once the client's lease has run out, in halves of the
-/// heartbeat interval. Three halves are half a TTL. If the cluster had lost its leader, the
-/// registration still exists, and the new leader gives it a full TTL. So the heartbeat after such a
-/// pause still arrives in time.
+/// Longest pause between retries once the client's lease has run out, in half heartbeat intervals.
+/// The value equals half a TTL. A newly elected leader gives every registration a full TTL, so a
+/// retry after this pause can still save the registration.
 const FAILING_HALVES_MAX: u32 = 3;
 
 /// An answer counts as late if it took longer than the heartbeat interval divided by this number.
@@ -55,7 +54,7 @@ const LATE_PARTS: u32 = 10;
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatSchedule {
     interval: Duration,
-    /// The interval before the last answer changed it.
+    /// The value of `interval` before the last heartbeat response.
     previous_interval: Duration,
     /// True if many instances may send their heartbeats at the same moment, so that the next pause
     /// must be a random fraction of the interval.
@@ -91,7 +90,8 @@ impl HeartbeatSchedule {
         *self = Self { previous_interval: self.interval, needs_spread, ..Self::new(interval) };
     }
 
-    /// Records a heartbeat that no node acknowledged, with the `Retry-After` of the last node.
+    /// Records a heartbeat that no node acknowledged. `retry_after` is the `Retry-After` header
+    /// from the last node that was tried.
     pub fn failed(&mut self, retry_after: Option<Duration>) {
         self.failures = self.failures.saturating_add(1);
         self.retry_after = retry_after;
@@ -122,9 +122,9 @@ impl HeartbeatSchedule {
     }
 
     /// Returns the next pause without jitter, normally the interval. Right after the interval has
-    /// grown, returns a random multiple of the old interval, up to the new one. If all instances
-    /// switched to the longer interval at once, they would all be silent for a while, and their
-    /// heartbeats would then come in waves.
+    /// grown, returns a random multiple of the old interval, at most the new interval. This
+    /// staggers the clients' switch to the longer interval, so that heartbeats do not come in
+    /// waves.
     fn base_pause(&self, chance: f64) -> Duration {
         let turns =
             (self.interval.as_secs_f64() / self.previous_interval.as_secs_f64()).ceil().max(1.0);

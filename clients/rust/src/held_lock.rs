@@ -81,8 +81,8 @@ impl HeldLock {
         self.session.lease()
     }
 
-    /// Waits until another process may hold the lock. All work that needs the lock must then stop
-    /// immediately. Cancel safe.
+    /// Waits until this process has lost the lock, or can no longer be sure that it holds it. All
+    /// work that needs the lock must then stop immediately. Cancel safe.
     pub async fn lost(&mut self) -> Loss {
         let Self { session, fencing_token, watch, listed, .. } = self;
         tokio::select! {
@@ -142,8 +142,8 @@ impl Client {
     /// Acquires a lock with a new session and keeps that session alive.
     ///
     /// # Errors
-    /// See [`Client::acquire_lock`]. After an error, this process neither holds the lock nor waits
-    /// for it. [`Error::Unacknowledged`] if the cluster became unreachable during the wait.
+    /// Fails like [`Client::acquire_lock`], or with [`Error::Unacknowledged`] if the cluster
+    /// becomes unreachable. This process then neither holds the lock nor waits for it.
     pub async fn lock(&self, name: &str, settings: &LockSettings) -> Result<HeldLock, Error> {
         self.lock_unless(name, settings, pending()).await
     }
@@ -176,8 +176,8 @@ impl Client {
     /// `stop` see [`Client::lock_unless`]; pass [`pending`] to wait indefinitely.
     ///
     /// # Errors
-    /// See [`Client::send`]. After an error there is no candidacy. [`Error::Unacknowledged`] if the
-    /// cluster became unreachable during the wait.
+    /// Fails like [`Client::send`], or with [`Error::Unacknowledged`] if the cluster becomes
+    /// unreachable during the wait. This process is then not a candidate.
     pub async fn lead_unless<E: From<Error>>(
         &self,
         name: &str,

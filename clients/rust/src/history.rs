@@ -123,8 +123,8 @@ impl Events {
         self.given += events.len();
         self.over = next_cursor.is_none() || self.left() == 0;
         self.cursor = next_cursor;
-        // `Page::missing` lists the gaps in the node's history only up to the node's current
-        // revision, which the response carries. Later revisions do not exist on that node yet.
+        // Report gaps in the node's history only up to its current revision. Later revisions do not
+        // exist on that node yet, so they are not missing.
         let newest = answer.revision.or(covered.last().map(|(_, to)| *to)).unwrap_or_default();
         let missing = self.request.asked(first_revision, newest).missing_in(&covered);
         Ok(Page { events, covered, missing })

@@ -34,13 +34,14 @@ pub(super) struct MemberRefreshTimer {
 }
 
 impl MemberRefreshTimer {
-    /// Schedules the first read of the member list, or none at all if `learns` is false.
+    /// Schedules the first read of the cluster's member list. If `learns` is false, the list is
+    /// never read.
     pub fn new(learns: bool) -> Self {
         let at_ms = if learns { FIRST_REFRESH_DELAY_MS } else { u64::MAX };
         Self { created: Instant::now(), at_ms: AtomicU64::new(at_ms) }
     }
 
-    /// Makes the read due now, so that it starts as soon as any endpoint answers a call.
+    /// Makes the next read of the member list start as soon as any endpoint answers a call.
     fn make_due(&self) {
         self.at_ms.store(0, Ordering::Relaxed);
     }
@@ -78,8 +79,8 @@ struct Node {
 }
 
 impl Client {
-    /// Returns the endpoint for the `api` address that the cluster reports for a node, for programs
-    /// that query individual nodes with the credentials of this client.
+    /// Converts `api`, an address from the cluster's member list, to an endpoint. Use it to query
+    /// individual nodes with the credentials of this client.
     ///
     /// # Errors
     /// [`Error::Invalid`] if `api` is not exactly one `HOST:PORT`, or if the token would go
@@ -114,9 +115,9 @@ impl Client {
     /// Records that an endpoint has not answered.
     pub(super) fn unanswered(&self, at: usize) {
         if self.endpoints.unanswered(at) {
-            // No configured endpoint answers, so the client has just fallen back to addresses that
-            // it learned from the cluster. Read the member list after the next answer. That read
-            // also checks whether a configured endpoint is back.
+            // The client has just fallen back to addresses that it learned from the cluster.
+            // Refresh the member list soon, because the refresh also checks whether a configured
+            // endpoint is back.
             self.member_refresh.make_due();
         }
     }

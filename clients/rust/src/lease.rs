@@ -22,8 +22,8 @@ use tokio::time::sleep;
 /// divided by this number.
 const MARGIN_PARTS: u32 = 5;
 
-/// Interval at which a lease is checked. A single timer could be late, since the runtime's timers
-/// stand still while the machine is suspended.
+/// Interval for polling whether the lease has ended. One timer for its end could fire late, since
+/// Tokio's timers stand still while the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A clock that keeps running while the machine is suspended. On Linux, the monotonic clock stops
@@ -33,7 +33,7 @@ const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// A time on this machine's clock, which includes time in suspension.
+/// A reading of a monotonic clock that keeps running while this machine is suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BootTime(Duration);
 
@@ -60,8 +60,8 @@ pub(super) struct LeaseState {
     pub safe_until: BootTime,
     /// Time between the end of the lease and the earliest possible eviction.
     pub margin: Duration,
-    /// The newest epoch (version) of the app's ring that all workers have acknowledged, so that its
-    /// owners may start work on their keys. 0 if none is known.
+    /// The newest epoch (version) of the app's ring that all workers have acknowledged; 0 if none
+    /// is known. Workers may start on the keys that they own in this epoch.
     pub stable_epoch: Revision,
 }
 
@@ -92,9 +92,9 @@ impl Lease {
         Self { state, now: BootTime::now }
     }
 
-    /// Returns whether the lease has time left, so that the instance is certainly registered. The
-    /// result also becomes true again if the instance is evicted and registers anew. So it does not
-    /// prove that the instance still has its earlier shards and ring keys.
+    /// Returns whether the lease has time left, in which case the instance is certainly registered.
+    /// That does not prove that the instance still has its earlier shards and ring keys: it may
+    /// have been evicted and registered anew in between.
     pub fn is_safe(&self) -> bool {
         !self.left().is_zero()
     }
@@ -110,9 +110,8 @@ impl Lease {
         state.safe_until.0.saturating_sub((self.now)().0)
     }
 
-    /// Like [`Self::is_safe`], but only for one registration of the instance, identified by
-    /// `incarnation`. If true, the instance has not been evicted since, so it has not lost its
-    /// shards and ring keys that way.
+    /// Returns whether the lease has time left and `incarnation` still identifies the instance's
+    /// current registration. If so, no eviction has taken away its shards and ring keys.
     pub(super) fn is_safe_in(&self, incarnation: Incarnation) -> bool {
         let state = self.state();
         state.incarnation == incarnation && !self.left_of(&state).is_zero()
@@ -122,7 +121,7 @@ impl Lease {
         *self.state.borrow()
     }
 
-    /// Waits until the lease is renewed or cut short; forever if heartbeats have ended.
+    /// Waits until the lease is renewed or cut short. Never returns once heartbeats have ended.
     pub(super) async fn changed(&mut self) {
         if self.state.changed().await.is_err() {
             std::future::pending::<()>().await;

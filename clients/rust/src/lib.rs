@@ -105,27 +105,26 @@ use crate::timeouts::Timeouts;
 /// Credentials, timeouts and backoff of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// PEM file with the CAs that issue the nodes' certificates; by default those that the system
-    /// trusts. It is read again whenever a node is not trusted, so that CAs can be replaced without
-    /// a restart.
+    /// PEM file with the CAs that issue the nodes' certificates; by default the system's CAs. The
+    /// client rereads the file when it rejects a certificate, so that CAs can be replaced without a
+    /// restart.
     pub ca_file: Option<PathBuf>,
     /// The token with which the client authenticates itself.
     pub token: Option<Token>,
     /// Maximum time for one node to answer a call. The default is longer than the node's own
     /// timeout.
     ///
-    /// An idempotent call fails over sooner, as long as there is time for another attempt. The node
-    /// must then begin its answer within `retry_timeout` divided by the number of nodes, but gets
-    /// at least 2 s.
+    /// An idempotent call tries the next node sooner, if there is time for another attempt: when no
+    /// answer has begun within `retry_timeout` divided by the number of nodes (at least 2 s).
     pub call_timeout: Duration,
     /// Time for which a call, or the start of a watch, is retried on one node after the other
-    /// before its error is returned. Each node is asked at least once, and the last attempt may
-    /// take the whole `call_timeout`. A started watch is resumed without a limit. With zero, the
-    /// client also does not learn addresses from the cluster, and asks only the configured
-    /// endpoints.
+    /// before it fails. Each node is asked at least once, and the last attempt may take the whole
+    /// `call_timeout`. The limit does not apply to resuming a watch.
+    ///
+    /// If this is zero, the client asks only the configured endpoints and learns no others.
     pub retry_timeout: Duration,
-    /// Minimum time that one node gets to answer a heartbeat. With a long TTL it gets half of the
-    /// heartbeat interval, up to 5 s.
+    /// Minimum timeout of a heartbeat request to one node. Above this minimum, the timeout is half
+    /// of the heartbeat interval, at most 5 s.
     pub heartbeat_timeout_min: Duration,
     /// Time without any data after which a watch reconnects. Even without changes, nodes send a
     /// progress message (bookmark) every 10 s.
@@ -153,8 +152,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Adds `https://` to the endpoints that have no scheme, if a token or a CA file is set. A
-    /// client with these options does the same, so that no token is sent in the clear by mistake.
+    /// Adds `https://` to the endpoints that have no scheme, if a token or a CA file is set.
+    /// [`Client::with`] calls this, so that no token is sent in the clear by mistake.
     pub fn with_schemes(&self, endpoints: &str) -> String {
         match self.token.is_some() || self.ca_file.is_some() {
             true => with_tls(endpoints),

@@ -16,14 +16,13 @@ use crate::timeouts::Timeouts;
 use crate::{Client, Options};
 
 /// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch
-/// (a version of the ring). The interval is short because only responses to heartbeats report that
-/// all have done so. It applies for [`TTLS_UNTIL_EVICTED`] TTLs at most: by then a dead worker has
-/// been evicted, and a live worker might never acknowledge.
+/// (a version of the ring). It is short because only heartbeat responses report that all have done
+/// so. The normal interval returns after [`TTLS_UNTIL_EVICTED`] TTLs, in case a live worker never
+/// acknowledges.
 const UNSTABLE_EPOCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum random delay before an evicted instance registers again, so that instances that were
-/// evicted together do not all return at the same time. A shorter heartbeat interval lowers the
-/// maximum.
+/// evicted together do not all return at once. The delay is also capped at the heartbeat interval.
 const REREGISTRATION_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Longest time that one node gets to answer a heartbeat.

@@ -63,8 +63,8 @@ pub fn path(segments: &[&str]) -> Result<String, Error> {
     Ok(path)
 }
 
-/// An API request. After an unknown outcome it is retried only if it is idempotent. Idempotent
-/// requests are GET; PUT, PATCH and DELETE without a precondition; and POST with an idempotency
+/// An API request. If an attempt may have taken effect, only an idempotent request is retried. GET
+/// is idempotent. So are PUT, PATCH and DELETE without a precondition, and POST with an idempotency
 /// key.
 #[derive(Clone, Debug)]
 pub struct Call {
@@ -224,7 +224,8 @@ impl Answer {
     /// Parses the body as JSON.
     ///
     /// # Errors
-    /// [`Error::NotRoster`] if the body does not match `T`. A write has taken effect nevertheless.
+    /// [`Error::NotRoster`] if the body does not match `T`. This does not mean that the request
+    /// failed: if it was a write, it has taken effect.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         serde_json::from_slice(&self.body).map_err(|e| self.invalid_response(e.to_string()))
     }
@@ -284,10 +285,9 @@ impl Client {
 
     /// Sends a long poll: a call that a node may leave unanswered for up to `wait`.
     ///
-    /// `call` builds each attempt's request from the remaining wait, which is 0 only if `wait` is
-    /// 0. The request must be idempotent: it is sent again when the connection breaks, and at the
-    /// latest after [`LONG_POLL_WAIT`]. An attempt that lasted longer than
-    /// [`HEALTHY_CONNECTION_MIN`] resets the time limit for retries.
+    /// The closure `call` builds the request for each attempt. Its argument is the time left to
+    /// wait, which is 0 only if `wait` is 0. The request must be idempotent: it is sent again when
+    /// the connection breaks, and at the latest after [`LONG_POLL_WAIT`].
     ///
     /// With `checks_node`, the client polls the node's `/livez` during the wait, and stays with
     /// that node for as long as it responds.
@@ -326,9 +326,9 @@ impl Client {
                 }
             };
             if error.code() == "lock-held" {
-                // `lock-held` normally means that the wait is over. But if the connection of an
-                // earlier attempt broke, the cluster may have noticed that late and removed this
-                // waiter from the queue too early. In that case, ask again.
+                // `lock-held` normally means that the wait has timed out. But the cluster also
+                // removes a waiter from the queue when it notices that the connection of an earlier
+                // attempt broke. If that may be the cause and time is left, ask again.
                 if !failover.unknown || Instant::now() >= until {
                     return Err(error);
                 }
@@ -339,9 +339,8 @@ impl Client {
                 failover.reset();
                 let was_sent = matches!(error, Error::NoAnswer { outcome: Outcome::Unknown, .. });
                 if checks_node && was_sent {
-                    // Retry on the same node, which is alive. A client that waits for a lock keeps
-                    // its place in the queue for only 2 s after a disconnect, and another node
-                    // might hang for longer than that.
+                    // Retry on the same node, which is known to be alive. Another node might hang,
+                    // and a waiter loses its place in a lock's queue 2 s after a disconnect.
                     failover.unknown = true;
                     continue;
                 }
@@ -363,8 +362,8 @@ impl Client {
         }
     }
 
-    /// Returns the time limits of a call. A call that is not idempotent cannot go to another node
-    /// once it was sent, so its first node gets the whole time.
+    /// Returns the timeouts of a call. A call that is not idempotent cannot fail over once it was
+    /// sent, so the shorter failover timeout does not apply to it.
     fn timeouts_of(&self, call: &Call) -> Timeouts {
         let timeouts = call.timeouts.unwrap_or_else(|| self.timeouts());
         match call.idempotent {
@@ -373,8 +372,8 @@ impl Client {
         }
     }
 
-    /// Sends a call to one node, which must begin its response within `begin` and complete it
-    /// within `limit`.
+    /// Sends a call to one node. `begin` is the timeout for the response headers, `limit` the
+    /// timeout for the whole response.
     async fn send_to(
         &self,
         at: usize,
@@ -512,7 +511,7 @@ impl<'a> Failover<'a> {
         self.client.endpoints.answered();
     }
 
-    /// Returns how long the next node gets to begin its response.
+    /// Starts an attempt, and returns its timeout for the response headers.
     fn begin_attempt(&mut self) -> Duration {
         self.retry_timeout.begin_attempt(Instant::now(), self.failures.is_alone(self.at))
     }

@@ -24,8 +24,8 @@ impl Client {
     /// Reads the ring of an app. Looking up keys in the returned ring sends no requests.
     ///
     /// # Errors
-    /// See [`Client::send`]. `no-ring` if the app has none; [`Error::NotRoster`] if the description
-    /// is malformed or uses an algorithm that this client does not know.
+    /// See [`Client::send`]. `no-ring` if the app has none; [`Error::NotRoster`] if the returned
+    /// ring is malformed or uses an algorithm that this client does not know.
     pub async fn ring(&self, app: &str) -> Result<View, Error> {
         parse_ring(&self.send(ring_request(app)?).await?, app)
     }
@@ -122,8 +122,8 @@ impl std::fmt::Debug for RingFollower {
 }
 
 impl Shared {
-    /// Stores the view if it is newer. An older one must never replace it, because callers may
-    /// already have acted on the newer one.
+    /// Stores the ring if it is newer than the stored one. Never goes back to an older ring,
+    /// because callers may already have acted on the newer one.
     fn offer(&self, view: View) {
         let epoch = view.epoch();
         self.newest_epoch.send_if_modified(|newest| {

@@ -17,12 +17,12 @@ use roster_registry::ring::View;
 /// start of work, but never lets work start too early.
 const VIEWS_MAX: usize = 256;
 
-/// The recent versions of the ring that a worker has seen since its lease began. They determine on
-/// which keys it may start work.
+/// The recent versions of the ring that a worker has seen. They determine on which keys it may
+/// start work.
 #[derive(Clone, Debug)]
 pub(super) struct RingHandover {
     id: Arc<str>,
-    /// The number of the worker's registration. If it registers anew, it may own other keys.
+    /// Identifies the worker's registration. After a new registration, it may own other keys.
     incarnation: Incarnation,
     /// Versions of the ring, oldest first: the newest one that all workers have acknowledged, if
     /// this worker has read it, and all later ones.
@@ -31,9 +31,9 @@ pub(super) struct RingHandover {
 }
 
 impl RingHandover {
-    /// Starts with the ring `view`. Call this only while the worker is busy with no key. No work
-    /// may start until all workers have acknowledged this version of the ring, even on keys that
-    /// this worker owned before.
+    /// Starts with the ring `view`. Call this only while the worker has no work in progress. No
+    /// work may start until all workers have acknowledged this version of the ring, even on keys
+    /// that this worker owned before.
     pub fn new(id: &str, incarnation: Incarnation, view: Arc<View>) -> Self {
         Self {
             id: id.into(),
@@ -43,7 +43,7 @@ impl RingHandover {
         }
     }
 
-    /// Returns the number of the worker's registration for which these rings were read.
+    /// Returns the worker's registration under which these ring versions were read.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }

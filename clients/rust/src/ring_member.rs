@@ -28,8 +28,8 @@ pub trait RingWork: Send + Sync + 'static {
     /// start on those keys. May be called again for the same keys if an earlier call was cancelled.
     async fn stop_lost(&self, old: &View, new: &View);
 
-    /// Stops all work and returns when it has stopped. Must take less than a fifth of the TTL,
-    /// because the cluster may reassign all keys afterwards.
+    /// Stops all work and returns when it has stopped. Must take less than a fifth of the TTL: if
+    /// heartbeats fail, only that much time remains before the cluster may reassign the keys.
     async fn stop_all(&self);
 }
 
@@ -188,9 +188,8 @@ impl RingMemberTask {
         self.keep.ack_epoch(first.epoch());
         let mut handover = RingHandover::new(&self.id, incarnation, first);
         loop {
-            // Record the newest ring version (epoch) that all workers have acknowledged. Skip it if
-            // the lease belongs to another registration (incarnation) of this worker than the one
-            // that this call serves.
+            // Record the newest ring version (epoch) that all workers have acknowledged, unless
+            // this worker has registered again since this call began.
             let state = lease.state();
             if state.incarnation == incarnation {
                 handover.record_stable_epoch(state.stable_epoch);

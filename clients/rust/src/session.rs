@@ -36,7 +36,7 @@ pub struct SessionSettings {
 /// The response to opening a session.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct OpenedSession {
-    /// The id of the session, which is never used again. The id contains a secret, see
+    /// The session's id, which no other session ever gets. It contains a secret, see
     /// [`session_number`].
     pub session: String,
     /// Time without a heartbeat after which the session expires, with everything that belongs to
@@ -121,9 +121,9 @@ impl Client {
         Ok(KeptSession { client: self.clone(), id, incarnation, lease, ended, task })
     }
 
-    /// Opens a session, keeps it alive, and calls `request` with the session's id. If `stop`
-    /// completes first, gives up and returns the output of `stop` as the error. Unless `request`
-    /// succeeds, the session is closed, or left to expire if closing takes more than 2 s.
+    /// Opens a session, keeps it alive, and calls `request` with the session's id. The future
+    /// `stop` cancels the call: if it completes first, its output is returned as the error. On any
+    /// error, closes the session, or leaves it to expire if closing takes more than 2 s.
     ///
     /// # Errors
     /// See [`Client::open_session`], and those of `request`. [`Error::Unacknowledged`] if the
@@ -194,8 +194,8 @@ impl KeptSession {
         &self.lease
     }
 
-    /// Waits until the session may have ended. If heartbeats are not acknowledged, this returns a
-    /// fifth of the TTL before the session can expire. Cancel safe.
+    /// Waits until the session may have ended. If heartbeats are not acknowledged, the wait ends
+    /// when only a fifth of the TTL is left. Cancel safe.
     pub async fn lease_lost(&self) {
         self.lease.clone().ended(self.incarnation).await;
     }
@@ -209,8 +209,8 @@ impl KeptSession {
     }
 
     /// Waits until the cluster reports that the session has ended, or refuses it, and returns that
-    /// error. Unacknowledged heartbeats alone do not end the wait; `on_status` is called when the
-    /// lease ends and when a heartbeat is acknowledged again. Cancel safe.
+    /// error. Unacknowledged heartbeats do not end the wait. They are reported to `on_status`, and
+    /// so is the next acknowledgement. Cancel safe.
     pub async fn wait_until_ended(&self, mut on_status: impl FnMut(HeartbeatStatus)) -> Error {
         loop {
             self.lease_lost().await;

@@ -31,10 +31,10 @@ pub(super) struct Steps {
 
 impl AssignmentState {
     /// Returns the actions that bring the running work in line with `view`, the shards that the
-    /// cluster assigns to this worker. A shard that is being revoked is stopped first and released
-    /// by a later call; a shard with a new fencing token is stopped first and started again later.
-    /// If a revocation is cancelled while the work stops, the shard is started again under its
-    /// current fencing token.
+    /// cluster assigns to this worker.
+    ///
+    /// A running shard that is being revoked, or has a new fencing token, is only stopped. Once it
+    /// has stopped, a later call releases it if it is being revoked, or else starts it again.
     pub fn steps(&self, view: &WorkerView) -> Steps {
         let mut steps = Steps::default();
         let mut kept = BTreeSet::new();

@@ -226,8 +226,7 @@ impl ShardSetClient {
     }
 }
 
-/// Publishes the worker's assigned shards. Wakes the receivers only if the shards have changed, not
-/// if only `epoch`, the revision of the shard set's last assignment change, is new.
+/// Stores `view` in the channel, but wakes the receivers only if its shards have changed.
 fn publish_if_changed(views: &watch::Sender<Option<WorkerView>>, view: WorkerView) {
     views.send_if_modified(|known| {
         let other = known.as_ref().is_none_or(|known| known.shards != view.shards);
@@ -293,8 +292,8 @@ impl WorkerTask {
                 incarnation = lease.safe() => incarnation,
             };
             self.served.send_replace(Some(incarnation));
-            // Read the assigned shards again for each lease, since those that were read earlier may
-            // have been reassigned.
+            // Start without known shards: while the worker had no valid lease, the cluster may have
+            // reassigned them.
             let (views, view) = watch::channel(None);
             let following = self.shard_set.clone().follow(incarnation, views);
             let _following = AbortOnDropHandle::new(tokio::spawn(following));
@@ -374,8 +373,8 @@ impl WorkerTask {
             self.state.stopping(shard_token);
             let stop = stop(self.work.clone(), shard_token.clone(), margin, self.late.clone());
             let mut stop = stop.boxed();
-            // Polling each future once calls `stop` for all shards now, so that a slow one does not
-            // delay the others.
+            // Poll the future once, so that this shard begins to stop right away. Do not await it:
+            // a slow shard would delay the others.
             match (&mut stop).now_or_never() {
                 Some(stopped) => self.state.stopped(&stopped),
                 None => self.stops.push(stop),

@@ -77,13 +77,12 @@ fn worker_path(set: &str, worker: &str, more: &[&str]) -> Result<String, Error> 
 }
 
 impl Client {
-    /// Reads the shards that are assigned to a worker. With `index`, the [`WorkerView::epoch`] of
-    /// an earlier answer, waits up to 10 s for a change since that answer.
+    /// Reads the shards that are assigned to a worker. To wait up to 10 s for a change, pass the
+    /// [`WorkerView::epoch`] of the previous answer as `index`.
     ///
     /// # Errors
-    /// See [`Client::send`]. `unknown-shard-set`; `unknown-instance` if there is no such worker in
-    /// the set; `stale-incarnation` if another process has taken over the worker's id since
-    /// `incarnation`.
+    /// Fails like [`Client::send`], for example with `unknown-shard-set`, `unknown-instance` (no
+    /// such worker) or `stale-incarnation` (another process has taken the worker's id).
     pub(super) async fn worker_view(
         &self,
         set: &str,

@@ -19,8 +19,8 @@ pub(super) struct Timeouts {
     pub failover: Duration,
     /// Time for a node to answer when no other node will be asked.
     pub attempt: Duration,
-    /// Time for all attempts together. Once it has passed, the call goes only to nodes that have
-    /// not been asked yet.
+    /// Time for all attempts together. Every node is asked at least once, even if that takes
+    /// longer.
     pub total: Duration,
 }
 

@@ -40,8 +40,8 @@ pub(super) enum Next {
 pub(super) enum Rejected {
     /// The message is out of order, so the stream cannot be trusted any more.
     OutOfOrder(String),
-    /// The revision is too large to buffer. Every node would send it again, so the watch can only
-    /// continue by starting over with the initial state.
+    /// The events of one revision are too large to buffer. Every node would send them again, so the
+    /// watch can only continue by starting over with the initial state.
     TooLarge { revision: Revision, bytes_max: usize },
 }
 
@@ -172,7 +172,8 @@ impl WatchState {
         self.clear_buffer();
     }
 
-    /// Empties the buffer and frees its memory, since revisions with many events are rare.
+    /// Empties the buffer. Also frees its memory, so that a rare large revision does not keep it
+    /// allocated.
     fn clear_buffer(&mut self) {
         self.buffered = Vec::new();
         self.buffered_bytes = 0;

@@ -18,7 +18,7 @@ use roster_client::{Client, HeldLock, LockMode, LockSettings, SessionSettings};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::time::interval;
 
-/// Longest wait for the lock before the next attempt.
+/// Timeout of one attempt to acquire the lock.
 const WAIT: Duration = Duration::from_secs(60);
 
 /// Interval between two `Work` lines, which this program logs to simulate work while it holds the

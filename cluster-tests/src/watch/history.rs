@@ -323,7 +323,7 @@ impl State {
 }
 
 impl Interest {
-    /// Returns a random filter: everything, one of the apps, or one kind.
+    /// Returns a random filter, which may select one of `apps`, one kind, both or neither.
     pub fn draw(seed: &mut crate::seed::Seed, apps: &[&str]) -> Self {
         let mut interest = Self::all();
         if seed.below(2) == 0 {

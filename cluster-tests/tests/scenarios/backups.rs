@@ -155,8 +155,8 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
         assert!(unchanged.expect("an answer at once").revision > revision);
     }
 
-    // The instance was restored with a new incarnation, so the heartbeats above, with the old one,
-    // got `unknown-instance`. Register again, as its process would after an expiry.
+    // The restore gave the instance a new incarnation, so its process got `unknown-instance` for
+    // its heartbeats above. Register again, as that process would.
     let register = at.request(Method::PUT, &instance("pay", "a")).header("if-none-match", "*");
     let new = at.send(register.json(&json!({"ip": "192.0.2.1"}))).await.expect("registered");
     assert_eq!(new.status, 201);
@@ -376,9 +376,9 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
         let answer = at.get("/v1/tokens").await;
         let found = answer.as_ref().map_or_else(|e| e.status(), |answer| Some(answer.status));
         assert_eq!(found, Some(status), "{answer:?}");
-        // The next iteration restores from this cluster's first snapshot. So the third iteration
-        // checks that the tokens that the second one left out (`--restore-tokens false`) do not
-        // come back.
+        // Use this cluster's snapshot as the backup for the next iteration. The third iteration
+        // thus checks that tokens dropped by the second (`--restore-tokens false`) do not come
+        // back.
         let mut snapshots =
             fs::read_dir(cluster.data_dir(1).join(SNAPSHOTS_DIR)).expect("a folder");
         fs::copy(snapshots.next().expect("one").expect("a file").path(), &file).expect("copied");

@@ -218,9 +218,9 @@ async fn without_disk_space_on_a_majority_every_node_refuses_writes_and_names_th
         }
     }
 
-    // While no node is ready, load balancers may keep heartbeats from reaching the cluster, so TTLs
-    // must not run out. To check that, the instance `kept` stays silent for longer than its TTL. It
-    // must still be registered when writes resume.
+    // All nodes fail their readiness check, so a load balancer might deliver no heartbeats. Hence
+    // TTLs must not run out meanwhile: the instance `kept` stays silent for longer than its TTL,
+    // and must still be registered when writes resume.
     client.at(1).heartbeat("pay", "kept", kept.incarnation).await.expect("heartbeats continue");
     holds_throughout("nothing is written", Duration::from_secs(5), async || {
         match client.at(3).register("pay", "refused", "1m").await {

@@ -45,7 +45,7 @@ use cluster_tests::faults::files_in;
 use cluster_tests::wait::until;
 use serde_json::Value;
 
-/// Plans three nodes with default settings.
+/// Returns the configuration of a three-node cluster with default settings.
 fn three_nodes() -> Plan {
     Plan::new(env!("CARGO_BIN_EXE_roster-under-test"))
 }
@@ -69,7 +69,7 @@ async fn role(client: &Client, asked: u64, of: u64) -> Option<String> {
     node["role"].as_str().map(str::to_owned)
 }
 
-/// Returns the log index of the newest complete snapshot. Even a new cluster has a snapshot.
+/// Returns the log index of the newest complete snapshot.
 fn newest_snapshot(folder: &Path) -> Option<u64> {
     index_of_whole(&newest_snapshot_file(folder)?)
 }

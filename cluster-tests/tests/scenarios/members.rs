@@ -27,7 +27,7 @@ async fn register(client: &Client, at: u64, history: &History, id: &str) {
     history.registered(&registered, sent);
 }
 
-/// Waits until exactly these nodes vote.
+/// Waits until the node `asked` reports exactly the voters in `wanted`.
 async fn wait_for_voters(client: &Client, asked: u64, wanted: &[u64]) {
     until(&format!("nodes {wanted:?} vote"), READY_WITHIN, async || {
         let answer = client.at(asked).get("/v1/cluster").await.map_err(|e| e.to_string())?;
@@ -149,8 +149,8 @@ async fn the_only_voter_can_be_replaced_by_another_node() {
     .await;
     client.at(next).get("/v1/apps/pay/instances/before").await.expect("it is still there");
 
-    // The removed node must also exit when it is started again. Unlike other removed nodes, it has
-    // the entry with its removal in its own log.
+    // Node 1 must exit again after a restart. This is a special case, because a removed node
+    // usually does not have the entry that removed it in its own log.
     cluster.start(1, &[]);
     let (status, log) = cluster.ends(1, ENDS_WITHIN).await;
     assert_eq!(status.code(), USAGE, "{log}");
@@ -277,8 +277,8 @@ async fn a_new_disk_does_not_elect_itself_by_old_memberships() {
     let mut cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
     client.at(1).put("/v1/apps/pay", &json!({})).await.expect("created");
-    // Make the log so large that node 1 later needs a while to catch up. Until then, it sees only
-    // the old membership in which it was the only voter.
+    // Make the log large, so that node 1 catches up slowly after its disk is wiped below. Meanwhile
+    // it knows only the old membership in which it was the only voter.
     for _ in 0..LARGE_ENTRIES {
         let text = json!({ "text": "x".repeat(LARGE_ENTRY_BYTES) });
         client.at(1).put("/v1/apps/pay/documents/large", &text).await.expect("written");

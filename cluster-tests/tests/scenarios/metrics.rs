@@ -132,7 +132,7 @@ async fn counters_count_what_happens() {
     assert!(more("roster_raft_apply_batch_entries_sum") >= 3.0);
     assert_eq!(after.value("roster_raft_is_leader", &[]), 1.0);
 
-    // The watcher receives the eviction, perhaps only a moment later.
+    // The eviction may reach the watcher a moment later, so wait for it.
     let after = wait_for_metrics(&follows, "the watcher received a change", |metrics| {
         metrics.value("roster_watch_changes_total", &[]) >= 1.0
     })

@@ -20,8 +20,8 @@ async fn a_leader_alone_answers_only_reads_that_may_be_stale() {
     let (leader, followers) = cluster.leader_and_followers().await;
     client.at(leader).register("pay", "a", "1m").await.expect("registered");
     followers.into_iter().for_each(|id| cluster.kill(id));
-    // The leader's lease has usually not expired yet, so the leader accepts this write and waits in
-    // vain for a majority.
+    // The leader has usually not noticed the loss of its followers yet, so it accepts this write
+    // and waits in vain for a majority.
     let write = client.at(leader).register("mail", "a", "1m").await.expect_err("no majority");
     let detail = &write.problem().detail;
     assert!(!detail.contains(" ms"), "it names another time than the client waited: {detail}");

@@ -21,7 +21,8 @@ use tokio::time::timeout;
 
 use crate::three_nodes;
 
-/// Number of writes in the earlier cluster. The new cluster has fewer, so its log is shorter.
+/// Number of writes before the cluster is wiped. Large enough that the new cluster's log stays
+/// shorter than the old one.
 const EARLIER_WRITES: usize = 100;
 
 /// Time limit for a client to notice the new cluster, on a busy machine.
@@ -202,7 +203,7 @@ async fn the_command_that_watches_goes_on_with_the_new_cluster() {
     timeout(RECOVERS_WITHIN, prints("pay/new")).await.expect("the new instance");
 }
 
-/// Reads a watch until it shows this incarnation.
+/// Reads a watch until it shows the instance registration with this incarnation number.
 async fn wait_for_incarnation(watch: &mut Watch, incarnation: Incarnation) {
     let seen = async {
         loop {

@@ -12,7 +12,7 @@ use crate::three_nodes;
 
 const NODES: usize = 5;
 
-/// Time limit for a new leader. It allows for a few elections, since a former leader may interfere.
+/// Time limit for electing a new leader, long enough for several election attempts.
 const NEW_LEADER_WITHIN: Duration = Duration::from_secs(30);
 
 /// An election timeout long enough that a busy machine causes no elections.
@@ -77,8 +77,8 @@ fn pairs() -> Links {
     (0..NODES).flat_map(|a| (a + 1..NODES).map(move |b| (a, b))).collect()
 }
 
-/// Returns all partitions in which three nodes reach each other. Partitions that differ only in the
-/// numbering of the followers are included once.
+/// Returns every network partition in which at least three nodes all reach each other. Partitions
+/// that differ only in the numbering of the followers are included once.
 fn partitions() -> Vec<Links> {
     let pairs = pairs();
     let all = (0..1_u32 << pairs.len()).map(|bits| -> Links {

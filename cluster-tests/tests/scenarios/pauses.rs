@@ -64,8 +64,8 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     .await;
 
     let (paused, others) = cluster.leader_and_followers().await;
-    // These instances send their last heartbeat to the paused leader. If that node acknowledges a
-    // heartbeat after resuming, the instance has to live for a full TTL from then on (S4).
+    // These instances will send their last heartbeat to the paused leader. If it acknowledges one
+    // after resuming, that instance must live for another full TTL (S4 in ARCHITECTURE.md).
     let registering = (0..WAITING_HEARTBEATS).map(async |i| {
         let sent = Sent::now();
         let one = client.at(others[0]).register("late", &format!("l{i}"), "2s").await;
@@ -91,7 +91,7 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     })
     .await;
 
-    // The reads have to include this registration, which is acknowledged before they are sent.
+    // Register a marker at the new leader. A read from the paused node that lacks it is stale.
     let marker = client.at(leader).register("pay", "marker", "1m").await.expect("registered");
     let mut reads = JoinSet::new();
     for _ in 0..WAITING_READS {

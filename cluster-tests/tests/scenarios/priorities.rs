@@ -21,9 +21,10 @@ const INSTANCES: usize = 50_000;
 /// Number of instances that are registered in one batch. Each batch fills one app.
 const IN_ONE_BATCH: usize = 2_500;
 
-/// Number of instances that send their own heartbeats, and number of instances that share one
-/// heartbeat batch.
+/// Number of instances that each send their own heartbeats.
 const SINGLE: usize = 24;
+
+/// Number of instances whose heartbeats are sent in one batch.
 const TOGETHER: usize = 1_000;
 
 /// TTL of the instances with heartbeats, far shorter than the test.

@@ -127,7 +127,7 @@ async fn a_node_with_a_new_disk_catches_up_from_a_snapshot_and_votes_again() {
     let more = client.at(wiped).register("pay", "more", "10m").await.expect("registered");
     history.registered(&more, sent);
 
-    // From now on, the node starts without `--replace-disk`.
+    // Check that the wiped node can restart without `--replace-disk`.
     cluster.start(leader, &[]);
     cluster.ready().await;
     cluster.stop(wiped).await;
@@ -136,8 +136,8 @@ async fn a_node_with_a_new_disk_catches_up_from_a_snapshot_and_votes_again() {
     history.check(&cluster).await;
 }
 
-/// The leader loses its disk while one follower is down. The remaining follower still considers the
-/// wiped node the leader, so there is no leader that could add the new disk.
+/// The leader loses its disk while one follower is down. Only a leader can readmit the wiped node,
+/// and the remaining follower cannot elect one alone.
 #[tokio::test]
 async fn a_node_with_a_new_disk_waits_for_a_leader_and_logs_it_once() {
     let mut cluster = three_nodes().start().await;

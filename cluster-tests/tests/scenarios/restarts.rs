@@ -177,8 +177,8 @@ async fn write_until(
     failed
 }
 
-/// Waits for twice as many more acknowledged writes as there are writers. Each writer has at most
-/// one write in flight, so at least half of these writes began after this call.
+/// Waits until some writes that began after this call are acknowledged. Each writer may already
+/// have one write in flight, so this waits for twice as many writes as there are writers.
 async fn wait_for_progress(written: &AtomicUsize) {
     let wanted = written.load(Ordering::Relaxed) + 4 * WRITERS_PER_NODE;
     until("further writes are acknowledged", Duration::from_secs(20), async || {

@@ -13,7 +13,7 @@ use roster_client::{RingDescription, RingView};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// Enables the ring of an app; returns its epoch.
+/// Enables the ring of an app; returns the ring's version (epoch).
 async fn enable_ring(at: &NodeClient<'_>, app: &str) -> u64 {
     let ring = at.put(&format!("/v1/apps/{app}/ring"), &json!({})).await.expect("switched on");
     epoch_of(&ring.json())

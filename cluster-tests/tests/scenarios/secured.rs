@@ -118,8 +118,7 @@ async fn an_open_cluster_is_secured_and_gets_new_certificates_and_cas_under_load
     let ca_file = live.join("clients-ca.crt");
     fs::write(&ca_file, &both_cas).expect("it is written");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
-    // `leader` asks every node, now with the token. So it returns only after all nodes know the
-    // token.
+    // Waits until all nodes know the token: `leader` needs an answer from each of them.
     cluster.leader().await;
     let secured = load(&cluster.client(), &history, "secured");
     open.stop().await;

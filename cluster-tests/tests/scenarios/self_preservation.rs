@@ -23,7 +23,7 @@ const TTL: Duration = Duration::from_secs(2);
 /// Heartbeat interval of the instances of a [`InstanceGroup`].
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(400);
 
-/// Time limit until effects of self-preservation are visible, on a busy machine.
+/// Time limit for waiting on an effect of self-preservation. Allows for a busy machine.
 const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Value for `--self-preservation-evict-within` that is so long that self-preservation evicts no
@@ -175,7 +175,8 @@ async fn wait_for_end(at: &NodeClient<'_>, reason: &str) {
     .await;
 }
 
-/// Checks that `count` instances of the app were removed, each at one revision on all nodes.
+/// Checks that `count` instances of the app were removed, and that the nodes agree on the revision
+/// of each removal.
 fn check_removed_once(cluster: &Cluster, app: &str, count: usize) {
     let mut removals: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for removal in logged_removals(cluster).into_iter().filter(|d| d.incarnation.app == app) {

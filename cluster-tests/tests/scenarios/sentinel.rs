@@ -179,7 +179,7 @@ fn container(hostname: &str) -> String {
     )
 }
 
-/// Sends a heartbeat of each container, to one node after the other.
+/// Sends one heartbeat per container hostname, rotating through the nodes.
 async fn send_container_heartbeats(cluster: &Cluster, hostnames: &[&str]) {
     for (hostname, node) in hostnames.iter().zip(cluster.ids().into_iter().cycle()) {
         assert_eq!(send(cluster.api(node), &container(hostname)).await, ACCEPTED, "{hostname}");
@@ -237,8 +237,8 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
 /// Path of the machine of `gateway` at port 8719.
 const MACHINE: &str = "/v1/apps/gateway/instances/192.0.2.3:8719";
 
-/// Sends a heartbeat with `observed=true` for the machine, as a dashboard does after it has reached
-/// the machine.
+/// Sends a heartbeat on the machine's behalf (`observed=true`), as a Sentinel dashboard does after
+/// it has reached the machine.
 async fn observe(client: &Client, node: u64) -> Result<u16, String> {
     let observed = client.at(node);
     let request = observed.request(Method::PUT, &format!("{MACHINE}/heartbeat?observed=true"));
@@ -297,8 +297,8 @@ async fn heartbeats_by_others_keep_a_machine_registered_and_are_distinguished_by
     observed_by(&followers).await;
     assert!(!last_heartbeat(&client, followers[0]).await.expect("it is registered").1);
 
-    // An instance of another app registers the same address. A dashboard can no longer tell which
-    // of the two it reached, so heartbeats with `observed=true` are refused from now on.
+    // Another app registers the same address. A Sentinel dashboard cannot tell which of the two
+    // instances answers there, so its heartbeats on the machine's behalf must be refused.
     let newcomer = serde_json::json!({"ip": "192.0.2.3", "port": 8719, "ttl": "1h"});
     let registered = client.at(followers[0]).put("/v1/apps/new/instances/x", &newcomer).await;
     registered.expect("registered");

@@ -15,7 +15,7 @@ use cluster_tests::wait::until;
 /// Time limit for shards to be assigned and moved, on a busy machine.
 const PLANNED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Waits until every shard is held by its intended worker, and none is being revoked.
+/// Waits until every shard has a holder, and no handover or release is pending.
 async fn wait_until_assigned(at: &NodeClient<'_>, set: &str, shards: usize, workers: usize) {
     let wanted =
         Counts { shards, assigned: shards, pending: 0, unassigned: 0, deleted: 0, workers };

@@ -1,4 +1,4 @@
-//! The times at which nodes write snapshots, damaged snapshots, and snapshots from a faulty sender.
+//! Tests of snapshot triggers, damaged snapshots, and snapshots from a faulty sender.
 
 use std::fs;
 use std::io::{Read, Write};

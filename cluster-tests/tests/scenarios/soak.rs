@@ -68,9 +68,9 @@ struct Soak {
 }
 
 impl Soak {
-    /// Returns the settings of the short version. The first leader is killed while most instances
-    /// of the app [`MASS_LOSS_APP`] are silent, the second while they are being evicted. More than
-    /// a TTL remains after the last kill, because each new leader gives every session a full TTL.
+    /// Returns the settings of the short soak test. The first leader is killed while most instances
+    /// of [`MASS_LOSS_APP`] are silent, the second while they are being evicted. The test runs for
+    /// over a TTL after the last kill, because a new leader restarts all TTLs.
     fn short() -> Self {
         Self {
             binary: env!("CARGO_BIN_EXE_roster-under-test").into(),
@@ -115,8 +115,8 @@ impl Soak {
             .set("--self-preservation-evict-within", text(self.self_preservation_evict_within))
     }
 
-    /// Returns the time limit for the last evictions. It is generous, because each leader change
-    /// delays the slow mass eviction in the app [`MASS_LOSS_APP`], and the machine may be busy.
+    /// Returns the time limit for evicting all silent instances. It is generous, because each
+    /// leader change delays the evictions in [`MASS_LOSS_APP`], and the machine may be busy.
     fn gone_within(&self) -> Duration {
         self.ttl * 4 + self.self_preservation_evict_within * 2 + Duration::from_secs(60)
     }
@@ -134,7 +134,7 @@ impl Soak {
     }
 }
 
-/// A duration such as `10m`.
+/// A duration that is parsed from text such as `10m`.
 struct Span(Duration);
 
 impl FromStr for Span {
@@ -166,7 +166,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of missing instances named in a failure message.
 const MAX_REPORTED: usize = 5;
 
-/// Time limit for a page of the list, on a busy machine.
+/// Time limit for fetching one page of instances, even on a busy machine.
 const LISTED_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -285,7 +285,7 @@ impl Reregistrations {
         Self { enough, task }
     }
 
-    /// Waits until the current registration is complete.
+    /// Stops the task, and waits until it has finished the registrations that it has begun.
     async fn end(self) {
         self.enough.store(true, Ordering::Relaxed);
         self.task.await.expect("no panic");

@@ -164,7 +164,7 @@ async fn nodes_with_different_cluster_lists_do_not_form_a_cluster() {
     })
     .await;
     cluster.start_with_setting(3, "--cluster", &longer);
-    // Node 3 detects that the lists differ. Node 1 must also exit, and not wait for node 3.
+    // Node 3 detects that the `--cluster` lists differ and exits. Node 1 must exit too.
     for id in [3, 1] {
         let (status, log) = cluster.ends(id, ENDS_WITHIN).await;
         assert!(!status.success());
@@ -193,8 +193,8 @@ async fn a_data_directory_of_another_node_is_refused() {
     cluster.ready().await;
 }
 
-/// Returns a stopped node with data, a snapshot, and a log that no longer starts at the first
-/// entry. Nodes truncate their log with the second snapshot at the latest.
+/// Returns a stopped one-node cluster with data, a snapshot and a truncated log. Waits for two
+/// snapshots, because the node may not truncate its log after the first.
 async fn with_data() -> Cluster {
     let mut cluster = one_node().start().await;
     let client = cluster.client();

@@ -21,8 +21,8 @@ const SESSIONS: usize = 1_500;
 const SESSIONS_TTL: &str = "30s";
 const ROUND: usize = 10 * SECOND;
 
-/// Time for which the cluster has no majority. A node holds a heartbeat for a shorter time while it
-/// waits for a leader, so clients see their heartbeats refused.
+/// Time for which the cluster has no majority. This is longer than a node lets a heartbeat wait for
+/// a leader, so clients see their heartbeats refused.
 const OUTAGE: Duration = Duration::from_secs(6);
 
 /// Number of concurrent registrations.
@@ -60,8 +60,8 @@ async fn sessions_return_from_an_outage_without_a_thundering_herd() {
         busiest < Some(SESSIONS as u64 / 2),
         "half of all sessions sent within one second: {calls:?}"
     );
-    // The heartbeats of all sessions must be spread over the interval. If they stayed together,
-    // most seconds would have hardly any.
+    // The sessions' heartbeats must spread out over the heartbeat interval. If they still came in
+    // bursts, most seconds would have hardly any.
     let after_a_round = &seconds[ROUND / SECOND..];
     let mean = after_a_round.iter().sum::<u64>() / after_a_round.len() as u64;
     let quiet = after_a_round.iter().filter(|calls| **calls < mean / 3).count();
@@ -147,7 +147,8 @@ async fn scaled_ttls_are_respected_across_a_leader_change() {
     assert!(before > SILENT_TTL, "{before:?}");
     let since = Instant::now();
 
-    // The old leader has told clients lengthened TTLs. The new leader must not evict them sooner.
+    // Under load, the old leader gave clients longer TTLs than they asked for. The new leader must
+    // honour these TTLs.
     let old = cluster.leader().await;
     cluster.kill(old);
     let leader = cluster.leader().await;

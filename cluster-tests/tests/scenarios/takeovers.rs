@@ -111,9 +111,9 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
     };
     let mut old = settings.start("w", "east", 0);
     works(old.pid()).await;
-    // The lock files report two running processes on one shard as a violation, but here a short
-    // overlap is expected. Marking the old process as frozen, although it keeps running, permits
-    // the overlap. Equal fencing tokens still count as a violation.
+    // Workers hold a lock file per shard, to detect two processes on one shard. Here a short
+    // overlap is expected, so permit it by declaring the old process frozen, although it keeps
+    // running. An overlap with equal fencing tokens still fails the test.
     lock_files.will_be_frozen(old.pid());
     let mut new = settings.start("w", "east", 1);
     let held = works(new.pid()).await;

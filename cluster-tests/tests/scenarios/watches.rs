@@ -133,8 +133,8 @@ async fn watch_from_snapshot(client: &Client, node: u64) -> (Stream, Listener) {
     (stream, listener)
 }
 
-/// Resumes a watch from each of these revisions. The node has to deliver everything up to the last
-/// one, or refuse because the history is compacted. Returns the number of refusals.
+/// Opens one watch from each of these revisions. The node must deliver all changes up to the end of
+/// the range, or refuse because its history is compacted. Returns the number of refusals.
 async fn resume_from_each_revision(
     client: &Client,
     node: u64,

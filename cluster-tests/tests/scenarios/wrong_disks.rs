@@ -9,7 +9,7 @@ use cluster_tests::wait::{holds_throughout, until};
 
 use crate::{three_nodes, wait_until_voter};
 
-/// Waits until the reason why a node is not ready contains all of these words.
+/// Waits until the reason why a node is not ready contains all of these phrases.
 async fn wait_for_reason(client: &Client, node: u64, phrases: &[&str]) {
     until("the node reports why it is not ready", READY_WITHIN, async || {
         match client.at(node).ready().await {

@@ -80,8 +80,8 @@ impl Catalog {
         Ok(Reply::AppDeleted { instances })
     }
 
-    /// Deletes an app that has been without instances for its `remove_when_empty_after_ms`. An app
-    /// with documents or a ring is never deleted this way, so there are none to remove here.
+    /// Deletes an app that has been without instances for its `remove_when_empty_after_ms`. Only
+    /// apps without documents and without a ring are deleted this way.
     pub(super) fn end_empty_app(&mut self, name: &AppName, events: &mut Vec<Event>) {
         self.forget_overrides(name);
         self.forget_self_preservation(name, &Reason::Empty, events);

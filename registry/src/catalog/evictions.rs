@@ -23,8 +23,8 @@ use crate::names::SessionId;
 const TTL_SCALE_MARGIN_MS: u64 = 10_000;
 
 impl Catalog {
-    /// Marks sessions as suspect (expired, but not evicted yet), or clears that mark. Their
-    /// instances keep their shards, locks and places on rings.
+    /// Marks sessions as suspect (expired, but not evicted yet), or clears that mark. A suspect
+    /// session keeps its locks, and its instances keep their shards and places on rings.
     pub(super) fn suspect(&mut self, at: At, c: &Suspect, events: &mut Vec<Event>) -> Reply {
         let (mut changed, mut dropped) = (0, 0);
         for suspicion in &c.sessions {
@@ -62,8 +62,8 @@ impl Catalog {
         }
     }
 
-    /// Begins, updates or ends self-preservation for all instances, one app or one node. Ignored if
-    /// the leader's term has changed or the app no longer exists.
+    /// Begins, updates or ends self-preservation for all instances, those of one app, or those that
+    /// send heartbeats through one node. Ignored if the term has changed or the app is gone.
     pub(super) fn set_self_preservation(
         &mut self,
         at: At,
@@ -98,8 +98,7 @@ impl Catalog {
         Reply::SelfPreservationSet
     }
 
-    /// Ends self-preservation for `scope`: all instances, one app or one node. Returns true if it
-    /// was active.
+    /// Ends self-preservation for the instances in `scope`. Returns true if it was active.
     pub(super) fn end_self_preservation(
         &mut self,
         scope: &Scope,
@@ -124,8 +123,8 @@ impl Catalog {
         Ok(Reply::EvictionOverridePut)
     }
 
-    /// Builds the record of an operator's override that begins now. `state` is the instance state
-    /// or the eviction mode that the operator sets.
+    /// Builds the record of an override: a manual setting by an operator, which begins now. `state`
+    /// is the value set: an instance state such as `draining`, or an eviction mode.
     pub(super) fn new_override<S>(
         &self,
         at: At,
@@ -150,9 +149,9 @@ impl Catalog {
         }
     }
 
-    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. A higher scale
-    /// postpones the expiry of sessions immediately. A lower scale appears in responses
-    /// immediately, but sessions expire by it only once no client can still rely on a longer TTL.
+    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. Responses state
+    /// the new TTLs at once. Longer TTLs are also enforced at once, but shorter TTLs only when no
+    /// client can still rely on an earlier response.
     pub(super) fn set_ttl_scale(&mut self, at: At, c: SetTtlScale) -> Reply {
         let advertised_percent = c.percent.clamp(100, SCALE_PERCENT_MAX);
         if c.term != at.term || advertised_percent == self.clock.ttl_scale.advertised_percent {
@@ -180,9 +179,8 @@ impl Catalog {
         });
     }
 
-    /// Returns whether the target of a self-preservation exists: all instances, one app or one
-    /// node. Only an app can be missing. Any node is accepted, since the catalogue does not know
-    /// the cluster's members.
+    /// Returns false if `scope` names an app that does not exist. Node ids are not checked, since
+    /// the `Catalog` does not know the cluster's members.
     pub(super) fn has_scope(&self, scope: &Scope) -> bool {
         scope.app().is_none_or(|app| self.apps.contains_key(app))
     }

@@ -76,11 +76,10 @@ impl Catalog {
     /// Creates the instance as a new incarnation (one life of its id, from registration to
     /// removal). The instance joins the session that the command names, or gets its own.
     ///
-    /// The caller must have created the app. `app` is the `Arc` in which the app stores its name,
-    /// or `None` if this command created the app.
+    /// The app must already exist. `app` is its shared name, or `None` to look the name up.
     ///
-    /// Emits no [`Event::SessionPut`], since the leader also renews the session's lease when it
-    /// sees the [`Event::InstancePut`].
+    /// Emits no [`Event::SessionPut`], since [`Event::InstancePut`] already makes the leader
+    /// restart the session's TTL.
     fn begin(
         &mut self,
         at: At,
@@ -214,7 +213,8 @@ impl Catalog {
             .collect()
     }
 
-    /// Removes an instance with its shard, and its session if that is private.
+    /// Removes an instance and its shard. Also removes the session if it was created for this
+    /// instance alone.
     pub(super) fn end_instance(
         &mut self,
         at: At,
@@ -283,7 +283,7 @@ impl Catalog {
     }
 
     /// Stores a session that a repeated registration or a lock request has renewed, and emits the
-    /// event that makes the leader extend its lease.
+    /// event that makes the leader restart the session's TTL.
     pub(super) fn renew_session(
         &mut self,
         at: At,
@@ -331,9 +331,9 @@ impl Catalog {
         }
     }
 
-    /// Checks that the session exists and has room for one more instance or lock request.
-    /// `losing_one` is a session from which the same command removes an instance, so that session
-    /// always has room.
+    /// Checks that `session` exists and has room for one more instance or lock request.
+    /// `losing_one` is the session of the instance that the command replaces. If the two are the
+    /// same, there is always room.
     pub(super) fn check_session_room(
         &self,
         session: Option<SessionId>,
@@ -352,9 +352,9 @@ impl Catalog {
     }
 }
 
-/// Refuses to remove or replace an instance in the same log entry that registered it, as a later
-/// item of a batch might try. A registration is identified by its incarnation number, which is the
-/// revision of its entry. A successor in the same entry would get the same number.
+/// Refuses to remove or replace an instance in the log entry that registered it, as a later item of
+/// a batch might try. Each registration is identified by the revision of its entry (its
+/// incarnation), so two registrations of one id in one entry could not be told apart.
 fn may_end(at: At, live: &Instance) -> Result<(), Refusal> {
     if live.incarnation == Incarnation::from(at.revision) {
         return Err(Refusal::StaleIncarnation { current: live.incarnation });
@@ -368,7 +368,7 @@ fn ttl_within(policy: &AppPolicy, requested: Option<u64>) -> Result<u64, Refusal
     let min_ms = policy.ttl_min_ms.unwrap_or(TTL_MS_MIN);
     let max_ms = policy.ttl_max_ms.unwrap_or(TTL_MS_MAX);
     match requested {
-        // `clamp` would panic if the minimum is above the maximum.
+        // Avoid `clamp` here: it panics if the minimum is above the maximum.
         None => Ok(policy.ttl_ms.unwrap_or(TTL_MS_DEFAULT).max(min_ms).min(max_ms)),
         Some(ttl_ms) if (min_ms..=max_ms).contains(&ttl_ms) => Ok(ttl_ms),
         Some(_) => Err(Refusal::TtlOutOfBounds { min_ms, max_ms }),

@@ -46,7 +46,7 @@ impl Catalog {
         Ok(Reply::LockRequested { fencing_token })
     }
 
-    /// Handles a lock request from an owner that neither holds the lock nor waits for it yet.
+    /// Handles a lock request from a client that neither holds the lock nor waits for it yet.
     /// Returns the fencing token if the lock is granted immediately.
     fn request_first(
         &mut self,
@@ -79,8 +79,8 @@ impl Catalog {
         Ok(fencing_token)
     }
 
-    /// Handles a repeated request of an owner, who keeps its position in the queue. The new request
-    /// supersedes the earlier ones, so their timeouts no longer remove the owner from the queue.
+    /// Handles a lock request from a client that already holds the lock or waits for it. A waiter
+    /// keeps its place in the queue, even if its earlier request then times out.
     fn request_again(
         &mut self,
         at: At,
@@ -292,7 +292,7 @@ impl Catalog {
         lock.map_or_else(|| held(key, &LockQueue::default()), |lock| held(key, lock))
     }
 
-    /// Returns the owner's request for a lock or an election.
+    /// Returns the request, granted or waiting, that `by` has made for a lock or an election.
     pub fn lock_request_of(&self, by: &LockOwner, lock: &LockKey) -> Option<&Arc<LockRequest>> {
         let since = self.lock_requests.get(&(by.clone(), lock.clone()))?;
         self.locks.get(lock)?.lock_request(*since)

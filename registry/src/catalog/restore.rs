@@ -28,8 +28,8 @@ impl Catalog {
         catalog
     }
 
-    /// Returns whether an instance was restored from a backup and its process has not registered it
-    /// in this cluster yet.
+    /// Returns whether an instance comes from a backup and has not registered again since the
+    /// restore.
     pub fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == Incarnation::from(self.clock.began_after)
     }
@@ -76,7 +76,7 @@ impl Restorer {
     /// Adds the next records of the backup.
     ///
     /// # Errors
-    /// The records contradict each other.
+    /// Fails if the records contradict each other.
     pub fn add_all(&mut self, hashed: HashedRecords) -> Result<(), Inconsistent> {
         self.backup_hash.add_hash(hashed.hash);
         let records = hashed.records.into_iter().filter_map(|record| self.renumber(record));
@@ -89,11 +89,10 @@ impl Restorer {
         self.backup_hash.with_clock(&self.clock)
     }
 
-    /// Returns the state. [`Catalog::verify_records`] checks whether it is complete.
+    /// Returns the restored state. To detect missing records, call [`Catalog::verify_records`].
     ///
     /// # Errors
-    /// The backup needs a newer binary: its cluster level (the version of the formats of commands
-    /// and records) is higher than this binary supports.
+    /// Fails if the backup's format version (`Clock::level`) is newer than this binary supports.
     pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
         let Restore { began_after, session_key, .. } = self.restore;
         let last_session = began_after.0 + self.sessions.len() as u64;

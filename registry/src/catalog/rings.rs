@@ -1,5 +1,5 @@
 //! Commands for hash rings. An app may have one ring. The log entry that changes an instance also
-//! updates the ring, so each version of a ring has exactly one assignment of keys (invariant S11).
+//! updates the ring, so all nodes agree on the owners of keys at each revision (invariant S11).
 
 use std::sync::Arc;
 
@@ -91,9 +91,9 @@ impl Catalog {
         }
     }
 
-    /// Finishes the rings after a log entry was applied. Adds instances that were waiting for room
-    /// on a full ring. Then sets the epoch (version) of each changed ring to the entry's revision,
-    /// and emits its event.
+    /// Completes a log entry's changes to rings. Adds instances that were waiting for room on a
+    /// full ring. Then sets the epoch (version) of each changed ring to the entry's revision, and
+    /// emits an event for the ring.
     pub(super) fn finish_ring_changes(&mut self, at: At, events: &mut Vec<Event>) {
         for name in std::mem::take(&mut self.touched.rings_with_room) {
             self.fill_ring(&name);

@@ -1,5 +1,5 @@
-//! Sessions: heartbeats renew them, and everything ephemeral is attached to one. A session ends
-//! with everything attached to it in one entry.
+//! Sessions: the leases that heartbeats renew. Each instance and lock request is attached to a
+//! session, and is removed in the same log entry that ends the session.
 
 use super::{ApplyResult, At, Catalog, Session};
 use crate::command::{CloseSession, Evict, OpenSession, Refusal, Reply};

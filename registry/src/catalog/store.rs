@@ -59,7 +59,8 @@ impl Catalog {
         self.move_timer(empty_app_timer(&app), None, || Timer::EmptyApp(name.clone()));
     }
 
-    /// Moves a timer from one cluster time to another. `None` means that the timer is not set.
+    /// Reschedules a timer from `before` to `now`, both in [cluster time](Clock::cluster_ms).
+    /// `None` means that the timer is not set.
     fn move_timer(&mut self, before: Option<u64>, now: Option<u64>, timer: impl Fn() -> Timer) {
         if before != now {
             before.map(|when| self.due.remove(&(when, timer())));
@@ -117,9 +118,9 @@ impl Catalog {
         Some(inserted)
     }
 
-    /// Attaches an instance to a shared session. The caller must renew the session first. If the
-    /// session is suspect (expired, but not evicted yet), renewing it decrements `App::suspects`
-    /// for each attached instance, and that count does not include the new instance.
+    /// Attaches an instance to a shared session. The caller must renew the session first: renewing
+    /// an expired session decrements `App::suspects` for each attached instance, but the new
+    /// instance was never counted as a suspect.
     pub(super) fn attach_to_session(&mut self, session: SessionId, key: &InstanceKey) {
         self.held.insert((session, key.clone()), ());
     }
@@ -368,7 +369,7 @@ impl Catalog {
         self.lock_requests.remove(&(old.by.clone(), key.clone()));
     }
 
-    /// Inserts a lock or an election without requests.
+    /// Inserts a lock or an election with an empty queue.
     pub(super) fn insert_lock(&mut self, key: LockKey, revision: Revision) {
         self.hash.add(kind::LOCK, &key, &revision);
         self.locks.insert(key, Arc::new(LockQueue::last_changed_at(revision)));
@@ -380,15 +381,15 @@ impl Catalog {
         Arc::make_mut(lock).revision = revision;
     }
 
-    /// Removes a lock or an election without requests.
+    /// Removes a lock or an election. Its queue must be empty.
     pub(super) fn remove_lock(&mut self, key: &LockKey) {
         let Some(lock) = self.locks.remove(key) else { return };
         debug_assert!(lock.is_empty(), "requests are removed before their lock");
         self.hash.subtract(kind::LOCK, key, &lock.revision);
     }
 
-    /// Stores the self-preservation state of a scope, which is a group of instances such as one
-    /// app. Returns the scope's previous state.
+    /// Stores the state of self-preservation for `scope`: all instances, one app, or the sessions
+    /// whose heartbeats arrive through one node. Returns the previous state.
     pub(super) fn insert_self_preservation(
         &mut self,
         scope: Scope,
@@ -406,8 +407,8 @@ impl Catalog {
         Some(old)
     }
 
-    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. A lowered scale
-    /// applies to lease deadlines only after a delay, so this also sets the timer for that delay.
+    /// Sets the TTL scale, the factor by which a busy cluster lengthens all TTLs. Clients may still
+    /// rely on the longer TTLs after the factor is lowered, so a timer delays its enforcement.
     pub(super) fn insert_ttl_scale(&mut self, ttl_scale: TtlScale) {
         let due_before = ttl_scale_due(&self.clock);
         self.clock.ttl_scale = ttl_scale;
@@ -436,7 +437,7 @@ impl Catalog {
         old
     }
 
-    /// Sets the key that signs session ids. It never changes afterwards.
+    /// Sets the key that signs session ids. A cluster sets its key only once.
     pub(super) fn set_session_key(&mut self, key: SessionKey) {
         self.hash.add(kind::SESSION_KEY, &(), &key);
         self.access = Arc::new(Access { session_key: Some(key), ..Access::clone(&self.access) });
@@ -576,23 +577,22 @@ fn hashed(ring: &Ring) -> RingHash {
     (ring.epoch(), ring.fingerprint())
 }
 
-/// Returns the cluster time at which the leader begins to enforce a lowered TTL scale, or `None` if
-/// no such change is pending. The TTL scale is the factor by which a busy cluster lengthens all
-/// TTLs.
+/// Returns the [cluster time](Clock::cluster_ms) at which the leader begins to enforce a lowered
+/// [`TtlScale`] (the factor that lengthens all TTLs), or `None` if no such change is pending.
 pub(super) fn ttl_scale_due(clock: &Clock) -> Option<u64> {
     let TtlScale { advertised_percent, enforced_percent, enforced_until_ms } = clock.ttl_scale;
     (advertised_percent != enforced_percent).then_some(enforced_until_ms)
 }
 
-/// Returns the cluster time at which a shard set's recommended number of workers may fall. The
-/// number falls only after fewer workers have sufficed for a whole cool-down period.
+/// Returns the [cluster time](Clock::cluster_ms) at which a shard set's recommended number of
+/// workers may fall. It falls only after fewer workers have sufficed for a whole cool-down period.
 pub(super) fn scaling_timer(record: &ShardSetRecord) -> Option<u64> {
     scaling::due_ms(record.config.scaling.as_ref()?, record.scaling.as_ref()?)
 }
 
-/// Returns the cluster time at which an app is deleted for having no instances, if its policy asks
-/// for that. Returns `None` while the app has documents or a ring, or provides the workers of a
-/// shard set.
+/// Returns the [cluster time](Clock::cluster_ms) at which an app is deleted for having no
+/// instances, if its policy asks for that. Returns `None` while the app has documents or a ring, or
+/// provides the workers of a shard set.
 pub(super) fn empty_app_timer(app: &App) -> Option<u64> {
     if !app.documents.is_empty() || app.ring.is_some() || app.worker_sets > 0 {
         return None;

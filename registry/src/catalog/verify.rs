@@ -22,9 +22,9 @@ impl Catalog {
         })
     }
 
-    /// Checks the references between records. This is enough for a catalogue that was just loaded
-    /// from a snapshot or backup, since loading hashes each record and attaches each instance to
-    /// its session.
+    /// Checks the references between records. A catalogue that was just loaded needs only this part
+    /// of [`Self::verify`], since loading computes the state hash and attaches each instance to its
+    /// session.
     pub fn verify_records(&self) -> Result<(), Inconsistent> {
         self.verify_sessions()?;
         self.verify_apps()?;
@@ -40,7 +40,7 @@ impl Catalog {
     }
 
     /// Checks that each session counts its instances and lock requests correctly. One pass is
-    /// enough, since `sessions`, `held` and `lock_requests` are all sorted by session.
+    /// enough, since sessions, their instances and their lock requests are sorted by session id.
     fn verify_sessions(&self) -> Result<(), Inconsistent> {
         let mut held = self.held.keys().map(|(session, _)| *session).peekable();
         let mut lock_requests = self.lock_requests.keys().map(|(by, _)| by.session).peekable();
@@ -81,9 +81,9 @@ impl Catalog {
             })?;
             live += app.instances.len();
         }
-        // `verify_sessions` has checked each session's count of attachments (instances and lock
-        // requests). So if the sessions count as many instances as the apps have, no session refers
-        // to an instance that does not exist.
+        // Detect sessions that refer to missing instances: sessions and apps must have the same
+        // total of instances. `attachments` counts a session's instances and lock requests, and
+        // `verify_sessions` has checked it.
         let attachments: u64 =
             self.sessions.values().map(|session| u64::from(session.attachments)).sum();
         let held = attachments.saturating_sub(self.lock_requests.len() as u64);

@@ -51,7 +51,7 @@ impl WatchCache {
         self.floor
     }
 
-    /// The newest revision that was added, with or without changes.
+    /// The newest revision that the cache has seen, even if that log entry changed nothing.
     pub fn newest(&self) -> Revision {
         self.newest
     }

@@ -1,7 +1,7 @@
 //! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
-//! other data. It keeps all texts in two strings, and is encoded as a tuple of these strings and
-//! the payload, each exactly as in memory. Decoding checks that a [`super::Writer`] could have
-//! written the strings, and ignores elements that a later version appends to the tuple.
+//! other data. The encoding is a tuple of the profile's two packed strings and its payload, exactly
+//! as in memory. Decoding validates the strings, and ignores extra tuple elements that a newer
+//! version of Roster may add.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

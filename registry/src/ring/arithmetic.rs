@@ -4,8 +4,7 @@
 use twox_hash::XxHash64;
 
 /// The increment of the random generator SplitMix64. Adding multiples of it to one hash derives a
-/// series of hashes. A key needs one for each ring slot that its lookup tries, and a worker one for
-/// each unit of its weight.
+/// series of hashes: one per probe in a key's lookup, or one per virtual node of a worker.
 pub const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// XXH64 of raw bytes.
@@ -13,8 +12,8 @@ pub fn xxh64(bytes: &[u8], seed: u64) -> u64 {
     XxHash64::oneshot(seed, bytes)
 }
 
-/// SplitMix64's output function: a permutation of the 64-bit numbers in which each bit of the input
-/// reaches each bit of the output.
+/// SplitMix64's output function: a permutation of the 64-bit numbers in which each input bit
+/// affects every output bit.
 pub const fn mix64(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);

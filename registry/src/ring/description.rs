@@ -1,4 +1,4 @@
-//! The form in which clients fetch a ring, and its validation.
+//! [`Description`]: the format in which clients fetch a hash ring.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -35,7 +35,7 @@ pub struct Description {
     pub slots: Vec<i64>,
 }
 
-/// The reason why a description, or the state in a snapshot, is not a valid ring.
+/// The reason why a [`Description`], or the ring data in a snapshot, is not a valid ring.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     #[error(

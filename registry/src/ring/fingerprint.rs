@@ -12,8 +12,8 @@ pub(super) fn settings(seed: u64, replicas: u8) -> u64 {
     number([SETTINGS, seed, u64::from(replicas), 0])
 }
 
-/// Hashes an occupied slot with the hash of its holder's id. The occupied slots determine the
-/// workers and their weights, so the fingerprint need not include those separately.
+/// Hashes an occupied slot of the ring, together with the instance that holds it. An instance holds
+/// one slot per unit of weight, so these hashes also cover the weights.
 pub(super) fn held(slot: u32, holder_hash: u64) -> u64 {
     number([HELD, u64::from(slot), holder_hash, 0])
 }

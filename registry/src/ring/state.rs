@@ -44,7 +44,7 @@ impl TryFrom<State> for Ring {
     }
 }
 
-/// Checks that each vacant slot is listed once and no other slot is.
+/// Checks that `listed` names exactly the vacant entries of `slots`, each once.
 fn check_vacant(slots: &[u32], listed: &[(u32, InstanceId)]) -> Result<(), Malformed> {
     let mut unlisted: Vec<bool> = slots.iter().map(|holder| *holder == VACANT).collect();
     let vacant = unlisted.iter().filter(|vacant| **vacant).count();

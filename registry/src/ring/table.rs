@@ -63,8 +63,8 @@ impl Table {
         handle
     }
 
-    /// Removes a worker that holds no slots. Its handle passes to the worker with the highest
-    /// handle; the caller must update the slots.
+    /// Removes a worker that holds no slots. The last worker in `workers` moves to the freed index,
+    /// so the caller must update that worker's slots to its new handle.
     pub fn remove_worker(&mut self, handle: Handle) -> Worker {
         self.first_tokens.swap_remove(handle as usize);
         self.workers.swap_remove(handle as usize)
@@ -145,8 +145,8 @@ impl Table {
         best
     }
 
-    /// Returns the score of a worker for a key: the highest hash among the worker's copies (virtual
-    /// nodes). A worker has one copy per unit of weight, so a heavier worker wins more often.
+    /// Returns a worker's rendezvous hashing score for a key: the highest hash among its virtual
+    /// nodes. A worker has one virtual node per unit of weight, so a heavier one wins more often.
     fn score(&self, hash: u64, handle: Handle, worker: &Worker) -> u64 {
         let first = mix64(hash ^ self.first_tokens[handle as usize]);
         (1..u64::from(worker.weight))
@@ -154,7 +154,7 @@ impl Table {
             .fold(first, u64::max)
     }
 
-    /// An estimate of the memory used, in bytes, without the texts of ids, which are shared.
+    /// Estimates the memory used, in bytes. Omits the workers' id strings, which are shared.
     pub fn memory_bytes(&self) -> usize {
         self.slots.capacity() * size_of::<Handle>()
             + self.workers.capacity() * size_of::<Worker>()

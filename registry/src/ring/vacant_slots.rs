@@ -1,4 +1,5 @@
-//! The vacant slots of a ring, the longest vacant first, each with its last holder.
+//! The vacant slots of a ring. Keys hash to numbered slots, and a slot becomes vacant when its
+//! worker leaves. The slots are ordered by when they became vacant, and keep their last holder.
 
 use std::ops::Range;
 use std::sync::Arc;

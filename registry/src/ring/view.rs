@@ -42,8 +42,8 @@ impl View {
         self.table.owner(key).map(|id| id.as_str())
     }
 
-    /// The owner of a key, followed by the workers that hold its replicas: `replicas` workers, or
-    /// all if there are fewer.
+    /// The `replicas` workers that hold a key, its owner first. Returns all workers if the ring has
+    /// fewer than that.
     pub fn owners(&self, key: &[u8], replicas: usize) -> Vec<&str> {
         self.table.owners(key, replicas).into_iter().map(|id| id.as_str()).collect()
     }

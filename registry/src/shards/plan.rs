@@ -64,10 +64,9 @@ pub(super) struct Replanned {
     pub(super) fewest: usize,
 }
 
-/// Computes a balanced assignment of the shards that the workers in `workers` have or are about to
-/// get, plus the `unplaced` shards, which need a worker. `workers` must be sorted by id. Shards
-/// that are not in the result stay where they are. The cost grows with the number of moves, not of
-/// shards.
+/// Assigns the `unplaced` shards to workers, and moves other shards to balance the load. Shards
+/// that are not in the result stay where they are. `workers` must be sorted by id. The cost grows
+/// with the number of moves, not with the number of shards.
 pub(super) fn replan(
     workers: &[Candidate<'_>],
     mut unplaced: Vec<PlanKey>,
@@ -127,8 +126,8 @@ fn shares(shards: usize, workers: &[Candidate<'_>]) -> Shares {
     Shares { loads, kept_at_most: kept + saving.min(extra) }
 }
 
-/// Lets a worker keep up to `share` shards, preferring those that it holds to those that it is
-/// about to get. Adds its other shards to `unplaced`, and returns the number kept.
+/// Lets a worker keep up to `share` shards: first those that it holds, then those that it is about
+/// to get. Adds its other shards to `unplaced`, and returns the number kept.
 fn keep(worker: &Candidate<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
     let retained = worker.retained.len().min(share);
     let incoming = worker.incoming.len().min(share - retained);

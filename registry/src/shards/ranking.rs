@@ -15,9 +15,8 @@ struct Candidate {
     /// A numeric id of the worker's zone, which is faster to compare than the zone's name.
     zone: usize,
     /// The hash of the worker's first virtual node; `tokens` has those of the others. A worker has
-    /// one virtual node per unit of weight, so a heavier worker ranks first for more shards. Most
-    /// workers have weight 1, so storing the first hash inline saves a pointer dereference per
-    /// worker.
+    /// one virtual node per unit of weight. The first is stored inline for speed, because most
+    /// workers have weight 1.
     token: u64,
     tokens: Vec<u64>,
 }
@@ -29,8 +28,8 @@ impl Candidate {
     }
 }
 
-/// Workers that can be ranked for any number of shards. They are identified by their index. They
-/// must be given in the order of their ids, since the lower index wins if scores are equal.
+/// A list of workers that can be ranked for any number of shards. A worker is identified by its
+/// index in the list. The caller must sort the workers by id, since the lower index wins a tie.
 pub(super) struct Ranking<'a> {
     candidates: Vec<Candidate>,
     zones: BTreeMap<&'a str, usize>,
@@ -53,9 +52,9 @@ impl<'a> Ranking<'a> {
         Self { candidates, zones }
     }
 
-    /// Returns the `count` best workers for the shard with this hash, except `owner`. Prefers
-    /// workers in zones that neither the owner (`owner_zone`) nor an earlier result is in. The
-    /// iterator is lazy: each call to `next` searches for one more worker.
+    /// Returns the indexes of the `count` best workers for a shard, leaving out the shard's
+    /// `owner`. Prefers workers whose zone differs from `owner_zone` and from the zones of the
+    /// workers returned so far. The iterator is lazy.
     pub(super) fn best(
         &self,
         shard_hash: u64,

@@ -27,13 +27,12 @@ pub struct ScalingPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScalingState {
     pub desired: u32,
-    /// The time at which the cool-down began; `None` if no scale-down is pending. Since then, fewer
-    /// than `desired` workers have been enough, even for `HEADROOM_PERCENT` percent more shards. In
-    /// cluster time, which advances only while there is a leader.
+    /// The start of the cool-down: since this time, fewer than `desired` workers have been enough,
+    /// even with headroom. `None` if no scale-down is pending. Measured in cluster time, which
+    /// advances only while there is a leader.
     pub lower_since_ms: Option<u64>,
-    /// The highest number of workers needed since `lower_since_ms`, counting `HEADROOM_PERCENT`
-    /// percent more shards than there were. `desired` falls to this number when the cool-down ends.
-    /// Equal to `desired` while `lower_since_ms` is `None`.
+    /// The number to which `desired` falls when the cool-down ends: the most workers needed at any
+    /// time during the cool-down, including headroom. Equal to `desired` outside a cool-down.
     pub lower_need: u32,
     /// The time at which `desired` last changed, in milliseconds of cluster time, which advances
     /// only while there is a leader.
@@ -62,8 +61,8 @@ impl ScalingPolicy {
     }
 }
 
-/// Computes the state that follows `state` (`None`: the policy is new) with this many shards at
-/// `now_ms`. Call it when the number of shards or the policy changes, and at the time that
+/// Computes the next scaling state for the given number of shards. `state` is `None` for a new
+/// policy. Call this when the number of shards or the policy changes, and at the time that
 /// [`due_ms`] returns. Additional calls make no difference.
 pub fn next(
     policy: &ScalingPolicy,
@@ -104,7 +103,7 @@ fn scaled_down(
     if now_ms.saturating_sub(since_ms) < policy.cooldown_ms {
         return waiting;
     }
-    // If the present need is even lower, the next step down waits for another cool-down.
+    // Scale down to `lower_need`. If even fewer workers are enough, start another cool-down.
     scaled_down(policy, steady(lower_need, now_ms), shards, now_ms)
 }
 

@@ -39,10 +39,9 @@ pub struct LoadChange {
 }
 
 impl ShardTable {
-    /// Computes the shards that the next rebalance would move if the workers in `leave` left and
-    /// those in `join` joined now. Workers in `join` that exist already get the new properties.
-    /// Pending handovers count as done, and the result includes the moves that the next rebalance
-    /// would make anyway.
+    /// Computes the moves of the next rebalance if the workers in `leave` left and those in `join`
+    /// joined. This includes moves that the rebalance would make anyway. Pending handovers count as
+    /// done. Listing an existing worker in `join` changes its properties.
     pub fn simulate(&self, join: &[(InstanceId, Worker)], leave: &[InstanceId]) -> Simulation {
         let at = self.epoch();
         let mut after = self.clone();

@@ -237,8 +237,8 @@ pub struct World {
 }
 
 impl World {
-    /// Returns a new cluster, restored from a backup of this one, whose log begins after
-    /// `began_after`.
+    /// Returns a new cluster, restored from a backup of this one. The new log starts just after
+    /// revision `began_after`.
     pub fn restored(&self, began_after: Revision) -> Self {
         let backup = self.catalog.for_backup();
         let session_key = SessionKey::new([7; 16]);
@@ -664,8 +664,8 @@ fn action(kind: impl Strategy<Value = Kind>) -> impl Strategy<Value = Action> {
     })
 }
 
-/// Registers all instances, with a ring for each app and shard sets in which each app works on the
-/// other one's shards.
+/// Returns actions that register all instances, and give each of the two apps a ring and a shard
+/// set. In each set, one app provides the workers and the other the shards.
 fn beginning() -> Vec<Action> {
     let all_instances = APPS.iter().flat_map(|app| IDS.iter().map(move |name| (app, name)));
     let items = all_instances.map(|(app, name)| Item::Register {

@@ -78,8 +78,7 @@ impl Instances {
                     );
                     self.last.insert(key.clone(), now.clone());
                     if event.puts_shard() {
-                        // `puts_shard` is true when an incarnation begins, but also when its
-                        // address changes. So the incarnation may already be in `begun`.
+                        // After a change of address, the registration is already in `begun`.
                         self.begun.insert((key.clone(), incarnation));
                     }
                 }
@@ -183,7 +182,7 @@ impl Rings {
 /// A shard as its holder knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Task {
-    /// The app of the workers.
+    /// The app whose instances are the shard set's workers.
     app: AppName,
     worker: InstanceId,
     fencing_token: Revision,
@@ -253,8 +252,8 @@ impl Work {
     }
 
     /// Checks that the assignments reconstructed from events match the catalogue after the log
-    /// entry `at`, and that holders are alive. Also checks that a set's assignments change only
-    /// together with its epoch, which is their version.
+    /// entry `at`, and that holders are alive. Also checks that every change of a set's assignments
+    /// raises the set's version (epoch).
     pub fn assert_matches(&mut self, at: At, catalog: &Catalog) {
         let mut tasks = BTreeMap::new();
         for (name, set) in catalog.shard_sets() {
@@ -316,8 +315,8 @@ impl Locks {
         }
     }
 
-    /// Checks that a new holder has a larger token than all former holders, except those with which
-    /// it shares the lock.
+    /// Records a lock request. Checks that a new holder's fencing token is higher than all earlier
+    /// ones; only in shared mode may it equal the latest.
     fn put(&mut self, at: At, lock: &LockKey, lock_request: &LockRequest) {
         let reported = without_repeats(lock_request);
         let known = self.lock_requests.insert((lock.clone(), lock_request.since), reported.clone());

@@ -8,8 +8,8 @@ use roster_registry::ring::Ring;
 
 use crate::actions::{id, keys};
 
-/// Builds a ring of `all` workers, which get the `weights` in turn. Then removes the workers for
-/// whose number `stays` is false.
+/// Builds a ring with the workers `0..all`, cycling through `weights`. Then removes each worker `n`
+/// for which `stays(n)` is false.
 fn ring(all: usize, weights: &[u16], stays: impl Fn(usize) -> bool) -> Ring {
     let mut ring = Ring::new(7, 1);
     for number in 0..all {

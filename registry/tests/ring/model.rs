@@ -1,4 +1,4 @@
-//! A slow and simple ring that follows its specification line by line.
+//! A slow and simple reference model of the hash ring that follows docs/ring.md line by line.
 
 use std::collections::BTreeMap;
 
@@ -96,7 +96,7 @@ impl Model {
     }
 }
 
-/// Jump consistent hash, without the library.
+/// Jump consistent hash, independent of the crate that the real ring uses.
 pub fn jump(mut h: u64, n: usize) -> usize {
     let (mut b, mut j) = (-1_i64, 0_i64);
     while j < n as i64 {

@@ -52,7 +52,7 @@ fn check_derived(ring: &Ring) {
     assert_eq!(vacant_slots.iter().map(|(slot, _)| *slot).collect::<BTreeSet<_>>(), vacant);
 }
 
-/// The worker whose keys or replicas an operation may move.
+/// Returns the id of the worker that joins or leaves in this operation.
 fn name_of(action: &Action) -> &'static str {
     match action {
         Action::Join(name, _) | Action::Leave(name) => name,
@@ -211,9 +211,9 @@ proptest! {
         }
     }
 
-    /// Also applies the same operations to both rings and compares them again. This shows that the
-    /// snapshot keeps the order in which workers vacated their slots, since later joins depend on
-    /// it.
+    /// Compares the two rings again after the same operations on both. That checks that the
+    /// snapshot keeps the order in which slots became vacant, which decides the slots of joining
+    /// workers.
     #[test]
     fn a_ring_from_a_snapshot_behaves_like_the_original(
         ring in any_ring(),

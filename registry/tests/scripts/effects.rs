@@ -350,8 +350,8 @@ fn format_shard_set(name: &ShardSetName, set: &ShardSet) -> String {
     text
 }
 
-/// Formats all locks: the requests in queue order, each with the revision of its owner's last
-/// request.
+/// Formats all locks and elections: the holders and waiters in queue order, each with the id of its
+/// last request.
 pub fn format_locks(catalog: &Catalog) -> String {
     [LockKind::Lock, LockKind::Election]
         .into_iter()
@@ -362,7 +362,8 @@ pub fn format_locks(catalog: &Catalog) -> String {
         .collect()
 }
 
-/// Active self-preservation, eviction overrides, and the TTL scale.
+/// Formats self-preservation, operators' orders to allow or suspend evictions, and the factor that
+/// lengthens all TTLs.
 fn format_preserved_scopes(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (scope, self_preservation) in catalog.preserved_scopes() {

@@ -1,4 +1,5 @@
-//! Random operations on a few shards and workers, so that they interact.
+//! Generates random operations on a shard set. They use only a few shards and workers, so that the
+//! operations affect each other.
 
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};

@@ -1,4 +1,4 @@
-//! The plan of a shard set as a function of its input, computed by a new [`ShardTable`] each time.
+//! Wraps [`ShardTable`] in pure functions that compute which worker gets which shard (the plan).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ pub struct Input {
     /// The worker that has each shard, or will get it. Entries with unknown workers or shards are
     /// ignored.
     pub planned: BTreeMap<ShardId, InstanceId>,
-    /// The shards that their planned worker does not hold yet. A plan prefers to move these.
+    /// The shards that are still on their way to their worker in `planned`. Rebalancing prefers to
+    /// move these.
     pub soft: BTreeSet<ShardId>,
     /// The number of workers per shard: the holder, and `copies - 1` standbys that prepare to take
     /// the shard over. An unassigned shard goes to one of its standbys if that worker has room.
@@ -28,7 +29,7 @@ pub struct Input {
 pub struct Member {
     /// The worker's relative share of the shards. 0 counts as 1.
     pub weight: u16,
-    /// The failure domain. An empty text is a zone, too.
+    /// The failure domain. The empty string counts as a zone like any other.
     pub zone: SmolStr,
 }
 
@@ -38,8 +39,8 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
         return BTreeMap::new();
     }
     let mut table = input.table();
-    // The `soft` shards need a current holder other than their planned worker. This unavailable
-    // worker holds them, and gets no shards from the plan.
+    // Shards in `soft` are still on their way to their planned worker, so another worker must hold
+    // them. Add one for that, unavailable so that rebalancing gives it no shards.
     let draining: InstanceId = "draining".parse().expect("a worker id");
     table.put_worker(&draining, Worker { weight: 1, zone: "".into(), available: false });
     for shard in &input.shards {
@@ -59,8 +60,8 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
         .collect()
 }
 
-/// The standbys of a shard, best first: `copies - 1` workers, or as many as there are, never
-/// `owner`, in as many zones as possible.
+/// Returns the workers that should prepare to take a shard over from `owner`, best first. There are
+/// at most `copies - 1` of them, in as many zones as possible.
 pub fn standbys(input: &Input, shard: &ShardId, owner: Option<&InstanceId>) -> Vec<InstanceId> {
     let mut table = input.table();
     table.insert_record(shard.clone(), Shard { holder: owner.cloned(), ..Shard::default() });

@@ -52,7 +52,7 @@ impl Set {
         self.entry(ShardTable::rebalance)
     }
 
-    /// The shard that should move.
+    /// Returns the shard that is about to move to another worker.
     fn pending(&self) -> ShardId {
         let mut moving = self.table.shards().filter(|(_, shard)| shard.next.is_some());
         moving.next().expect("a pending move").0.clone()

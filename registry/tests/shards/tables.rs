@@ -26,7 +26,7 @@ fn op() -> impl Strategy<Value = (Op, bool)> {
     ]
 }
 
-/// Entries of one to four operations each.
+/// Generates log entries with one to four operations each.
 fn entries() -> impl Strategy<Value = Vec<Vec<(Op, bool)>>> {
     vec(vec(op(), 1..=4), 1..60)
 }

@@ -53,8 +53,8 @@ fn vectors() -> Vectors {
     serde_json::from_str(include_str!("../vectors/ring.json")).expect("the vectors can be read")
 }
 
-/// Returns the number of shards that the new assignment `target` takes away from their planned
-/// workers. Shards and workers that are missing from `input` do not count.
+/// Counts the shards whose worker in `target` differs from the one in `input.planned`. Ignores
+/// shards and workers that are missing from `input`.
 fn given_up(input: &Input, target: &BTreeMap<ShardId, InstanceId>) -> usize {
     let stays = |shard: &ShardId, worker: &InstanceId| target.get(shard) == Some(worker);
     let counts = |(shard, worker): &(&ShardId, &InstanceId)| {

@@ -48,9 +48,8 @@ struct Process {
     /// The index in `World::versions` of the newest state that the worker knows.
     seen: usize,
     active: BTreeMap<ShardId, Revision>,
-    /// The shards that the worker released, with their fencing tokens. It never works on a shard
-    /// with these tokens again, whatever state it learns, since its release message may still
-    /// arrive.
+    /// The shards that the worker has released, each with its fencing token. The worker must not
+    /// resume work under such a token, because its release message may still be in flight.
     released: BTreeSet<(ShardId, Revision)>,
 }
 

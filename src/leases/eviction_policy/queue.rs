@@ -1,6 +1,6 @@
-//! Queue of the sessions that wait for eviction. Sessions are grouped by their app, and by the node
-//! whose outage may have kept their heartbeats from the leader. The groups are served round-robin,
-//! so that a large group cannot delay a small one.
+//! Queue of the sessions that wait for eviction. Sessions are grouped by app and, if a node's
+//! outage may have caused their expiry, by that node. The groups are served round-robin, so that a
+//! large group cannot delay a small one.
 
 use std::collections::BTreeMap;
 

@@ -18,8 +18,8 @@ impl Bucket {
         Self { millionths: 0, owed: 0, at: now }
     }
 
-    /// Adds tokens for the time since the last call, at a rate of `count` per `over_ms`, until the
-    /// bucket has `full` tokens.
+    /// Refills the bucket for the time since the last refill: adds `count` tokens every `over_ms`
+    /// milliseconds, up to a capacity of `full` tokens.
     pub fn fill(&mut self, now: u64, count: u64, over_ms: u64, full: u64) {
         let passed = now.saturating_sub(self.at);
         self.at = now.max(self.at);
@@ -49,7 +49,7 @@ impl Bucket {
         self.millionths = self.millionths.saturating_sub(taken);
     }
 
-    /// Gives back `count` tokens of an eviction that did not happen.
+    /// Returns `count` tokens to the bucket after an eviction that did not happen.
     pub fn give_back(&mut self, count: u64) {
         let given = count.saturating_mul(WHOLE);
         let paid = given.min(self.owed);

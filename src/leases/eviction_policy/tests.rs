@@ -256,8 +256,8 @@ fn a_large_apps_mass_loss_does_not_speed_up_the_evictions_of_a_small_app() {
     assert!(world.gone_of("small") <= 5, "{} were evicted", world.gone_of("small"));
     assert_eq!(world.preserved_scopes(), [Scope::All]);
 
-    // While the whole registry is in self-preservation, the policy does not list single apps as
-    // preserved. Afterwards it lists `small`, but not `late`, which recovers in time.
+    // Self-preservation of all instances hides that of single apps, and ends some time after
+    // `large` recovers. By then `late` has recovered too, so only `small` is still preserved.
     world.recover("large");
     world.pass(MINUTE / 2);
     world.recover("late");
@@ -419,8 +419,8 @@ fn a_new_leader_continues_self_preservation_and_keeps_the_suspects() {
     world.pass(TTL);
     assert_eq!(world.evicted.len(), 0, "evicted before this leader found it expired");
     assert_eq!(world.preserved_scopes(), std::slice::from_ref(&pay));
-    // The old leader, node 1, becomes unreachable. The sessions had expired before that, so the
-    // policy must not blame their expiry on node 1.
+    // The old leader, node 1, becomes unreachable. The 700 suspect sessions had expired before
+    // that, so the policy must not blame their expiry on node 1.
     world.down.insert(1, 700);
     world.tick();
     for session in 1..=700 {
@@ -542,7 +542,7 @@ fn a_session_that_expires_again_while_its_mark_is_removed_is_marked_again() {
     assert!(taken_off.iter().all(|mark| mark.session == session && !mark.suspect));
     assert_eq!(taken_off.len(), 1);
     assert!(world.self_preservation.add_expired(again, world.now));
-    // The log applies the removal of the suspect mark only after the session has expired again.
+    // The command that removes the suspect mark is applied late: the session has expired again.
     world.marked.remove(&session);
     let marks = world.marks();
     assert!(marks.iter().any(|mark| mark.session == session && mark.suspect), "{marks:?}");

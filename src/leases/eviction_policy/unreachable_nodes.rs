@@ -9,9 +9,9 @@ use roster_registry::names::NodeId;
 
 use super::{EXAMINED_PER_TURN, EvictionPolicy, ExpiredSession, LastContact, PendingEviction};
 
-/// Time for which a member's outage is remembered after the member is reachable again, in addition
-/// to `--self-preservation-window`. Sessions that expire up to one TTL after the member's return
-/// can still be blamed on the outage, so this is longer than any likely TTL.
+/// Time, added to `--self-preservation-window`, for which an outage is remembered after the member
+/// is reachable again. The value exceeds any likely TTL, because sessions that expire up to one TTL
+/// after the member's return can still be blamed on the outage.
 const BACK_REMEMBERED_MS: u64 = 120_000;
 
 /// Outage of a member: the leader cannot reach it, or could not until recently.
@@ -30,8 +30,7 @@ pub struct Fault {
 
 impl EvictionPolicy {
     /// Records which members the leader cannot reach. `down` maps each such member to the number of
-    /// overdue sessions that may be sending their heartbeats to it. A session counts if its last
-    /// heartbeat came through that member, or if this leader has had no heartbeat from it.
+    /// sessions that missed a heartbeat and may be sending their heartbeats to it.
     pub fn set_unreachable(&mut self, down: &BTreeMap<NodeId, u64>, now: u64) {
         for (node, late) in down {
             let fault = self.faults.entry(*node).or_default();
@@ -74,9 +73,9 @@ impl EvictionPolicy {
         self.faults.iter().find(|(node, fault)| may_be(**node, fault)).map(|(node, _)| *node)
     }
 
-    /// Schedules the end of a grace period for each expired session that is blamed on a member that
-    /// is reachable again. The session has one TTL from the member's return to send a heartbeat.
-    /// [`Self::add_expired`] does the same for sessions that expire later.
+    /// Schedules when expired sessions stop being blamed on the outage of a member that is
+    /// reachable again: one TTL after the member's return. [`Self::add_expired`] does the same for
+    /// sessions that expire after that return.
     fn schedule_fault_ends(&mut self) {
         use std::ops::Bound::{Excluded, Unbounded};
         for (node, after) in std::mem::take(&mut self.returned_nodes) {
@@ -102,9 +101,9 @@ impl EvictionPolicy {
                 return;
             }
             self.fault_ends.pop_first();
-            // The deadline from `fault_ends` may be outdated: the member may have failed again
-            // since, and even come back a second time. So check that one TTL has passed since its
-            // latest return.
+            // A session is blamed on a member's outage until one TTL after the member's return.
+            // `when` may be outdated if the member has failed again since, so check the time
+            // against its latest return.
             let is_over = |pending: &PendingEviction| {
                 let fault = pending.fault_of.and_then(|node| self.faults.get(&node));
                 let back = fault.and_then(|fault| fault.back);
@@ -118,9 +117,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns whether `scope`, a group of sessions that self-preservation treats together, stands
-    /// for a node whose outage is over: the node is reachable again, and no expired session is
-    /// still blamed on the outage.
+    /// Returns true if `scope` is a [`Scope::Node`] whose outage is over: the node is reachable
+    /// again, and no expired session is still blamed on the outage.
     pub(super) fn is_back_and_empty(&self, scope: &Scope) -> bool {
         match scope {
             Scope::All | Scope::App(_) => false,

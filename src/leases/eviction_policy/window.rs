@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 /// bucket longer than the window.
 const PARTS: u64 = 60;
 
-/// Sum over a sliding window; the caller passes the time.
+/// Sum of the counts that were added within a sliding time window.
 #[derive(Clone, Debug)]
 pub struct Window {
     part_ms: u64,

@@ -88,8 +88,8 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, DiskError> {
     replayed.map_err(DiskError::io("apply the log in", folder))
 }
 
-/// Changes the owner of all files in a folder to the owner of the folder. If root runs this
-/// program, opening the log may create files that the node's user cannot read.
+/// Changes the owner of all files in a folder to the owner of the folder. This is needed when root
+/// opens the log, which may create files that the node's user cannot read.
 fn keep_owner(folder: &Path) -> io::Result<()> {
     let owner = fs::metadata(folder)?;
     for file in fs::read_dir(folder)? {

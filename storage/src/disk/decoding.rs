@@ -14,8 +14,8 @@ use roster_registry::command::{Command, EncodedCommand, UnreadableCommand};
 /// milliseconds.
 const INLINE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The maximum number of decoded commands that wait to be applied. They take more memory than their
-/// encoded form.
+/// The maximum number of decoded commands that wait to be applied. The limit is low because decoded
+/// commands take more memory than encoded ones.
 const AHEAD_MAX: usize = 4;
 
 type Decoded = Result<Command, UnreadableCommand>;
@@ -38,7 +38,7 @@ impl Decoder {
         let (decoded, ahead) = sync_channel(AHEAD_MAX);
         let decode = move || {
             let mut decoded_each = commands.iter().map(EncodedCommand::decode);
-            // Sending fails when the receiver is gone because a command could not be applied.
+            // Stop early if the receiver is gone, which happens when applying a command fails.
             while decoded_each.next().is_some_and(|command| decoded.send(command).is_ok()) {}
         };
         let started = thread::Builder::new().name("decoding".into()).spawn(decode);

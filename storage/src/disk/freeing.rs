@@ -27,10 +27,11 @@ impl OpenFiles {
         Self(paths.into_iter().filter_map(open).collect())
     }
 
-    /// Frees the removed files on a new thread, and closes the files that still exist. Returns
-    /// `None` if no file was removed, or if no thread could be started, in which case the space was
-    /// freed immediately. The caller need not wait for the thread: the system frees the remaining
-    /// space when the process ends.
+    /// Frees the space of the removed files on a new thread, and closes the other files. Returns
+    /// the thread, or `None` if no file was removed. If no thread can be started, frees the space
+    /// at once and returns `None`.
+    ///
+    /// The thread need not be joined: exiting the process frees the rest.
     pub fn free_removed(self) -> Option<JoinHandle<io::Result<()>>> {
         let Self(mut files) = self;
         files.retain(|file| file.metadata().is_ok_and(|known| known.nlink() == 0));

@@ -24,9 +24,9 @@ const SECTOR_BYTES: usize = 512;
 /// The size of the fields before an entry's body: type, log id, payload kind and payload length.
 const ENTRY_HEAD_BYTES: usize = 4 + 16 + 5;
 
-/// A record that begins with at least this many zero bytes counts as not completely written. The
-/// number is safely above the 11 zero bytes that a valid record can begin with: a vote has 4 for
-/// its record type and up to 7 in its term.
+/// A record that begins with at least this many zero bytes counts as not completely written. A
+/// valid record begins with at most 11: a Raft vote has 4 in its type field, then up to 7 in its
+/// term.
 const ZEROS_AT_START_MIN: usize = 13;
 
 /// The size of a record's checksum: a u64 with the CRC in its lower half.
@@ -82,8 +82,8 @@ fn judge(bytes: &[u8], start: usize, end: usize, error: &io::Error) -> Verdict {
     if torn { Verdict::Torn } else { Verdict::Damaged }
 }
 
-/// Returns whether a sector that overlaps the record is all zeros. The last sector of the file may
-/// be incomplete.
+/// Returns whether a sector that overlaps the record is all zeros. A partial sector at the end of
+/// the file counts too.
 fn holds_unwritten_sector(bytes: &[u8], start: usize, end: usize) -> bool {
     let first = start / SECTOR_BYTES * SECTOR_BYTES;
     (first..end.max(start + 1)).step_by(SECTOR_BYTES).any(|sector| {

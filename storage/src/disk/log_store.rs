@@ -28,7 +28,7 @@ use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use roster_registry::histogram::Histogram;
 
 /// The maximum size of the commands in one read for replication, so that a lagging follower gets
-/// pieces that can be sent within one heartbeat interval.
+/// pieces that can be sent within one Raft heartbeat interval.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The size of the buffer for reading the log's files at startup.
@@ -49,10 +49,9 @@ pub struct LogOptions {
     /// The size at which a chunk (a file of the log) is closed and the next one begins. A purge
     /// removes whole chunks only; each new chunk costs a sync of the folder.
     pub chunk_bytes: usize,
-    /// The size of the in-memory cache of entries for lagging followers. Older entries are read
-    /// from disk, up to 1 MiB at a time, and each such read blocks appends. So the cache should
-    /// hold what a busy leader writes in a second. The entries of the newest chunk are always in
-    /// memory.
+    /// The size of the in-memory cache of log entries. It should hold what a busy leader writes in
+    /// a second, because reading older entries from disk for a lagging follower blocks appends. The
+    /// entries of the newest log file stay in memory regardless of this limit.
     pub cache_bytes: usize,
 }
 
@@ -103,7 +102,7 @@ impl LogStore {
         &self.times
     }
 
-    /// Reads the entries with these indexes, `to` excluded.
+    /// Reads the entries with the indexes `from..to`.
     pub(super) fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         self.log.read().read(from, to).map(entry).collect()
     }
@@ -130,8 +129,8 @@ fn config(folder: &Path, options: LogOptions) -> Result<raft_log::Config, DiskEr
     config.log_cache_capacity = Some(options.cache_bytes);
     config.wal.read_buffer_size = Some(READ_BUFFER_BYTES);
     config.wal.chunk_max_size = Some(options.chunk_bytes);
-    // `raft-log` must not truncate anything: `repair::prepare` has already removed the writes that
-    // a crash left incomplete, so the rest is acknowledged data.
+    // `raft-log` must not truncate the log: `repair::prepare` has already removed incomplete
+    // writes, so any further truncation would lose acknowledged data.
     config.wal.truncate_incomplete_record = Some(false);
     config.wal.flush_batch_wait = Some(BATCH_WAIT);
     Ok(config)
@@ -290,9 +289,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// Purges the entries up to `upto`. Also requests a sync, because `raft-log` removes old log
     /// files only after the purge is durable. A separate thread frees the files' disk space.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        // Keep the log's files open. Removing an open file is fast, because its disk space is not
-        // freed yet. If listing the files fails, none is kept open: the writer thread then frees
-        // the space as it removes them, which delays writes.
+        // Holds the log's files open during the purge, so that removing them does not free their
+        // disk space yet, which would delay writes. If listing them fails, accepts that delay.
         let held = OpenFiles::open(repair::chunks(&self.folder).unwrap_or_default());
         let mut log = self.log.write();
         log.purge(StoredLogId(upto))?;

@@ -136,14 +136,14 @@ impl SnapshotMeasures {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// The number of snapshots from a leader that replaced the state since the start.
+    /// The number of snapshots from a leader that this node has installed since it started.
     pub fn installed(&self) -> u64 {
         self.installed.load(Ordering::Relaxed)
     }
 }
 
-/// Creates a histogram for the duration of each append and vote, in nanoseconds: from queueing it
-/// until it is durable.
+/// Creates a histogram for the nanoseconds from queueing a Raft log append or a vote until it is
+/// durable.
 pub(super) fn log_times() -> Histogram {
     Histogram::new(LOG_BOUNDS)
 }

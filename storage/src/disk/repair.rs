@@ -73,8 +73,8 @@ fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
 /// Returns the offset of the incomplete write at the end of a log file, or `None` if there is none.
 fn torn_tail_offset(chunk: &Path, bytes: &[u8]) -> Result<Option<usize>, DiskError> {
     match log_scan::scan(bytes) {
-        // An empty chunk: a crash came after the file was created and before its first record was
-        // written.
+        // No record is broken. But an empty file counts as torn: the node crashed before it wrote
+        // the first record.
         None => Ok(bytes.is_empty().then_some(0)),
         Some(Failure { verdict: Verdict::Torn, offset, .. }) => Ok(Some(offset)),
         Some(Failure { verdict: Verdict::Damaged, offset, error }) => {

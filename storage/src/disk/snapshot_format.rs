@@ -54,9 +54,9 @@ const BLOCK_BYTES: usize = 256 * 1024;
 /// cause a large allocation.
 const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The settings of Zstandard. They favour speed, since backups compete with requests for the CPU.
-/// Most matches are in neighbouring records, so a hash table of 2^11 entries compresses as well as
-/// a larger one, in less time.
+/// The settings of Zstandard. They favour speed, since backups compete with requests for the CPU. A
+/// small hash table (2^11 entries) is faster and compresses just as well, because most repeated
+/// bytes are in neighbouring records.
 const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(-2), CParameter::HashLog(11)];
 
 /// The maximum number of threads that decode blocks. More would not help, since a single thread
@@ -118,9 +118,9 @@ impl Header {
         self.restored.map_or(self.state_hash, |restored| restored.backup_hash)
     }
 
-    /// Returns `restore`, adjusted for this file. If the file itself comes from a restore that
-    /// dropped the backup's tokens, its records still contain these tokens, so the new restore must
-    /// drop them too.
+    /// Returns `restore`, with `keeps_tokens` cleared if this file comes from an earlier restore
+    /// that dropped the access tokens. The file's records still contain those tokens, and they must
+    /// not come back.
     fn without_dropped_tokens(&self, restore: Restore) -> Restore {
         let has_tokens = self.restored.is_none_or(|earlier| earlier.restore.keeps_tokens);
         Restore { keeps_tokens: restore.keeps_tokens && has_tokens, ..restore }
@@ -434,8 +434,8 @@ fn read_records(
     Ok(ended.sum)
 }
 
-/// The number of records according to the end of the file, to show progress; 0 if unreadable.
-/// [`read`] verifies the number at the end.
+/// Reads the record count from the file's footer, or returns 0 if that fails. The count is not
+/// verified, and only serves to show progress.
 fn expected_records(file: &File) -> u64 {
     let mut records = [0; 8];
     let length = file.metadata().map_or(0, |metadata| metadata.len());
@@ -492,7 +492,7 @@ impl Block {
         if is_compressed {
             bytes = decompressed(&bytes).map_err(|why| damaged(&why))?;
         }
-        // Borrows strings from the block; `from_read` would copy each of them twice.
+        // `from_read_ref` borrows strings from the block; `from_read` would copy each twice.
         let mut input = rmp_serde::Deserializer::from_read_ref(&bytes);
         let mut records = Vec::new();
         loop {

@@ -37,7 +37,7 @@ use roster_registry::names::Revision;
 const WRITING_NICE: i32 = 10;
 
 /// The niceness of the threads that load a snapshot received from the leader: they get a quarter of
-/// a contended core. That is more than for writing, since this node lags until they are done.
+/// a contended core. Loading is more urgent than writing, since this node lags until it is done.
 const INSTALLING_NICE: i32 = 5;
 
 /// The maximum number of log entries that are applied as one batch. Readers see an entry only once
@@ -46,7 +46,7 @@ const APPLY_BATCH_MAX: usize = 512;
 
 type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
-/// The newest snapshot of this node. Clones share it.
+/// A shared handle to this node's newest snapshot.
 #[derive(Clone)]
 pub struct SnapshotStore {
     folder: Arc<Path>,
@@ -101,7 +101,8 @@ impl SnapshotStore {
         Ok(self.keep_newer(installed))
     }
 
-    /// Makes a snapshot the newest one, unless a newer one was installed while it was written.
+    /// Records `snapshot` as this node's newest, unless the node already has a newer one. That
+    /// happens if the leader's snapshot is installed while this node writes its own.
     fn keep_newer(&self, snapshot: SnapshotFile) -> SnapshotFile {
         let mut newest = self.newest.lock();
         if newest.as_ref().is_none_or(|n| n.meta.last_log_id <= snapshot.meta.last_log_id) {
@@ -235,8 +236,8 @@ fn apply_entry(
     Ok(outcome)
 }
 
-/// Applies a command. A command that this binary cannot decode stops the node: other nodes may have
-/// applied it, and the states would differ.
+/// Applies a command. Stops the node if this binary cannot decode the command. Skipping it would
+/// make this node's state differ from that of the nodes that applied it.
 fn apply_command(
     version: &mut Version,
     id: LogId,
@@ -292,9 +293,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    /// Returns once the file is durable, which is all that the leader needs to count this node
-    /// towards a majority. Loading the state takes seconds more and runs in the background; later
-    /// calls that need the state wait for it.
+    /// Installs a snapshot from the leader. Returns once the file is durable, which is all that the
+    /// leader needs to count this node towards a majority. Loading the state takes seconds more and
+    /// runs in the background; later calls that need the state wait for it.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,

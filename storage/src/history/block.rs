@@ -217,8 +217,8 @@ struct Stored<E, N> {
     by: Option<N>,
 }
 
-/// Appends the encoding of a change. Returns `None` and appends nothing if it is larger than
-/// [`CHANGE_BYTES_MAX`].
+/// Encodes a change and appends it to `out`. Returns `None` and appends nothing if the encoding
+/// exceeds [`CHANGE_BYTES_MAX`].
 pub(super) fn encode(change: &Change, out: &mut Vec<u8>) -> Option<()> {
     let start = out.len();
     let At { revision, term, stamp: Stamp { cluster_ms, wall_ms } } = change.at;

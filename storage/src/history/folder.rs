@@ -2,9 +2,8 @@
 //! empty one takes its place.
 //!
 //! ```text
-//! history/             sled: `conf`, written once; `db`, all data; `snap.<n>`, the positions of its
-//!                      pages at the last start; `blobs/`, always empty. Roster: `blocks-<n>`, the
-//!                      large blocks
+//! history/             the files of the sled database (`conf`, `db`, `snap.<n>`, `blobs/`), and
+//!                      `blocks-<n>`: plain files with large batches of changes
 //! history.opening      the number of attempts to open it since the last success
 //! history.broken       the reason why it must be set aside at the next start
 //! history.damaged-<n>  a folder that was set aside
@@ -28,7 +27,7 @@ pub const OPENINGS_MAX: u32 = 5;
 /// The number of damaged folders to keep. Older ones are deleted.
 pub const SET_ASIDE_MAX: usize = 2;
 
-/// The content of a history folder that is read on opening.
+/// The data that [`open`] loads from the folder of the event history.
 pub(super) struct Contents {
     pub store: Store,
     pub files: Files,
@@ -69,12 +68,12 @@ pub(super) fn is_damage(e: &StoreError) -> bool {
     }
 }
 
-/// Returns whether the folder is marked as damaged, so that the next opening sets it aside.
+/// Returns whether [`mark_broken`] has marked the history folder as damaged.
 pub(super) fn is_marked_broken(folder: &Path) -> bool {
     sibling_path(folder, "broken").exists()
 }
 
-/// Marks the folder as damaged, so that the next opening sets it aside.
+/// Marks the history folder as damaged, so that the next [`open`] replaces it with an empty one.
 pub(super) fn mark_broken(folder: &Path, why: &str) -> io::Result<()> {
     fs::write(sibling_path(folder, "broken"), why)
 }
@@ -170,7 +169,7 @@ fn set_aside(folder: &Path, why: &str) -> io::Result<String> {
     ))
 }
 
-/// The numbers of the folders that were set aside before, ascending.
+/// Returns the `<n>` of each existing `<folder>.damaged-<n>`, in ascending order.
 fn set_aside_before(folder: &Path) -> io::Result<Vec<u64>> {
     let Some(parent) = folder.parent().filter(|parent| parent.is_dir()) else {
         return Ok(Vec::new());

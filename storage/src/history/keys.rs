@@ -8,12 +8,12 @@
 //! | a block's row: its metadata, available without reading it | `R`, first revision u64 | [`Row`] |
 //! | the reason for a gap | `G`, first revision u64 | [`GapRecord`] |
 //!
-//! A row: format u8, last revision u64, number of parts in sled u32, file u64 and offset u64 (both
-//! 0 for a block in sled), bytes u64, oldest and newest wall time u64 each, number of marks u32,
-//! the [`Mark`]s of its apps and locks u32 each, XXH64 of the key and all of this u64.
+//! The value of a row: format (u8), last revision (u64), number of parts in sled (u32), file and
+//! offset (u64 each, 0 for a block in sled), size in bytes (u64), oldest and newest wall time (u64
+//! each), number of marks (u32), the [`Mark`]s (u32 each), checksum (u64).
 //!
-//! The reason for a gap: format u8, last revision u64, reason u8, XXH64 of the key and all of this
-//! u64.
+//! The value of a gap record: format (u8), last revision (u64), reason (u8), checksum (u64). Both
+//! checksums are the XXH64 of the key and the preceding fields.
 
 use std::ops::RangeInclusive;
 

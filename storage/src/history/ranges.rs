@@ -26,7 +26,7 @@ pub(super) struct Coverage {
 pub(super) enum Lookup {
     Covered(Arc<Row>),
     Missing(Gap),
-    /// Nothing newer was written yet.
+    /// The revision is newer than everything written so far.
     End,
 }
 
@@ -65,7 +65,7 @@ impl Coverage {
         }
     }
 
-    /// The first revisions of the gaps that end at `floor` or before.
+    /// Returns the first revision of each recorded gap that ends at or before `floor`.
     pub fn gap_records_before(&self, floor: Revision) -> Vec<Revision> {
         self.gap_records
             .iter()
@@ -137,7 +137,7 @@ impl Coverage {
         between.map(|(after, upto)| self.gap(after, upto)).collect()
     }
 
-    /// Describes the missing revisions after `after` up to `upto`, with the reason.
+    /// Returns the gap for the revisions in `(after, upto]`, with the reason why they are missing.
     pub fn gap(&self, after: Revision, upto: Revision) -> Gap {
         let reason = if self.rows.first_key_value().is_some_and(|(floor, _)| upto <= *floor) {
             GapReason::BeyondRetention

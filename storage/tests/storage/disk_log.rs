@@ -100,7 +100,7 @@ async fn entries_dropped_from_the_cache_are_read_from_disk() {
     assert_eq!(all, (0..=200).map(|index| entry(index, 100)).collect::<Vec<_>>());
 }
 
-/// The encoded form of entries in the log.
+/// Returns the bytes that these entries occupy in a log file.
 async fn encoded(indexes: std::ops::RangeInclusive<u64>, text_bytes: usize) -> Vec<u8> {
     let folder = written(indexes.start() - 1, LogOptions::default()).await;
     let before = fs::read(newest(folder.path())).expect("a file").len();
@@ -110,8 +110,8 @@ async fn encoded(indexes: std::ops::RangeInclusive<u64>, text_bytes: usize) -> V
     fs::read(newest(folder.path())).expect("a file").split_off(before)
 }
 
-/// Opens a log with a torn tail after entry 10. Nothing acknowledged may be lost, the tail must be
-/// saved, and the log must accept new entries.
+/// Opens a log with a torn tail after entry 10. Checks that the repair keeps all acknowledged
+/// entries and saves the tail in a separate file, and that the log accepts new entries.
 async fn assert_repaired(folder: &TempDir, cut_at: u64, tail: &[u8]) {
     let (mut log, repairs) = open(folder.path(), LogOptions::default()).expect("it opens");
     let [repair] = &repairs[..] else { panic!("{repairs:?}") };

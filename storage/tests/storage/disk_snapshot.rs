@@ -52,8 +52,8 @@ fn proposed(index: u64, command: &Command) -> Entry {
     entry(index, EntryPayload::Normal(Proposal { stamp, command }))
 }
 
-/// The log entry at this index of a workload: a ring with three workers that keep restarting, and a
-/// shard set over instances that come and go.
+/// Returns entry `index` of a test log. The log has a ring with three workers that keep restarting,
+/// and a shard set over instances that come and go.
 fn work(index: u64) -> Entry {
     let app = |name: &str| AppName::new(name).expect("a name");
     let key = |name: &str, id: u64| {
@@ -269,7 +269,7 @@ async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
     ] {
         assert_refused(folder.path(), &path, &joined(&head, blocks, records), what);
     }
-    // Even with the matching record count, the file is refused, since the state hash is wrong.
+    // Drop a block and lower the record count to match. The state hash still reveals the loss.
     let bytes = joined(&head, &less, records - records_missing(&blocks, &less));
     assert_refused(folder.path(), &path, &bytes, "a block is missing and not counted");
     fs::write(&path, joined(&head, &blocks, records)).expect("it is written");
@@ -540,7 +540,7 @@ async fn a_damaged_or_aborted_transfer_leaves_no_files() {
     assert!(files(there.path()).is_empty(), "{:?}", files(there.path()));
 }
 
-/// An observer that records its calls, and the revision that is published at that moment.
+/// Records each `Observer` call. For `applied`, also records the revision that readers could see.
 #[derive(Default)]
 struct Witness {
     published: Mutex<Option<Published>>,

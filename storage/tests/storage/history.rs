@@ -1,4 +1,5 @@
-//! Tests of the history against a model: changes are right, and missing ones are reported.
+//! Tests of the event history on disk against a model. The history must return the correct changes,
+//! and report those that it lacks as gaps.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -277,8 +278,8 @@ fn a_folder_in_use_is_not_mistaken_for_a_damaged_one() {
     assert_eq!(covered(&open(&folder, UNLIMITED, SMALL)), [(0, 10)]);
 }
 
-/// A block may be rewritten or removed after a reader has looked up its index row, but before the
-/// reader has read its bytes.
+/// The history stores changes in blocks. It may rewrite or remove a block after a reader has found
+/// the block in the index, but before the reader has read its bytes.
 #[test]
 fn readers_get_correct_changes_during_writing_and_trimming() {
     let temp_dir = tempfile::tempdir().expect("a folder");
@@ -327,9 +328,9 @@ fn readers_get_correct_changes_during_writing_and_trimming() {
 enum Action {
     /// Appends this many revisions.
     Append(u64),
-    /// Skips the first number of revisions, which leaves a gap, then appends the second number.
+    /// `(gap, count)`: skips `gap` revisions, then appends `count` revisions.
     AppendLater(u64, u64),
-    /// Goes back by the first number of revisions, then appends the second number, so that the
+    /// `(back, count)`: goes back by `back` revisions, then appends `count` revisions, so that the
     /// history gets some revisions twice.
     AppendAgain(u64, u64),
     Sync,
@@ -421,8 +422,8 @@ proptest! {
                     history.note_gap(Revision(end + over), GapReason::SnapshotInstalled);
                 }
             }
-            // After a `Jump`, the history ends beyond the last appended revision. An empty range
-            // records that end, so that the next append starts there.
+            // `Jump` moves the history's end forward without appending anything. Record that end in
+            // the model as an empty range, so that the next append starts there.
             let end = history.appended().map_or(0, |end| end.0);
             if let Some((_, last)) = expected.appended.last() && *last < end {
                 expected.appended.push((end, end));
@@ -434,8 +435,8 @@ proptest! {
             if bytes_max == u64::MAX {
                 prop_assert_eq!(visible, synced);
             } else {
-                // Trimming removes whole blocks, oldest first. All synced revisions after `floor`
-                // must remain.
+                // The size limit removes only the oldest changes. So all synced revisions from the
+                // oldest remaining one (`floor`) on must still be there.
                 let floor = visible.first().map_or(u64::MAX, |(from, _)| *from);
                 let kept = synced.iter().filter(|(_, upto)| *upto > floor);
                 let kept: Vec<_> = kept.map(|(from, upto)| (floor.max(*from), *upto)).collect();

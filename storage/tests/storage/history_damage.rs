@@ -113,7 +113,7 @@ impl Original {
     fn flip(&self, folder: &Path, flips: &[(Index, Index, u8)]) {
         let mut files = self.files.clone();
         for (file, offset, mask) in flips {
-            // sled's file is chosen as often as all others together.
+            // Half of the flips hit sled's file `db`; the rest hit any file.
             let file = match file.index(2 * self.files.len()).checked_sub(self.files.len()) {
                 Some(n) => files.values_mut().nth(n).expect("in range"),
                 None => files.get_mut("db").expect("it is there"),
@@ -247,8 +247,8 @@ fn a_missing_file_is_never_a_silent_loss() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
-    /// Damage can also make sled lose changes that are synced after the damage. They are then
-    /// missing at the next opening, and the history must report them as a gap, too.
+    /// A damaged sled file can even lose changes that are written after the damage. So the test
+    /// writes more changes and reopens the history, which must report any loss as a gap.
     #[test]
     fn flipped_bytes_never_cause_a_wrong_answer_or_a_silent_loss(
         flips in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..4)
@@ -329,8 +329,8 @@ fn mixed(synced: &[u8], later: &[u8], left: &[Left], cut: bool) -> Vec<u8> {
 
 #[derive(Clone, Debug)]
 struct PowerCut {
-    /// A sync first writes large blocks of changes to files, then writes to sled. True if the power
-    /// fails in the first step, false if it fails in the second.
+    /// True if the power fails while a sync writes its block files. False if it fails afterwards,
+    /// while the sync writes to sled.
     in_blocks: bool,
     left: Vec<Left>,
     /// True if the files still have the length that they had at the last sync.
@@ -374,15 +374,15 @@ fn power_cut(cut: PowerCut, strict: bool) {
     let promised = covered(&history);
     append(&history, before * step, (before + 1) * step);
     history.sync(0).expect("it works");
-    // A sync also trims the oldest revisions, here those up to `floor`. If the power fails while
-    // sled writes, the trim may already be on disk. So only later revisions must survive.
+    // Revisions up to `floor` may be missing after the power failure: the last sync deletes them to
+    // limit the history's size, and that deletion may be on disk once sled has begun to write.
     let floor = covered(&history).first().map_or(0, |(from, _)| *from);
     let floor = if in_blocks { 0 } else { floor };
     let later = files(&folder);
     let (_other_temp_dir, other) = temp_folder();
     copy(&folder, &other);
-    // Puts back the block files that the interrupted sync deleted: the history deletes a file only
-    // after the removal of its index rows is synced.
+    // Put back the block files that the last sync deleted. A sync deletes files only after sled's
+    // data is on disk, so an interrupted sync would have left them.
     for (name, bytes) in synced.iter().filter(|(name, _)| !later.contains_key(*name)) {
         fs::write(other.join(name), bytes).expect("written");
     }

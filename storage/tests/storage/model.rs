@@ -19,8 +19,8 @@ use roster_storage::history::{Gap, GapReason, History, HistoryError, HistoryLimi
 
 pub const UNLIMITED: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
 
-/// Small size limits for the history's storage, so that a few changes already fill many blocks, and
-/// many of sled's values, pages and segments.
+/// Small size limits for the history's storage, so that a few changes already fill many blocks and
+/// many pages and segments of its database (sled).
 pub const SMALL: Sizes = Sizes {
     block_bytes: 2_000,
     growing_bytes: 600,
@@ -80,7 +80,7 @@ fn lock_request(revision: u64) -> Event {
     }
 }
 
-/// Filters: some or all apps, some or all locks, and locks alone.
+/// Returns the filters for reading the history: all apps and locks, some of them, or only locks.
 fn interests() -> [EventFilter; 5] {
     let locks = |numbers: &[u64]| Some(numbers.iter().map(|n| lock(*n)).collect());
     let only_locks = Kinds::locks();
@@ -266,7 +266,7 @@ fn join_down(ranges: &mut Vec<(u64, u64)>, (from, upto): (u64, u64)) {
     }
 }
 
-/// The covered ranges, in the form that the readers above return.
+/// Returns the ranges of revisions that the history has, as `(from, upto)` with `from` excluded.
 pub fn covered(history: &History) -> Vec<(u64, u64)> {
     history.covered_ranges().iter().map(|(first, last)| (first.0 - 1, last.0)).collect()
 }

@@ -40,8 +40,8 @@ tokio::task_local! {
     static IN_BACKGROUND: ();
 }
 
-/// Panics if called within a background job. A background job must not wait for the leader, because
-/// it could block the other jobs for seconds.
+/// Panics if called within a job of `run_in_background`. Such a job must not wait for the leader,
+/// because it could block the other jobs for seconds.
 fn assert_not_in_background() {
     assert!(IN_BACKGROUND.try_with(|()| ()).is_err(), "a background job waits for the leader");
 }
@@ -78,8 +78,7 @@ pub struct SingleNode {
     /// Added to the revision in answers to heartbeats, to simulate a leader that is ahead of this
     /// node.
     pub ahead: AtomicU64,
-    /// One entry per requested background job. It says whether the job would wait or be refused if
-    /// the background threads were busy.
+    /// The `if_busy` argument of each call of `run_in_background`.
     pub background_calls: Mutex<Vec<IfBusy>>,
     /// Error returned for new background jobs, to simulate busy background threads.
     pub busy: Mutex<Option<Unavailable>>,
@@ -141,7 +140,7 @@ impl Feed for CacheReader {
                     return FeedItem::Compacted { restart_from: self.cache.log.lock().newest() };
                 }
             };
-            // The position also moves past log entries without events.
+            // Advance even if `changes` is empty: some log entries produce no events.
             self.position = upto;
             if changes.is_empty() && tokio::time::timeout(max_wait, grown).await.is_err() {
                 return FeedItem::UpTo(self.position);
@@ -539,7 +538,8 @@ impl Server {
         reply
     }
 
-    /// Sends a request over the [`ClientConnection`] in its extensions, if it has one.
+    /// Like [`Self::send`], without the OpenAPI check. Uses a [`ClientConnection`] extension, if
+    /// set.
     pub async fn send_unchecked(&self, mut request: Request<Body>) -> Reply {
         let service = match request.extensions_mut().remove::<ClientConnection>() {
             Some(connection) => self.service.for_connection(connection, InUse::default()),

@@ -51,9 +51,8 @@ class CoordinatorState:
         self._session = open_session()
         self._memberships: Dict[bytes, Membership] = {}
         self._not_rejoined: Set[bytes] = set()
-        # By group: the incarnation, the number that identifies this coordinator's latest
-        # registration as a member. Any other incarnation belongs to another process with the same
-        # member id.
+        # For each group, the number (incarnation) of this coordinator's latest registration in it.
+        # A member with the same id but another number belongs to another process.
         self._incarnations: Dict[bytes, int] = {}
         self._uncertain_locks: List[Tuple[str, Session, str]] = []
 
@@ -77,14 +76,14 @@ class CoordinatorState:
         session.close(timeout)
 
     def session(self) -> Session:
-        """Returns the present session. Raises :class:`ToozError` after a stop."""
+        """Returns the current session. Raises :class:`ToozError` once :meth:`stop` was called."""
         if self._is_stopped:
             raise not_started()
         return self._session
 
     def heartbeat(self) -> Session:
-        """Renews the session, or opens another one and joins the groups again. Returns the
-        session."""
+        """Renews the session and returns it. If it was lost, opens another one and joins the groups
+        again."""
         session = self.session()
         try:
             session.renew()
@@ -99,8 +98,8 @@ class CoordinatorState:
         return session
 
     def replace_session(self, lost: Session) -> Session:
-        """Returns the session that replaces a lost one. All groups are joined again with their
-        latest capabilities. Groups that cannot be joined are tried again with each heartbeat."""
+        """Replaces a lost session, joins all groups again, and returns the new session. Groups that
+        cannot be joined are tried again with each heartbeat."""
         with self._lock:
             session = self._replace_session(lost)
             try:
@@ -234,8 +233,8 @@ class CoordinatorState:
                 if known or not self._is_registered(group, session):
                     raise
                 if not outcome_unknown:
-                    # The member belongs to this session, but this call did not create it. So an
-                    # earlier call of unknown outcome did, perhaps with other capabilities.
+                    # An earlier call, whose outcome was unknown, created the member on this
+                    # session. Its payload may have been different, so replace it.
                     self._groups.update(group, self._member, payload, self._incarnations[group])
                 return
             except RosterError as error:

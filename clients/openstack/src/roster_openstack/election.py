@@ -21,7 +21,7 @@ class Candidacy:
     fencing_token: Optional[int]
     """The fencing token of the leadership; ``None`` while the coordinator waits."""
     notified: bool = False
-    """True if the callbacks have been notified of the leadership."""
+    """True if the application's election callbacks have been told of this leadership."""
 
 
 class Elections:
@@ -56,7 +56,7 @@ class Elections:
         return None if candidacy.notified else candidacy.fencing_token
 
     def mark_notified(self, group: bytes, fencing_token: int) -> None:
-        """Records that the callbacks have been notified of a leadership."""
+        """Records that the application's election callbacks have been told of a leadership."""
         candidacy = self._candidacies.get(group)
         if candidacy is not None and candidacy.fencing_token == fencing_token:
             candidacy.notified = True
@@ -72,8 +72,8 @@ class Elections:
             resigned = True
         except StaleFencingToken:
             resigned = False
-        # Any other error from `resign` skips this line and keeps the candidacy. That is intended:
-        # this coordinator may still lead, and must not notify the callbacks again.
+        # If `resign` raises another error, this coordinator may still lead. The candidacy then
+        # stays, so that the application is not told a second time that it was elected.
         self._candidacies.pop(group, None)
         return resigned
 

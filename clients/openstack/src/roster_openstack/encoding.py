@@ -54,14 +54,14 @@ class Ids:
         return _checked(self._namespace + encode(id), id)
 
     def group_of(self, name: str) -> Union[bytes, None]:
-        """Returns the group of an app; ``None`` if the app is outside of this namespace."""
+        """Returns the tooz group id for an app's name; ``None`` if it is outside this namespace."""
         if not name.startswith(self._namespace):
             return None
         return decode(name[len(self._namespace) :])
 
     @staticmethod
     def member(id: bytes) -> str:
-        """Returns the instance id of a member."""
+        """Returns the Roster instance id for the id of a tooz group member."""
         return _checked(encode(id), id)
 
 

@@ -58,8 +58,8 @@ class Groups:
     """API calls for tooz's groups and members. They raise tooz's errors if a group or member is
     missing or already exists, and the Roster client's errors otherwise.
 
-    ``node_timeout`` is the timeout of :meth:`join` in seconds. It allows for one node's answer
-    only, so that the caller has time left to retry if that node hangs."""
+    ``node_timeout`` is the timeout of :meth:`join` in seconds. It is only the time that one node
+    has to answer, so that the caller can still retry if that node hangs."""
 
     def __init__(self, client: Client, ids: Ids, node_timeout: float) -> None:
         self._client = client
@@ -95,7 +95,7 @@ class Groups:
             raise coordination.GroupNotCreated(printable(group)) from error
 
     def list_groups(self) -> List[bytes]:
-        """Lists the groups of this namespace."""
+        """Lists the groups whose app names have this driver's ``namespace`` prefix."""
         pages = _all_pages(self._client, "/v1/apps", "apps", timeout=None)
         names = (self._ids.group_of(app["app"]) for page in pages for app in page.entries)
         return [name for name in names if name is not None]
@@ -135,7 +135,8 @@ class Groups:
     def update(
         self, group: bytes, member: bytes, payload: bytes, incarnation: Optional[int] = None
     ) -> None:
-        """Changes the capabilities of a member; with ``incarnation`` as in :meth:`leave`."""
+        """Changes the capabilities of a member. With ``incarnation``, changes only that
+        registration of the member's id."""
         body = {"payload": base64.b64encode(payload).decode("ascii")}
         call = Call(
             "PATCH",
@@ -195,7 +196,7 @@ class _Page(NamedTuple):
 
 
 def _all_pages(client: Client, target: str, name: str, timeout: Optional[float]) -> List[_Page]:
-    """Reads all pages of a list. Unlike the client's lists, the result includes the revision."""
+    """Reads all pages of a list, each with its revision, which the client's list methods omit."""
     for _ in range(_LIST_ATTEMPTS - 1):
         try:
             return list(_pages(client, target, name, timeout))

@@ -34,7 +34,7 @@ REQUEST_SECONDS_MAX = 600.0
 # During a long wait, the next request is sent this long before the previous one ends.
 OVERLAP_SECONDS = 60.0
 
-# Interval between checks of the session, unless the heartbeat interval is shorter.
+# Interval at which a lock waiter checks its session, unless the heartbeat interval is shorter.
 _CHECK_INTERVAL_SECONDS_MAX = 1.0
 
 # Timeout of one check of the session, long enough to outlast a Raft election. This timeout plus the
@@ -153,12 +153,11 @@ class WaitingRequest:
 
     @property
     def error(self) -> Optional[BaseException]:
-        """The error of a failed request."""
         return self._error
 
     def cancel(self) -> None:
-        """Ends the request and its thread. The owner keeps its place in the queue, or the lock, if
-        it has sent a newer request."""
+        """Ends the request and its thread. This gives up the lock or the place in its queue, unless
+        the owner has sent a newer request."""
         self._cancellation.cancel()
 
 
@@ -226,7 +225,8 @@ class LockWait:
         return min(at, self._requests[-1].ends_at - OVERLAP_SECONDS)
 
     def _check(self) -> Optional[AcquiredLock]:
-        """Checks the status of the owner, and sends another request if that is necessary."""
+        """Returns the lock if the cluster says that the owner holds it. Otherwise sends a new
+        request if the newest one has failed or is about to end."""
         status = self._owner.status()
         newest = self._requests[-1]
         if status is QueueStatus.HOLDING:
@@ -254,9 +254,9 @@ class LockWait:
             self._send_request()
 
     def _confirm(self) -> AcquiredLock:
-        """Requests the acquired lock once more, without waiting, so that the earlier requests can
-        be cancelled safely. Cancelling a waiting request makes its node release the lock, unless
-        the owner has sent a newer request."""
+        """Repeats the lock request, without waiting, once the owner holds the lock. This makes it
+        safe to cancel the earlier requests: cancelling an owner's newest request would release the
+        lock."""
         return self._owner.acquire()
 
     def _leave_queue(self) -> None:

@@ -67,9 +67,9 @@ class RosterLock(locking.Lock):
         shared: bool = False,
         timeout: Optional[float] = None,
     ) -> bool:
-        """Acquires the lock. ``blocking`` is true to wait without limit, false not to wait, or the
-        number of seconds to wait (``1`` is one second); ``timeout`` limits the wait, in seconds,
-        but only if ``blocking`` is ``True``.
+        """Acquires the lock. ``blocking`` is ``True`` to wait, ``False`` not to wait, or the number
+        of seconds to wait (``1`` is one second). If it is ``True``, ``timeout`` can limit the wait,
+        in seconds.
 
         Raises an error of tooz if the cluster becomes unavailable during the wait."""
         seconds = _seconds_to_wait(blocking, timeout)
@@ -80,10 +80,9 @@ class RosterLock(locking.Lock):
         if acquisition is None:
             return False
         with self._mutex:
-            # Getting the lock exclusively proves that all earlier acquisitions have ended, so
-            # forget those of this thread. Keep those of other threads, which may still call
-            # `release`. If such a thread had no acquisition of its own, `release` would release
-            # this new one instead.
+            # An exclusive lock proves that all earlier acquisitions have ended, so forget those of
+            # this thread. Keep those of other threads: otherwise a late `release` by such a thread
+            # would fall back to the new acquisition and release it.
             kept = [a for a in self._acquisitions if shared or a.thread != acquisition.thread]
             self._acquisitions = [*kept, acquisition]
         return True

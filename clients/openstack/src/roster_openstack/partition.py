@@ -39,8 +39,8 @@ class RosterPartitioner(partitioner.Partitioner):
     def __init__(
         self, driver: RosterDriver, group_id: bytes, partitions: int = DEFAULT_PARTITION_NUMBER
     ) -> None:
-        # Skip the constructor of tooz's class, which misses members that join between its listing
-        # of the group and its registering of the watches.
+        # Do not call tooz's constructor. It lists the group before it starts to watch, so it misses
+        # members that join in between.
         self.partitions = partitions
         self.group_id = group_id
         self._coord: RosterDriver = driver
@@ -63,8 +63,8 @@ class RosterPartitioner(partitioner.Partitioner):
         return known.ring
 
     def belongs_to_self(self, *args: Any, **kwargs: Any) -> bool:
-        """Like tooz's method, but false if this coordinator is not a member. After a loss of its
-        session, another process may have joined with the same member id."""
+        """Like tooz's method, but false if this coordinator is not a member. Its member id may
+        still be on the ring, because another process can take the id once the session is lost."""
         joined = self._coord.has_joined(to_bytes(self.group_id))
         return joined and bool(super().belongs_to_self(*args, **kwargs))
 
@@ -98,8 +98,7 @@ def _weights_of(members: Dict[bytes, bytes]) -> Dict[bytes, int]:
 
 
 def _weight_of(payload: bytes) -> int:
-    """Returns the weight of a member, which is 1 if another program has registered it without a
-    valid one."""
+    """Returns the weight in a member's serialized capabilities, or 1 if there is no valid one."""
     try:
         capabilities = unpack(payload)
     except utils.SerializationError:

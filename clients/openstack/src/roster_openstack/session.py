@@ -1,4 +1,4 @@
-"""The session of a tooz coordinator. Its memberships, locks and candidacies belong to it."""
+"""The session that owns a tooz coordinator's memberships, locks and candidacies."""
 
 from __future__ import annotations
 
@@ -6,23 +6,24 @@ from roster_client import Call, Client, OpenedSession, Renewed, path, session_nu
 from roster_client.clock import lease_now
 
 CALL_SECONDS = 4.5
-"""Timeout of one call, including retries on other nodes, so that it ends within five seconds."""
+"""Timeout of one call, including retries on other nodes. Chosen to stay below the 5 s within which
+the tooz driver promises to return."""
 
-# Minimum time for each node to answer when a session is renewed or closed.
+# Minimum timeout per node when a session is renewed or closed.
 _RENEW_NODE_SECONDS_MIN = 0.25
 _CLOSE_NODE_SECONDS_MIN = 0.1
 
 
 class Session:
-    """An open session, and the time until which it certainly exists. If the session is lost, the
-    coordinator opens another one."""
+    """An open session, and the time until which it certainly exists. A lost session is never
+    reopened; the tooz driver creates a new one."""
 
     def __init__(self, client: Client, ttl: float, name: str) -> None:
         self._client = client
         sent_at = lease_now()
         opened: OpenedSession = client.open_session(ttl=ttl, name=name)
         self.id = opened.session
-        # The public part of the secret id. Reads of instances and elections show only this number.
+        # The session id without its secret part. Reads of instances and elections show only this.
         self.number = session_number(opened.session)
         self._ttl = opened.ttl
         self._heartbeat_interval = opened.heartbeat_interval

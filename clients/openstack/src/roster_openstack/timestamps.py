@@ -1,4 +1,4 @@
-"""Timestamps of the API, used by both drivers."""
+"""Parses the API's timestamps for the tooz driver and the Nova driver."""
 
 from __future__ import annotations
 

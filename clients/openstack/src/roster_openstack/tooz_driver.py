@@ -217,8 +217,8 @@ class RosterDriver(
         return self._started_state().session()
 
     def heartbeat(self) -> float:
-        """Renews the session, or opens another one and joins the groups again. Returns the time in
-        seconds until the next heartbeat is due at the latest."""
+        """Renews the session. If it was lost, opens a new one and joins the groups again. Returns
+        the maximum time until the next heartbeat, in seconds."""
         state = self._state
         if state is not None and state.is_stopped:
             return self._settings.timeout
@@ -277,8 +277,7 @@ class RosterDriver(
         """Runs a call in the background, on tooz's executor, and returns its future result."""
 
         def run() -> T:
-            # `session` raises once the coordinator is stopping, so that calls that are still queued
-            # fail at once and do not delay the stop.
+            # Raise if the coordinator is stopping, so that queued calls do not delay the stop.
             self.session()
             with translated():
                 return call(*arguments)
@@ -445,9 +444,9 @@ class RosterDriver(
         return self._watched.members.get(group)
 
     def run_watchers(self, timeout: Optional[float] = None) -> List[Any]:
-        """Notifies the callbacks of all changes since the last run, including every change that was
-        acknowledged to any client before this call. Sends a single small request if nothing has
-        changed."""
+        """Runs the callbacks for all changes since the previous call, including every change that
+        the cluster has acknowledged to any client so far. Sends a single small request if nothing
+        has changed."""
         until = None if timeout is None else time.monotonic() + timeout
         with self._exclusive_run(until):
             self.session()
@@ -498,7 +497,7 @@ class RosterDriver(
             left = coordination.MemberLeftGroup(group, member)
             results.extend(_hooks_of(self._hooks_leave_group, group).run(left))
         # Mark the changes as reported only after the callbacks have run. If a callback raises, the
-        # next run repeats the events.
+        # next `run_watchers` repeats the events.
         self._watched.changed.pop(group, None)
         if group in self._group_members:
             self._group_members[group] = set(members)
@@ -508,9 +507,9 @@ class RosterDriver(
     def _members_after_own_absence(
         self, group: bytes, members: Dict[bytes, bytes], until: Optional[float]
     ) -> Dict[bytes, bytes]:
-        """Handles a list of ``members`` that lacks this coordinator, although it has joined the
-        group. If it had lost its session and is a member again, returns a freshly read list.
-        Otherwise returns ``members``."""
+        """Handles the case that this coordinator has joined the group but is missing from
+        ``members``. If its session was lost, joins again and returns a fresh member list. If
+        another process removed it, returns ``members``."""
         if not self._started_state().is_still_member(group):
             return members
         self._watched.changed[group] = None
@@ -568,7 +567,7 @@ class RosterDriver(
         elected = coordination.LeaderElected(group, self._member_id)
         results = _hooks_of(self._hooks_elected_leader, group).run(elected)
         # Mark the leadership as reported only after the callbacks have run. If a callback raises,
-        # the next run repeats the event.
+        # the next `run_watchers` repeats the event.
         self._elections.mark_notified(group, fencing_token)
         return results
 
@@ -596,8 +595,8 @@ def _hooks_of(hooks: Dict[bytes, coordination.Hooks], group: bytes) -> coordinat
 
 
 def _time_left(until: Optional[float]) -> Optional[float]:
-    """Returns the limit for the next request in seconds. Raises :class:`OperationTimedOut` after
-    ``until``."""
+    """Returns the timeout for the next request in seconds. Raises :class:`OperationTimedOut` if the
+    deadline ``until`` has passed."""
     if until is None:
         return None
     left = until - time.monotonic()

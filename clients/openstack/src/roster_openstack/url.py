@@ -27,8 +27,8 @@ _NAMESPACE_BYTES_MAX = 256
 
 _OPTIONS = frozenset(("ca_file", "executor", "namespace", "timeout", "tls", "token_file"))
 
-# Names of options that suggest TLS, such as ``ssl`` and ``ca_cert`` of other drivers. If nothing
-# else decides on TLS, such an option is an error, so that nobody gets plain HTTP by mistake.
+# Matches option names that suggest TLS, such as ``ssl`` and ``ca_cert`` of other drivers. Such an
+# option is an error if it would be ignored and the client would use plain HTTP by default.
 _LIKE_TLS = re.compile(r"ssl|tls|https|cert|secure|verify|^ca($|[_-]|file|path)", re.IGNORECASE)
 
 

@@ -24,8 +24,8 @@ Query = List[Tuple[str, Union[str, bytes, int]]]
 
 
 class WatchedGroups:
-    """The members of each watched group as reported to the callbacks, and the groups and elections
-    that may have changed since. The coordinator's lock guards all of it."""
+    """Tracks which watched groups and elections may have changed since tooz's callbacks last ran,
+    and the members that those callbacks saw. The caller must hold the coordinator's lock."""
 
     def __init__(self, client: Client, groups: Groups, ids: Ids) -> None:
         self._client = client

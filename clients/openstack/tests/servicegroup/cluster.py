@@ -25,7 +25,7 @@ def wait_until(condition: Callable[[], Any], what: str) -> None:
     while not condition():
         waited = time.monotonic() - begun
         assert waited < TIMEOUT_SECONDS, f"timed out waiting for {what}"
-        # Long waits check less often, since checks keep the nodes busy.
+        # Poll less often as the wait gets longer, since polling keeps the nodes busy.
         time.sleep(min(0.005 + waited / 10, 0.1))
 
 
@@ -100,7 +100,7 @@ class Cluster:
             self._nodes[node].send_signal(signal.SIGCONT)
 
     def leader(self) -> Optional[int]:
-        """Returns the leader; ``None`` if no node reports to lead."""
+        """Returns the node that reports itself as leader, or ``None``."""
         for node in self._nodes:
             status = self._get(node, "/v1/node") if node not in self._frozen else None
             if status is not None and status.get("role") == "leader":

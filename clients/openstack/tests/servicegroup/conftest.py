@@ -60,7 +60,7 @@ def row(host: str, topic: str = "compute", **more: Any) -> Dict[str, Any]:
 
 
 class Nova:
-    """Nova's API on a cluster, and the service processes of a test."""
+    """Nova's ``servicegroup.API`` on a Roster cluster. Also runs a test's Nova processes."""
 
     def __init__(
         self, cluster: Any, folder: Path, service_down_time: int = 3, options: str = ""
@@ -97,7 +97,7 @@ class Nova:
     def start(
         self, host: str, topic: str = "compute", workers: int = 1, eventlet: bool = False
     ) -> subprocess.Popen[bytes]:
-        """Starts a service process of this host, which joins its group."""
+        """Starts a Nova service process for this host, which joins the service group ``topic``."""
         patching = {"OS_NOVA_DISABLE_EVENTLET_PATCHING": "0" if eventlet else "1"}
         with open(self._folder / f"{host}-{len(self._processes)}.log", "wb") as log:
             process = subprocess.Popen(

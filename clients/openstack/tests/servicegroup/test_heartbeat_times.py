@@ -1,4 +1,5 @@
-"""Tests how the driver reads and caches the time of each last heartbeat, with a fake client."""
+"""Tests how the driver reads and caches the last heartbeat times of services, with a fake
+client."""
 
 from __future__ import annotations
 

@@ -203,7 +203,7 @@ def test_a_member_that_has_left_is_not_registered_again() -> None:
 def test_a_member_can_leave_from_a_signal_handler_during_its_registration(moment: str) -> None:
     cluster, service = FakeCluster(), member()
     registrar = registrar_of(cluster)
-    # The signal handler runs in the thread that waits for the response.
+    # Simulate a signal handler: call `leave` in the thread that is waiting for the response.
     setattr(cluster, moment, lambda: registrar.leave(service))
     registrar.heartbeat(service, 1.0)
     assert cluster.ids() == []

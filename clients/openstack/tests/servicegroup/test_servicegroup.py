@@ -55,7 +55,7 @@ class Sampling:
             time.sleep(0.001)
 
     def stop(self) -> List[Any]:
-        """Returns the answers, without repetitions."""
+        """Stops asking and returns the answers, without consecutive duplicates."""
         self._stopped.set()
         self._thread.join()
         return self.answers
@@ -283,7 +283,7 @@ def test_without_a_quorum_no_service_counts_as_down(nova_on_own_cluster: Nova) -
     assert raised.value.code == 503
     assert nova.driver.get_one("compute") is None
     assert nova.api.get_updated_time(row(host)) is not None, "the last known time is returned"
-    # Nova reports a service that is forced down without asking the driver, so this does not raise.
+    # This does not raise: Nova does not ask the driver about a service with `forced_down`.
     assert not nova.api.service_is_up(row(host, forced_down=True))
     with pytest.raises(ServiceGroupUnavailable):
         scheduler_filter_passes(host)
@@ -395,8 +395,8 @@ def test_a_join_is_seen_although_the_node_of_the_watch_hangs(nova_on_own_cluster
         except Exception:
             return False
 
-    # The driver regularly asks the cluster for changes that its watch has missed. Without that, the
-    # watch would leave the frozen node only after 20 s.
+    # A watch abandons a silent node only after 20 s. The join must be seen sooner, because the
+    # driver regularly asks the cluster for changes that its watch has missed.
     until = time.monotonic() + 15
     while not seen():
         assert time.monotonic() < until, "the join was not seen"
@@ -506,8 +506,8 @@ def test_a_forked_child_has_its_own_session_and_copy(nova_with_long_ttl: Nova) -
         try:
             nova.api.join(host, "compute", service())
             nova.api.join(later, "compute", service())
-            # The child only sees `later` if a watch of its own keeps its copy of the member list up
-            # to date after the fork.
+            # The host `later` joined after the fork, so the child sees it only if the child runs
+            # its own watch.
             wait_until(lambda: nova.is_up(later), "an event after the fork")
             os._exit(0 if nova.is_up(host) else 1)
         except BaseException:

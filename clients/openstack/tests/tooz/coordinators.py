@@ -1,4 +1,4 @@
-"""Fixtures for coordinators on a real cluster, and for the requests that they send."""
+"""Fixtures that create tooz coordinators on a real cluster, and record their HTTP requests."""
 
 from __future__ import annotations
 

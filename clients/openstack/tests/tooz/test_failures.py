@@ -117,7 +117,7 @@ def test_a_wait_for_a_lock_raises_an_error_of_tooz_when_the_quorum_is_lost(
     with ThreadPoolExecutor(1) as pool:
         acquired = pool.submit(wanted.acquire)
         wait_for(lambda: waiting(coordinators, held) == 1, "a waiter")
-        # The remaining node is the one at which the request waits.
+        # Destroy the quorum. Node 1, at which the lock request waits, keeps running.
         nodes.kill("2")
         nodes.kill("3")
         with pytest.raises((coordination.ToozConnectionError, coordination.OperationTimedOut)):
@@ -142,8 +142,8 @@ def test_a_waiter_at_a_hanging_node_gets_the_lock_and_keeps_it_when_the_node_res
             assert acquired.result(timeout=GUARD_SECONDS) is True
         assert wanted.is_still_owner()
         nodes.signal(hanging, signal.SIGCONT)
-        # The waiter has replaced its lock request at the frozen node by a newer one and cancelled
-        # it. When the node resumes and sees the cancellation, it must not release the lock.
+        # The waiter has sent a newer lock request to another node and cancelled the old one. When
+        # the frozen node resumes and sees that cancellation, it must not release the lock.
         wait_for(lambda: answers(nodes, hanging), "the resumed node")
         assert wanted.is_still_owner()
         assert wanted.release()

@@ -107,7 +107,7 @@ def test_the_session_is_renewed_during_a_wait_without_a_heartbeat_thread(
     heartbeat = f"/v1/sessions/{session}/heartbeat"
     with ThreadPoolExecutor(1) as pool:
         acquired = pool.submit(wanted.acquire)
-        # Five heartbeat intervals are longer than the session's timeout.
+        # Keep the waiter waiting for longer than its session's timeout: five heartbeats.
         wait_for(lambda: [t for _, t in requests].count(heartbeat) >= 5, "five heartbeats")
         assert held.release()
         assert acquired.result() is True
@@ -125,7 +125,7 @@ def test_threads_that_share_a_lock_object_release_their_own_acquisitions(
         wait_for(lambda: waiting(coordinators, lock) == 1, "a waiter")
         assert driver.get_lock(name).break_()
         assert acquired.result() is True
-        # This thread has lost the lock, and must not release that of the other thread.
+        # The pool's thread holds the lock, so a release by this thread must have no effect.
         assert lock.release() is False
         assert lock.is_still_owner()
         assert pool.submit(lock.release).result() is True

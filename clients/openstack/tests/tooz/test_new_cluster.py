@@ -57,9 +57,9 @@ def test_agents_rejoin_and_one_of_them_gets_the_lock_with_a_larger_token(
     assert token is not None
 
     nodes.recreate()
-    # Reconnect in reverse order: the agents that had the last sessions of the earlier cluster open
-    # the first sessions of the new one. If session ids repeated, an agent would then mistake
-    # another agent's new session for its own.
+    # Reconnect in reverse order. If the new cluster reused the earlier cluster's session ids, the
+    # last agents would get the old ids of the first agents, who would then mistake those sessions
+    # for their own.
     for agent in reversed(agents):
         wait_for(partial(succeeds, agent.heartbeat), "a heartbeat")
     assert len({agent.session().id for agent in agents}) == AGENTS, "agents share a session"

@@ -207,8 +207,8 @@ def test_a_request_that_did_not_arrive_is_repeated(clock: Clock, hanging: Hangin
 
     client = Scripted(request, lambda: None)
     assert lock_of(Driver(client)).acquire() is True
-    # The last request, with wait 0, asks for the acquired lock once more. Without it, the hanging
-    # request could still arrive, and its cancellation would release the lock.
+    # After it gets the lock, the client sends one more request, with wait 0. Cancelling the hanging
+    # request is then safe: only cancelling the newest request releases the lock.
     assert client.waits == [0, lock_wait.REQUEST_SECONDS_MAX, lock_wait.REQUEST_SECONDS_MAX, 0]
 
 

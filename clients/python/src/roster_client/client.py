@@ -216,11 +216,12 @@ class Client:
         timeout: Optional[float] = None,
         node_timeout_min: float = 0.25,
     ) -> Renewed:
-        """Renews a session. ``acked_epochs`` acknowledges an epoch (a version) of each app's ring
-        on behalf of *all* instances of that app in the session. All of them must have stopped work
-        on the keys that they do not own at that epoch. :meth:`heartbeat` does this for a single
-        instance. ``stable_epochs`` in the response has the newest epochs that all workers have
-        acked."""
+        """Renews a session.
+
+        ``acked_epochs`` maps apps to epochs (versions) of their rings. An entry confirms that *all*
+        instances of the app in this session have stopped work on the keys that they do not own at
+        that epoch. To confirm this for one instance, use :meth:`heartbeat`. ``stable_epochs`` in
+        the response has the newest epochs that all workers have confirmed."""
         call = Call(
             "PUT",
             path("v1", "sessions", session) + "/heartbeat",
@@ -309,9 +310,9 @@ class Client:
         scaling: Optional[Mapping[str, Any]] = None,
         metadata: Optional[Mapping[str, Optional[str]]] = None,
     ) -> None:
-        """Creates or changes a shard set. Its workers are the instances of the app ``workers``; its
-        shards are the instances of ``apps`` (``["*"]``: of all apps except ``workers``) that have
-        all of ``metadata``, where ``None`` stands for any value."""
+        """Creates or changes a shard set. Its workers are the instances of the app ``workers``. Its
+        shards are the instances of ``apps``; ``["*"]`` means all other apps. With ``metadata``,
+        only instances that have all these entries are shards; ``None`` matches any value."""
         body: Dict[str, Any] = {
             "workers": workers,
             "apps": _strings("apps", apps),
@@ -324,7 +325,7 @@ class Client:
         self.send(Call("PUT", _set_path(name), body=json_body(body), headers=_JSON))
 
     def shard_set(self, name: str) -> Dict[str, Any]:
-        """Returns a shard set with its counts, as the JSON object of the API."""
+        """Returns a shard set with its numbers of shards and workers, as the API's JSON object."""
         return self.send(Call("GET", _set_path(name))).json()
 
     def delete_shard_set(self, name: str) -> None:
@@ -383,8 +384,8 @@ class Client:
         The lock has its own session, which a thread keeps alive. Raises :class:`LockHeld` if the
         lock was not free within ``wait`` seconds; by default there is no limit. Raises
         :class:`Unavailable` if the cluster became unreachable during the wait. After a crash of
-        this process, the next waiter gets the lock when ``ttl`` is over. Nodes end a wait after
-        10 minutes, so a longer one continues at the back of the queue."""
+        this process, the next waiter gets the lock when ``ttl`` is over. After every 10 minutes of
+        waiting, the caller loses its place and moves to the back of the queue."""
         return held_lock.lock(self, name, wait=wait, shared=shared, ttl=ttl)
 
     def acquire_lock(
@@ -471,9 +472,9 @@ class Client:
     def get_lock(
         self, name: str, *, index: Optional[int] = None, wait: Optional[float] = None
     ) -> LockView:
-        """Reads a lock with its holders. With ``index`` and ``wait`` it is a long poll, like
-        :meth:`ring`. Fails with ``unknown-lock`` (:class:`NotFound`) if it has neither holders nor
-        waiters."""
+        """Reads a lock with its holders. With ``index``, first waits up to ``wait`` seconds for a
+        change after that revision. Fails with ``unknown-lock`` (:class:`NotFound`) if the lock has
+        neither holders nor waiters."""
         return models.parse(self._long_poll(_lock_path(name), index, wait), models.parse_lock)
 
     def list_locks(self) -> List[LockView]:
@@ -509,15 +510,15 @@ class Client:
     def resign(
         self, name: str, *, fencing_token: Optional[int] = None, session: Optional[str] = None
     ) -> None:
-        """Steps down as the leader under ``fencing_token``, or ends the candidacy of ``session``,
-        leading or not. Fails with :class:`StaleFencingToken` if there is no such leader or
-        candidate."""
+        """Leaves an election. Pass the leader's ``fencing_token``, or the ``session`` of any
+        candidate or of the leader. Fails with :class:`StaleFencingToken` if there is no such leader
+        or candidate."""
         self._send_once(
             _election_path(name) + "/resign", _fields(fencing_token=fencing_token, session=session)
         )
 
     def check_election(self, name: str, fencing_token: int) -> bool:
-        """Returns whether the election is led under this fencing token."""
+        """Returns whether the election's current leader has this fencing token."""
         answer = self.send(
             Call(
                 "GET", _election_path(name) + "/check", query=_query_of(fencing_token=fencing_token)
@@ -537,9 +538,9 @@ class Client:
     def get_election(
         self, name: str, *, index: Optional[int] = None, wait: Optional[float] = None
     ) -> ElectionView:
-        """Reads an election with its leader and candidates. With ``index`` and ``wait`` it is a
-        long poll, like :meth:`ring`. Fails with ``unknown-election`` (:class:`NotFound`) if it has
-        neither a leader nor candidates."""
+        """Reads an election with its leader and candidates. With ``index``, first waits up to
+        ``wait`` seconds for a change after that revision. Fails with ``unknown-election``
+        (:class:`NotFound`) if the election has neither a leader nor candidates."""
         return models.parse(
             self._long_poll(_election_path(name), index, wait), models.parse_election
         )
@@ -589,9 +590,8 @@ class Client:
             try:
                 return list(self._pages(target, name, query))
             except Compacted:
-                # All pages come from the state at the first page's revision, and only the node that
-                # served that page keeps this state. It is no longer available, for example after a
-                # failover, so start the list over.
+                # The cursor has become invalid, for example because the client failed over to
+                # another node. Start the list over.
                 continue
         return list(self._pages(target, name, query))
 

@@ -64,7 +64,7 @@ def is_untrusted(error: Optional[BaseException]) -> bool:
 
 
 def handshake_failure(error: OSError) -> str:
-    """Returns the explanation of a failed TLS handshake, which says what to change."""
+    """Returns a message that explains a failed TLS handshake, with advice if there is any."""
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = _ADVICE.get(error.verify_code, "")
         return f"its certificate is refused: {error.verify_message.rstrip('.')}{advice}"
@@ -108,8 +108,8 @@ def _headers_from(file: str) -> Mapping[str, str]:
             "token_file to its path"
         )
     try:
-        # Bytes that are not ASCII are replaced. A decoding error would contain the whole text of
-        # the file, and so the token.
+        # Replaces bytes that are not ASCII instead of failing, because a decoding error would
+        # contain the secret token.
         with open(file, encoding="ascii", errors="replace") as opened:
             text = opened.read()
     except (OSError, ValueError) as error:

@@ -82,7 +82,7 @@ class InvalidRequest(RosterError, ValueError):
 
 
 class RingError(RosterError, ValueError):
-    """The description of a ring is malformed. No owners are computed from it."""
+    """A hash ring's description is malformed, so the client cannot compute the owners of keys."""
 
 
 class Forbidden(RosterError):
@@ -121,7 +121,7 @@ class PreconditionFailed(RosterError):
 
 
 class TooLarge(RosterError):
-    """A request, an answer or a revision exceeds a size limit (413)."""
+    """A size limit was exceeded (413): by a request, an answer or the changes of one revision."""
 
 
 class Unavailable(RosterError):
@@ -158,7 +158,7 @@ _BY_CODE: Dict[str, Type[RosterError]] = {
 def refusal(
     endpoint: str, status: int, body: bytes, retry_after: Optional[float] = None
 ) -> RosterError:
-    """Converts an error response. Missing fields are derived from the HTTP status."""
+    """Returns the exception for an error response. The HTTP status fills in missing fields."""
     document = _document(body)
     code = _text(document.get("code")) or f"http-{status}"
     by_status = _BY_STATUS.get(status, Unavailable if status >= 500 else InvalidRequest)
@@ -187,13 +187,13 @@ def refusal(
 
 
 def forbidden_detail(endpoint: str, why: str) -> str:
-    """Returns the explanation of a :class:`Forbidden`, which says what to change."""
+    """Returns the ``detail`` of a :class:`Forbidden` error, with a hint on how to set a token."""
     return f"{endpoint} refused this client: {why} (token_file sets the token of a client)"
 
 
 def _not_roster(endpoint: str, status: int, body: bytes) -> UnexpectedAnswer:
     detail = f"{endpoint} does not answer like a Roster node: status {status}, {_excerpt(body)}"
-    # Retryable, because the next endpoint may be a node.
+    # Retryable, because the next endpoint may be a real Roster node.
     return UnexpectedAnswer(
         detail,
         code=f"http-{status}",

@@ -1,10 +1,10 @@
 """Decides when the next heartbeat is due. Time and randomness are arguments, so tests need no
 clock.
 
-Many clients may start at the same moment, lose the connection to their cluster, or get a shorter
-interval. Their heartbeats must not all arrive at the same moments afterwards. So the first pause
-after any of these events is a random fraction of the interval. Later pauses have a jitter of 10%,
-so that heartbeats which coincide by chance drift apart."""
+Many clients may start, reconnect or get a shorter interval at the same moment. To keep their
+heartbeats from arriving in bursts, the first pause after any of these events is a random fraction
+of the interval. Later pauses have a jitter of 10%, so that heartbeats which coincide by chance
+drift apart."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ RETRY_AFTER_SECONDS_MAX = 30.0
 # Maximum jitter of a pause, as a fraction of the interval.
 _JITTER = 0.1
 
-# Lower bound of the random first pause, as a fraction of the interval.
+# Lower bound of the random pause after a start, an outage or a shortening of the interval, as a
+# fraction of the interval.
 _FIRST_MIN = 0.1
 
 # If an answer took longer than this fraction of the interval, an outage has probably just ended,
@@ -38,24 +39,22 @@ _LATE_PART = 0.1
 _FIRST_RETRY_PART = 0.1
 _FIRST_RETRY_SECONDS_MAX = 1.0
 
-# After a failed heartbeat, the pause takes at most this fraction of the lease's remaining time,
-# even if ``Retry-After`` is longer. This leaves time for another attempt.
+# Longest pause before retrying a failed heartbeat, as a fraction of the lease's remaining time. It
+# overrides a longer ``Retry-After``, so that the retry comes before the lease ends.
 _SAFE_PART = 0.5
 
-# Longest pause, in intervals, between failed heartbeats once the lease seems to have expired. This
-# is half of the TTL. The lease may still be alive after an outage, because a new leader gives every
-# lease its full TTL. A client that retries this often renews it in time.
+# Longest pause between retries after the lease seems to have expired, in heartbeat intervals (1.5
+# intervals are half of the TTL). A new leader restarts every lease with its full TTL, so a client
+# that retries this often can still renew its lease after an outage.
 _FAILING_INTERVALS_MAX = 1.5
 
 
 class HeartbeatSchedule:
-    """The schedule of one registration or session. Starts with the interval from the response to a
-    registration. All times are in seconds."""
+    """The heartbeat schedule of one registration or session. All times are in seconds."""
 
     def __init__(self, interval: float) -> None:
         self._interval = _bounded(interval)
-        # The interval that applied before the last answer. `_turn` needs it when the interval
-        # grows.
+        # The previous heartbeat interval. `_turn` needs it when the cluster lengthens the interval.
         self._before = self._interval
         self._fresh = True
         self._failures = 0
@@ -103,8 +102,7 @@ class HeartbeatSchedule:
     def _turn(self, chance: float) -> float:
         """Returns the pause before jitter, which is normally the interval. Right after the cluster
         has lengthened the interval, returns a random multiple of the old interval, at most the new
-        one. Otherwise all clients would switch to the long pause together, and their heartbeats
-        would come in waves."""
+        one. This keeps the heartbeats of many clients spread over the whole new interval."""
         turns = max(math.ceil(self._interval / self._before), 1)
         return min(self._before * (math.floor(chance * turns) + 1), self._interval)
 
@@ -117,8 +115,8 @@ class HeartbeatSchedule:
         pause = min(self._retry_after or 0.0, RETRY_AFTER_SECONDS_MAX) + limit * chance
         most = self._interval * _FAILING_INTERVALS_MAX
         if safe_for <= 0 and pause > most:
-            # Choose a random time below the limit, since many clients may have got the same
-            # `Retry-After`.
+            # Cap the pause at a random point below `most`. A fixed cap would make all clients with
+            # the same `Retry-After` retry together.
             return most * (0.5 + chance / 2)
         return min(pause, safe_for * _SAFE_PART) if safe_for > 0 else pause
 

@@ -74,8 +74,8 @@ class KeptSession:
         return self.safe_for() > 0
 
     def safe_for(self) -> float:
-        """Returns how many seconds the lease lasts without another acknowledged heartbeat; 0 if it
-        has ended."""
+        """Returns how many seconds :meth:`is_safe` stays true without another acknowledged
+        heartbeat; 0 if it is already false."""
         return 0.0 if self._lost.is_set() else max(0.0, self._safe_until - lease_now())
 
     def wait_lost(self, timeout: Optional[float] = None) -> bool:
@@ -92,7 +92,7 @@ class KeptSession:
         return not self.is_safe()
 
     def close(self) -> None:
-        """Closes the session. If no node answers, it expires by itself."""
+        """Closes the session. If no node answers, the session is left to expire."""
         self._stop.set()
         if threading.current_thread() is not self._thread:
             self._thread.join()

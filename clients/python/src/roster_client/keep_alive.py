@@ -31,11 +31,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# Each version of a ring has an epoch, which is stable once all workers have acked it. Answers to
-# heartbeats report that, so after its own ack this instance sends heartbeats at this short
-# interval. It returns to the usual interval after `_UNSTABLE_TTLS_MAX` TTLs at the latest: dead
-# workers have been evicted by then, and a live worker that does not ack could keep the epoch
-# unstable forever.
+# After acking a new version (epoch) of its ring, an instance waits for all other workers to ack it.
+# It learns of that from the answers to its heartbeats, so it sends them at this short interval. It
+# does so for at most `_UNSTABLE_TTLS_MAX` TTLs, because a live worker may never ack.
 _UNSTABLE_INTERVAL_SECONDS = 0.2
 _UNSTABLE_TTLS_MAX = 2
 
@@ -137,9 +135,9 @@ class KeepAlive:
         self._stable_epochs: Mapping[str, int] = {}
         self._error: Optional[RosterError] = None
         self._ended: Optional[Ended] = None
-        # Set after a registration of unknown outcome, which may have created an instance that gets
-        # no heartbeats. Holds the `lease_now()` time by which such an instance is evicted. If the
-        # id is still taken after that time, another process has it.
+        # Set if an attempt to register may have created the instance without this process knowing.
+        # Holds the `lease_now()` time by which that instance is evicted. If the id is still taken
+        # after that, another process has it.
         self._unknown_outcome_until: Optional[float] = None
         self._stop = threading.Event()
         # Interrupts the pause between heartbeats. Set by `stop` and `ack_epoch`.
@@ -151,7 +149,7 @@ class KeepAlive:
         else:
             registered = _take_over(client, app, instance, registration)
         self._registered = registered
-        # The revision of the data in `_registration`.
+        # The revision of the instance's record on which `_registration` is based.
         self._record_revision = registered.revision
         self._schedule = HeartbeatSchedule(registered.heartbeat_interval)
         # True if the cluster has reported that it does not know the instance.
@@ -206,8 +204,8 @@ class KeepAlive:
         self._wake.set()
 
     def is_safe(self) -> bool:
-        """Returns whether the instance is certainly registered, so that the cluster cannot have
-        assigned its work to another one."""
+        """Returns whether the instance is certainly registered. Becomes true again if an evicted
+        instance registers anew; :meth:`safe_incarnation` shows that."""
         return self.safe_incarnation() is not None
 
     def safe_incarnation(self) -> Optional[int]:
@@ -415,16 +413,15 @@ class KeepAlive:
         self._schedule = HeartbeatSchedule(registered.heartbeat_interval)
         self._set_lease(self._lease_of(registered, sent_at))
         self._error = None
-        # Keep `_acked_epoch`: while this registration was in flight, the application may already
-        # have acked the ring epoch (version) that the registration created. An ack from before does
-        # no harm, because the cluster ignores acks of any epoch but the ring's newest.
+        # Do not reset `_acked_epoch`. Registering creates a new ring epoch (version), which the
+        # application may have acked before this answer arrived. An older ack is harmless: the
+        # cluster ignores acks of any epoch but the newest.
         return None
 
     def _handle_existing_instance(self, error: RosterError) -> Optional[Ended]:
-        """Handles the error ``instance-exists`` when registering again. An earlier attempt of this
-        process may have created that instance although it got no answer. While that is possible,
-        schedules a retry, since such an instance will expire. Otherwise another process has taken
-        the id, and heartbeats end."""
+        """Handles ``instance-exists`` when registering again. If the instance may come from an
+        unanswered attempt of this process, it will expire, so this schedules a retry. Otherwise
+        another process has taken the id, and heartbeats end."""
         self._error = error
         until = self._unknown_outcome_until
         if until is not None and lease_now() < until:
@@ -478,9 +475,9 @@ def read_record(
 
 def _take_over(client: Client, app: str, instance: str, registration: Registration) -> Registered:
     """Registers the instance anew, which immediately replaces a live instance with the same id.
-    Each request has a precondition: that there is no live instance, or that its record was last
-    changed at a certain revision. This makes retries safe: if the original request arrives after
-    its retry, its precondition fails, so it cannot replace the instance that the retry
+
+    Each request is conditional: the id must be free, or its record must still have the expected
+    revision. So a delayed request fails instead of replacing the instance that its own retry
     registered."""
     target, body = path("v1", "apps", app, "instances", instance), json_body(registration.body())
     replaces: Optional[int] = None

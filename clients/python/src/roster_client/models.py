@@ -63,8 +63,8 @@ class Registered:
     app: str
     id: str
     incarnation: int
-    """The number that tells this life of the instance from earlier ones with the same id: the
-    revision at which it began. A registration that only updates the instance keeps it."""
+    """The revision at which the instance was created. Distinguishes it from earlier instances with
+    the same id. Updates of the instance do not change this number."""
     session: str = field(repr=False)
     """The full, secret id of the session that keeps the instance alive."""
     ttl: float
@@ -83,8 +83,8 @@ class Renewed:
     """For each app, the newest version (epoch) of its ring that all workers have acknowledged.
     Empty unless this heartbeat itself acknowledged an epoch."""
     record_revision: int = 0
-    """The revision at which the instance's record last changed; 0 if the node did not know it, and
-    for heartbeats of a session."""
+    """The revision at which the instance's record last changed. 0 if the node did not know that
+    revision, or if the heartbeat was for a whole session."""
 
 
 @dataclass(frozen=True)

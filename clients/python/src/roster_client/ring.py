@@ -52,7 +52,7 @@ def jump(h: int, buckets: int) -> int:
 def key_bytes(key: Key) -> bytes:
     """Returns the bytes of a key to hash.
 
-    Raises :class:`InvalidRequest` for a string without UTF-8 encoding (half a surrogate pair)."""
+    Raises :class:`InvalidRequest` for a string that UTF-8 cannot encode (a lone surrogate)."""
     if isinstance(key, bytes):
         return key
     try:
@@ -97,9 +97,9 @@ class RingView:
 
     @classmethod
     def from_description(cls, description: Mapping[str, Any]) -> RingView:
-        """Parses a description and ignores unknown fields.
+        """Parses the response of ``GET /v1/apps/{app}/ring``. Ignores unknown fields.
 
-        Raises :class:`RingError` if it is malformed, because a wrong owner is worse than none."""
+        Raises :class:`RingError` if it is malformed, rather than risk computing wrong owners."""
         if not isinstance(description, Mapping):
             raise _refused("it is not an object")
         if _number(description, "v") != 1:
@@ -161,8 +161,8 @@ class RingView:
         return min(range(len(self.workers)), key=lambda index: self._rank(h, index))
 
     def _rank(self, h: int, index: int) -> Tuple[int, int]:
-        """Returns the sort key of the worker at index ``index`` for the key hash ``h`` (weighted
-        rendezvous hashing). The highest score comes first, then the smallest id."""
+        """Ranks ``workers[index]`` for the key hash ``h`` by weighted rendezvous hashing. The
+        results sort by descending score, then by ascending worker id."""
         base = self._hashes[index]
         weight = self.workers[index][1]
         tokens = (mix64((base + _GAMMA * copy) & _MASK) for copy in range(weight))

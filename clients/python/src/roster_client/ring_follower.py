@@ -29,10 +29,11 @@ _NO_RING = ("no-ring", "unknown-app")
 class RingFollower:
     """Follows the ring of an app with long polls, in a thread that the constructor starts.
 
-    :attr:`view` is replaced as a whole, so reading it needs no lock. Read it once per piece of
-    work, not once per key. Its epoch never decreases. It is ``None`` before the first answer and
-    while the app has no ring. Callbacks run in the follower's thread, after ``view`` was replaced;
-    their exceptions are logged.
+    :attr:`view` is replaced as a whole, never by an older version, so reading it needs no lock.
+    Read it once for a batch of keys, not once per key. ``view`` is ``None`` before the first answer
+    and while the app has no ring.
+
+    Callbacks run in the follower's thread, after ``view`` is replaced. Their exceptions are logged.
     """
 
     def __init__(

@@ -36,8 +36,8 @@ _RELEASES_MAX = 10_000
 _STOP_RETRY_SECONDS_MIN = 0.2
 _STOP_RETRY_SECONDS_MAX = 5.0
 
-# Errors that mean that the worker holds no shards. Shards in progress may be assigned to other
-# workers by now.
+# Error codes which mean that this worker holds no shards. It must stop all work, since other
+# workers may have its shards.
 _HOLDS_NOTHING = ("unknown-shard-set", "unknown-instance", "unknown-app", "stale-incarnation")
 
 
@@ -46,8 +46,8 @@ class Lease(Protocol):
     it."""
 
     def safe_incarnation(self) -> Optional[int]:
-        """Returns the number of the current registration (incarnation) while its lease lasts, so
-        that the cluster cannot have evicted the instance; otherwise ``None``."""
+        """Returns the number that identifies the instance's current registration (incarnation), or
+        ``None`` if the lease has ended and the instance may have been evicted."""
 
     def safe_for(self) -> float:
         """Returns how many seconds the lease lasts without another acknowledged heartbeat; 0 if it
@@ -140,7 +140,7 @@ class ShardWorker:
 
     @property
     def running(self) -> Dict[str, int]:
-        """The shards in progress, with their fencing tokens."""
+        """The shards that this worker is working on, with their fencing tokens."""
         with self._lock:
             return dict(self._running)
 
@@ -156,12 +156,12 @@ class ShardWorker:
                 raise RuntimeError(f"the work on these shards has not stopped: {list(self._running)}")
 
     def _watch_lease(self) -> None:
-        """Stops all work when the lease ends, even while the other thread waits for the cluster."""
+        """Stops all work when the lease ends, even while :meth:`_follow` waits for the cluster."""
         while not self._stopped.is_set():
             with self._lock:
                 if self._lease.safe_incarnation() == self._incarnation:
-                    # Reset the delays, so that the first attempts to stop are not delayed when the
-                    # lease ends again.
+                    # The lease is valid. Reset the backoff of failed `stop` calls, so that all
+                    # shards stop at once when it next ends.
                     for failures in self._failures.values():
                         failures.pause = failures.retry_stop_at = 0.0
                 else:
@@ -186,8 +186,8 @@ class ShardWorker:
         backoff = Backoff(1)
         index: Optional[int] = None
         while not self._stopped.is_set():
-            # Read the incarnation before the poll, because the answer is only valid for this
-            # incarnation.
+            # Note the worker's current registration (incarnation) before the poll. The answer is
+            # valid only for that registration.
             incarnation = self._lease.safe_incarnation()
             if incarnation is None:
                 index = None
@@ -206,7 +206,7 @@ class ShardWorker:
                 self._stopped.wait(backoff.next(error.retry_after))
                 continue
             if not complete:
-                # Read the view again, after a pause.
+                # Retry after a pause, with a fresh list of this worker's shards.
                 index = None
                 self._stopped.wait(backoff.next())
                 continue
@@ -228,11 +228,11 @@ class ShardWorker:
         """Starts, stops and releases shards to match ``view``, the cluster's list of this worker's
         shards. Returns whether all of it succeeded.
 
-        Raises the failure of a release, after everything else is done."""
+        Releases come last, and raise an exception if they fail."""
         if self._applied is not None:
             applied_incarnation, epoch = self._applied
             if applied_incarnation == incarnation and view.epoch < epoch:
-                # An outdated view may list shards that other workers hold by now.
+                # Ignore an outdated list: other workers may hold its shards by now.
                 return False
         self._applied = (incarnation, view.epoch)
         self._forget(view)
@@ -275,8 +275,8 @@ class ShardWorker:
 
     def _release(self, view: WorkerView) -> None:
         """Releases all revoked shards that have stopped, in as few calls as possible. Repeats a
-        release for as long as the view lists the shard, even if its revocation was cancelled: the
-        first release may still take effect, so the worker cannot safely resume the shard."""
+        release while ``view`` still lists the shard, even if the cluster has cancelled the
+        revocation: the earlier release may yet take effect, so resuming the work is unsafe."""
         with self._lock:
             releasing: List[Tuple[str, int]] = [
                 (held.shard, held.fencing_token)

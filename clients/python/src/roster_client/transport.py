@@ -65,8 +65,8 @@ _FIRST_PART = 1 / (1 + 2 + 4)
 # then repeated, since its connection or node may have died silently.
 _SILENCE_SECONDS_MAX = 10.0
 
-# A long poll, lock wait or watch that lasted longer than this before it broke counts as served, not
-# as a repeated failure. The backoff and the time limit for retries then start over.
+# If a long poll, lock wait or watch lasts longer than this before it breaks, the node was working.
+# The backoff and the time limit for retries then start over.
 SERVED_SECONDS = 1.0
 
 # Timeout of the `/livez` probe that decides whether an interrupted lock wait is resumed at the same
@@ -91,7 +91,7 @@ _CONNECTIONS_KEPT = 16
 # that clients that started together do not refresh together.
 _MEMBERS_SECONDS = 300.0
 
-# Limit for each answer while the cluster's members are read.
+# Timeout of each request during a refresh of the cluster's member list.
 _MEMBERS_TIMEOUT_SECONDS = 5.0
 
 # Maximum size of a response, which is larger than any page that nodes return.
@@ -101,8 +101,8 @@ Query = Sequence[Tuple[str, Union[str, bytes, int]]]
 
 
 def node_count(addresses: int) -> int:
-    """Returns the number of nodes that this number of addresses stands for. A single address may be
-    that of a load balancer, so it counts as three nodes."""
+    """Returns how many nodes to assume behind the given number of addresses. A single address may
+    be a load balancer, so it counts as three nodes."""
     return addresses if addresses > 1 else 3
 
 
@@ -173,13 +173,13 @@ class Call:
     repeatable: bool = True
     """True if the request is idempotent, so that it may be retried after an unknown outcome."""
     timeout: Optional[float] = None
-    """Limit in seconds for all nodes together; default from the client."""
+    """Timeout in seconds for all attempts together; ``None`` for the client's default."""
     node_timeout_min: Optional[float] = None
-    """Minimum time in seconds that each node gets to answer; default from the client."""
+    """Minimum time in seconds that each node gets to answer; ``None`` for the client's default."""
     wait: float = 0.0
-    """Time in seconds for which a node may delay its answer, as in a long poll: the ``wait`` in the
-    query or in the JSON body. Extends the time that each node gets. A wait that is interrupted is
-    resumed, so such a call must be idempotent."""
+    """Time in seconds for which a node may delay its answer, as in a long poll. Must equal the
+    ``wait`` in the query or JSON body. Such a call must be idempotent, because it is resent after
+    an interruption."""
     cancellation: Optional[Cancellation] = None
     """Lets another thread end the call. Such a call uses connections of its own."""
 
@@ -237,7 +237,7 @@ class Answer:
 
 
 class Node:
-    """An address, with its connections."""
+    """The address of a node or load balancer, with its connection pools."""
 
     def __init__(
         self, text: str, tls: Optional[ssl.SSLContext], ca_file: Optional[str], token: Token
@@ -393,7 +393,7 @@ class _RecentConnection(_Connection):
 
 
 def _cancellable(cancellation: Cancellation) -> Type[_Connection]:
-    """Returns a class of connections that register with the cancellation."""
+    """Returns a connection class whose sockets ``cancellation`` can shut down."""
 
     class Cancellable(_Connection):
         def connect(self) -> None:
@@ -498,14 +498,14 @@ class Transport:
         self.timeout = timeout
         self.nodes = self._configured
         """The nodes that are asked in turn, normally only the configured ones. While none of those
-        answers, nodes from the cluster's member list follow them. This list is replaced, never
-        changed in place."""
+        answers, the list also has the cluster's other members. This list is replaced, never changed
+        in place."""
         self._learned: List[Node] = []
         self._node_timeout_min = node_timeout_min
         self._current = self.nodes[0]
         self._lock = threading.Lock()
-        # The time of the next refresh of the member list. With a token but no TLS there is never
-        # one, because the token must not go unencrypted to an address that nobody configured.
+        # The time of the next refresh of the cluster's member list. A client with a token but no
+        # TLS never reads that list, so the token goes unencrypted only to configured addresses.
         self._next_reading = math.inf if tls is None and self.token.headers else 0.0
 
     def current(self) -> Node:
@@ -548,8 +548,8 @@ class Transport:
             threading.Thread(target=self._read_members, args=(node,), daemon=True).start()
 
     def _read_members(self, source: Node) -> None:
-        """Refreshes the learned nodes from the cluster's member list. Switches back to the
-        configured addresses if one of them answers again."""
+        """Reads the cluster's member list from ``source``, and stores the reachable members as
+        fallback nodes. Switches back to the configured addresses if one of them answers again."""
         try:
             learned = self._reachable_members(_read(source, "/v1/cluster"))
         except (RosterError, LookupError, TypeError):
@@ -568,8 +568,8 @@ class Transport:
                     self._current = self._learned[0]
 
     def _reachable_members(self, cluster: Mapping[str, Any]) -> List[Node]:
-        """Returns the members that answer at their own addresses. If the client reaches the cluster
-        through a proxy, these addresses may be unreachable, or lead to another cluster."""
+        """Returns the members that answer at their advertised addresses. If the client uses a
+        proxy, such an address may be unreachable or lead to another cluster."""
         known = {node.name: node for node in [*self._learned, *self._configured]}
         reachable = []
         for member in cluster["nodes"]:
@@ -585,9 +585,9 @@ class Transport:
         return reachable
 
     def send(self, call: Call) -> Answer:
-        """Sends a call to one node after the other until one answers it or refuses it for good, or
-        until the timeout. Each address is asked once before any is asked again. A wait that is
-        interrupted is resumed with the remaining time, and the timeout starts anew.
+        """Sends a call to the nodes in turn, until one answers, an error cannot be retried, or the
+        timeout has passed. If a long poll or lock wait is interrupted, it is sent again with the
+        rest of its ``wait``, and the timeout starts anew.
 
         Raises the last error. Its ``outcome`` is unknown if any attempt may have taken effect."""
         timeout = self.timeout if call.timeout is None else call.timeout

@@ -38,7 +38,7 @@ _NDJSON = "application/x-ndjson"
 # message (`bookmark`) every 10 s.
 _IDLE_SECONDS_MAX = 20.0
 
-# Time for a node to catch up with the revision that a watch resumes from.
+# Longest time that a lagging node may take to reach the revision from which a watch resumes.
 _WAIT_SECONDS = 5.0
 
 # Maximum size of the buffered events of one revision, and of one line, in bytes on the wire.
@@ -68,7 +68,7 @@ class Event:
     id: str = ""
     incarnation: Optional[int] = None
     value: Any = None
-    """For a ``put``: the object, as in a read."""
+    """For a ``put``: the object, in the format that a GET request returns."""
     reason: str = ""
     detail: str = ""
     listed: bool = False
@@ -83,7 +83,7 @@ class OutOfOrder(Exception):
 
 
 class StreamEnded(Exception):
-    """The stream has ended, with or without a reason from the node (``bye``, ``lagging``)."""
+    """The stream has ended: it broke off, or the node sent a ``bye`` or ``lagging`` message."""
 
 
 class CompactedByNode(Exception):
@@ -162,8 +162,8 @@ class WatchState:
             known = restart_from if isinstance(restart_from, int) else None
             raise CompactedByNode(known, str(message.get("detail") or event_type))
         if event_type == "forbidden":
-            # The node may not have sent all changes up to this message's revision. So, unlike after
-            # a `bye` message, the watch must not resume from that revision.
+            # Do not advance the position to this message's revision: the node may not have sent all
+            # changes up to it.
             self.broken()
             raise ForbiddenByNode(str(message.get("detail") or "the token has lost its access"))
         # An unknown type of message, from a newer version of Roster. The protocol lets older
@@ -219,9 +219,9 @@ class WatchState:
         return [*ready, event]
 
     def _stop(self, revision: int) -> None:
-        """Handles a node's message that ends the stream at ``revision``. The watch will resume
-        after that revision, unless a revision or the initial state has arrived only in part.
-        Resuming too early is safe, while resuming too late loses events."""
+        """Handles a node's message that it ends the stream at ``revision``. The watch will resume
+        after that revision. If it has received only part of a revision or of the initial state, it
+        keeps its old position instead, so that no event is lost."""
         if self.position is not None and not self._buffered and not self._in_initial_state:
             self.position = max(self.position, revision)
         self.broken()

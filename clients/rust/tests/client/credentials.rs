@@ -155,7 +155,8 @@ async fn an_endpoint_without_a_scheme_means_tls_with_a_token_or_a_ca_file() {
     let plain = Scripted::start([Action::Answer(200, json!({}))]).await;
     let options = Options { token: Some(Token::Text("rst_ci_1".into())), ..fast_options() };
     assert_eq!(options.with_schemes("unix:///admin.sock"), "unix:///admin.sock");
-    // Creating this TLS client fails on a machine without system CA certificates.
+    // A client with a token uses TLS. Skip the request on a machine without system CA certificates,
+    // where such a client cannot be created.
     if let Ok(client) = Client::with(&endpoints(&[&plain]), options) {
         client.send(Call::get("/v1/apps".into())).await.expect_err("the node has no TLS");
     }

@@ -1,4 +1,4 @@
-//! Tests of the client library against nodes that play a script.
+//! Tests of the client library against fake nodes with scripted responses.
 
 mod calls;
 mod credentials;

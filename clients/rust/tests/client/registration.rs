@@ -72,9 +72,8 @@ async fn a_process_takes_over_from_the_one_that_has_its_id() {
         read(5),
         refused("precondition-failed"),
         read(6),
-        // The response to the second `PUT …?takeover=true`, which replaces the live instance,
-        // breaks off. The client retries with the same `If-Match`, so the retry cannot replace a
-        // newer registration.
+        // The connection breaks during the second takeover request. The client retries with the
+        // same `If-Match`, so that the retry cannot replace a newer registration.
         Action::Broken,
         registered(7),
     ];
@@ -101,8 +100,8 @@ async fn a_process_does_not_take_over_if_that_is_not_wanted() {
     assert_eq!(node.lines(), [REGISTER]);
 }
 
-/// Builds the JSON that a node returns for the instance `pay/a`. Its fields, such as the zone,
-/// differ from those that the tests register.
+/// Builds the JSON that a node returns for the instance `pay/a`. Fields such as the zone differ
+/// from what the tests register, as if another client had changed them.
 fn record(incarnation: u64, revision: u64) -> serde_json::Value {
     json!({
         "app": "pay", "id": "a", "incarnation": incarnation, "ip": "10.0.0.1", "port": 8719,

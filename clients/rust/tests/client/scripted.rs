@@ -36,7 +36,7 @@ pub enum Action {
     Silence,
     /// The inner action, delayed until the test signals the `Notify`.
     After(Arc<Notify>, Box<Action>),
-    /// The result of this function, for this request and all later ones.
+    /// Calls the function to get the action, for this request and all later ones.
     Always(Box<dyn Fn() -> Action + Send>),
 }
 
@@ -90,9 +90,9 @@ impl NodeState {
         self.topics.lock().iter().any(|(topic, _)| line.contains(topic))
     }
 
-    /// Returns the next action from the script of the first topic (a text) that occurs in the
-    /// request line `line`. Waits if that script is used up. Returns `None` if no topic occurs in
-    /// `line`.
+    /// Finds the first topic (a search text, such as a path) that the request line contains, and
+    /// returns the next action of its script. Waits if that script is used up. Returns `None` if no
+    /// topic matches.
     async fn of_topic(&self, line: &str) -> Option<Action> {
         loop {
             let more = self.more.notified();
@@ -317,7 +317,7 @@ impl HungServer {
         Self { address, accepting }
     }
 
-    /// Joins the addresses of this node and the others, in this order.
+    /// Returns a comma-separated list of endpoints: this node first, then `nodes`.
     pub fn before(&self, nodes: &[&Scripted]) -> String {
         format!("{},{}", self.address, endpoints(nodes))
     }

@@ -199,8 +199,8 @@ async fn an_unanswered_release_is_retried_and_the_shard_not_started_under_the_sa
     let work = Work::new(none);
     let worker = worker(&node, &work).await;
     node.wait_for_requests_with(RELEASES, 2).await;
-    // According to this answer, the revocation was cancelled. But the first release may still reach
-    // the cluster, so the worker must not start the shard again.
+    // The next answer cancels the revocation of `pay/a`. But the release whose connection broke may
+    // still take effect, so the worker must not start the shard again.
     node.then(POLLS, view(12, &[("pay/a", 3)]));
     node.then(POLLS, view(13, &[("pay/a", 3), ("pay/b", 13)]));
     assert_eq!(work.calls(3).await[2], "start pay/b 13");
@@ -252,8 +252,8 @@ async fn a_worker_that_was_evicted_or_replaced_stops_all_work() {
         assert_eq!(work.calls(2).await, ["start pay/a 3", "stop pay/a 3"], "{code}");
         node.then(READS, view(12, &[("pay/a", 12)]));
         assert_eq!(work.calls(3).await[2], "start pay/a 12", "{code}");
-        // The requests name the incarnation, so the worker never gets the shards of another process
-        // with the same id.
+        // The requests name the worker's registration (incarnation), so it never gets the shards of
+        // another process with the same id.
         let asked = node.received_with(READS);
         assert!(asked.iter().all(|one| one.line.contains("incarnation=7")), "{asked:?}");
         drop(worker);
@@ -371,7 +371,7 @@ async fn work_that_hangs_at_the_end_of_a_lease_is_not_restarted_before_it_has_st
     drop(worker);
 }
 
-/// Blocks its thread in `start` for `shard` until the test lets it continue.
+/// A shard handler whose `start` blocks its thread for `shard` until the test lets it continue.
 struct Blocking {
     shard: &'static str,
     begun: Notify,
@@ -385,7 +385,7 @@ impl ShardWork for Blocking {
         self.started.lock().push(format!("{shard} {fencing_token}"));
         if shard == self.shard {
             self.begun.notify_one();
-            // Also returns when the test drops its end of the channel.
+            // Blocks until the test sends a message or drops the sender.
             let _ = self.resume.lock().recv();
         }
     }

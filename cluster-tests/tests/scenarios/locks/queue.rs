@@ -24,8 +24,8 @@ const WAITERS: usize = 300;
 /// A timeout that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
 
-/// Time for which the test waits to see whether a late request removes a waiter from the queue. A
-/// paused node forwards its pending requests when it resumes, although their clients have left.
+/// Time that the test waits for a resumed node to forward an abandoned lock request. The node may
+/// then remove that request's waiter from the queue, because its connection is closed.
 const LATE_REQUEST: Duration = Duration::from_secs(10);
 
 #[tokio::test]
@@ -143,9 +143,9 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-/// The client repeats a lock request that has had no answer for a long time, and must send it to
-/// the same node again. The next node in its list hangs in this test, so a request sent there would
-/// reach the leader too late to keep the waiter's place in the queue.
+/// After a long wait for a lock, the client closes the connection and repeats its request. It keeps
+/// its place in the queue only if the repetition arrives within 2 s. So it must ask the same node
+/// again, not the next one, which hangs in this test.
 #[tokio::test]
 async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
     let cluster = three_nodes().start().await;
@@ -195,8 +195,8 @@ async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_
     paused.iter().for_each(|node| cluster.pause(*node));
     waiting.abort();
     assert!(waiting.await.expect_err("the connection was closed").is_cancelled());
-    // The node now tries to remove the disconnected waiter from the queue. Once this later write
-    // through the same node has failed, the node's first attempt has failed as well.
+    // Waits until the node's first attempt to dequeue the disconnected waiter has failed. This
+    // write goes through the same node after that attempt, so it fails no earlier.
     let failed = acquire(&asked, LOCK, &holder, "0s").await.expect_err("there is no leader");
     assert!(failed.status().is_none_or(|status| status >= 500), "{failed}");
     paused.iter().for_each(|node| cluster.resume_node(*node));
@@ -300,7 +300,7 @@ async fn touched(at: &NodeClient<'_>, session: &str) -> Option<String> {
     at.get(&format!("/v1/sessions/{session}")).await.ok()?.etag
 }
 
-/// Waits until the session has another `ETag` than `before`.
+/// Waits until the session makes a new lock request, which changes its `ETag` from `before`.
 async fn wait_for_new_request(at: &NodeClient<'_>, session: &str, before: &str) {
     until("the waiter has repeated its request", LONG, async || match touched(at, session).await {
         Some(now) if now != before => Ok(()),

@@ -1,6 +1,6 @@
-//! Handover of keys between the members of a ring. A member acknowledges an epoch when it has
-//! stopped working on the keys that it lost. Once all members have done so, the epoch is stable,
-//! and the new owners may start.
+//! Handover of keys between the members of a ring. Each change of the ring starts a new epoch. A
+//! member acknowledges the epoch when it has stopped working on the keys that it lost. Once all
+//! members have done so, the epoch is stable, and the new owners may start.
 
 use cluster_tests::client::{CallError, Client, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN};

@@ -27,7 +27,8 @@ const TTL: Duration = Duration::from_secs(2);
 /// Interval between two polling rounds. In each round, a ring member polls all keys that it owns.
 const ROUND_EVERY: Duration = Duration::from_millis(100);
 
-/// Time that a member needs to stop its work, much longer than others need to see a new ring.
+/// Time that a member takes to stop work on keys that it lost. Long on purpose, so that a new owner
+/// that starts too early is caught.
 const STOPPING_TAKES: Duration = Duration::from_millis(300);
 
 /// Records the rounds of all members, and the member that currently works on each key.
@@ -42,7 +43,7 @@ struct WorkState {
     at_work: BTreeMap<String, usize>,
 }
 
-/// One polling round of a member, based on the newest ring at its beginning.
+/// One polling round of a member. The member reads the ring, then polls the keys that it owns.
 #[derive(Clone, Debug)]
 struct Round {
     member: usize,

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::three_nodes;
 
-/// The token `ci`, its secret part, and the SHA-256 of its text.
+/// An API token named `ci`. The next two constants are its secret part and its SHA-256 hash.
 const CI: &str = "rst_ci_PlantedSecret";
 const SECRET: &str = "PlantedSecret";
 const CI_SHA256: &str = "70805948526fc72dc6ada172e1cf2ac5599d6dea653cf31ca9f47ffa288d3fe7";

@@ -320,8 +320,8 @@ impl Scenario {
         self.transports.insert((app, id), kept);
     }
 
-    /// Removes a transport (an instance that is a shard). Deregisters it if `in_order` is set, and
-    /// otherwise stops its heartbeats.
+    /// Removes one of the instances that are the workers' shards. Deregisters it if `in_order` is
+    /// set, and otherwise lets it expire.
     async fn remove_transport(
         &mut self,
         (app, id): (String, String),
@@ -395,8 +395,8 @@ impl Scenario {
                 .locks
                 .all()
                 .into_iter()
-                // Ignore the lock files that dead workers left on deleted shards: no successor ever
-                // removes them.
+                // Ignore the lock files of dead workers for deleted shards. No other worker gets
+                // such a shard, so nobody removes its file.
                 .filter(|(shard, mark)| {
                     held.contains_key(shard) || pids.values().any(|pid| *pid == mark.pid)
                 })

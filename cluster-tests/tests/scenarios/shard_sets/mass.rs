@@ -70,8 +70,7 @@ async fn only_the_shards_of_a_leaving_worker_move() {
     assert_eq!(moved, TRANSPORTS / WORKERS * cluster.ids().len());
 }
 
-/// Registers the instances that the shard set covers, one shard each. They share one session and
-/// take few log entries.
+/// Registers the instances that become the set's shards, in batches and on one shared session.
 async fn register_transports(at: &NodeClient<'_>) {
     let session = at.post_once("/v1/sessions", "transports", &json!({"ttl": "10m"})).await;
     let session = session.expect("opened").json()["session"].clone();

@@ -8,7 +8,7 @@ use cluster_tests::watch::{Form, Interest, Line, Listener, Stream, WatchHistory}
 use super::{listen_up_to, next, put_many, reference, register};
 use crate::three_nodes;
 
-/// Size of the watch cache in changes, the smallest allowed.
+/// Number of recent changes that a node keeps in memory for watches: the smallest allowed setting.
 const KEPT: usize = 64;
 
 /// Number of log entries to write. Their events are far larger than a connection's buffers and the

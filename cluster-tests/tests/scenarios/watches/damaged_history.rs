@@ -101,8 +101,8 @@ fn do_damage(history: &Path, damage: &str, seed: &mut Seed) {
         let file = OpenOptions::new().write(true).open(&largest).expect("it can be opened");
         file.set_len(bytes).expect("it can be cut");
     };
-    // Leave the first quarter of the file intact. A file without a valid beginning counts as empty
-    // rather than damaged, so it would cause no warning.
+    // Damage the file only after its first quarter. A file without a valid beginning counts as
+    // empty, and would not cause the expected warning.
     let written = written(&largest);
     let offset = written / 4 + seed.below(written * 3 / 4);
     match damage {

@@ -81,8 +81,8 @@ async fn has_room(client: &Client) {
 
 #[tokio::test]
 async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
-    // A debug build on a busy machine takes seconds for the removal, which must not cause an
-    // election.
+    // The election timeout is long because the removal takes seconds in a debug build on a busy
+    // machine, and must not cause an election.
     let plan = three_nodes().set("--election-timeout", "2500ms");
     let cluster = plan.set("--watch-queue", 1).start().await;
     let client = cluster.client();

@@ -41,7 +41,6 @@ async fn resumed_watches_deliver_one_history_despite_failures() {
         let leader = cluster.leader().await;
         let ids = cluster.ids();
         let any = ids[seed.below(ids.len())];
-        // The first fault always kills the leader.
         let (victim, graceful) =
             if fault == 0 { (leader, false) } else { (any, seed.below(3) == 0) };
         println!(
@@ -60,7 +59,7 @@ async fn resumed_watches_deliver_one_history_despite_failures() {
     churn.stop().await;
     cluster.converged().await;
     for node in cluster.ids() {
-        // The final state of each node has to match the history, too.
+        // Record each node's final state, which `check` compares with the watched changes.
         let (_, listener) = watch_from_snapshot(&client, node).await;
         watch_history.record(listener);
     }
@@ -83,7 +82,7 @@ async fn wait_for_writes(watch_history: &WatchHistory) {
     .await;
 }
 
-/// Numbers of opened streams by outcome.
+/// Counts of watch requests, by outcome.
 #[derive(Debug, Default)]
 struct Outcomes {
     resumed: AtomicUsize,
@@ -195,9 +194,8 @@ impl RandomReader {
             let form = if self.seed.below(3) == 0 { Form::Sse } else { Form::Lines };
             let mut query = format!("wait=500ms{}", interest.query());
             query += &from.map(|from| format!("&from={from}")).unwrap_or_default();
-            // Do not use `restart` with a revision that the cluster may not have reached. The new
-            // initial state could then be older than `from`, which the listener reports as an
-            // error.
+            // Ask for `restart` only if the cluster has certainly reached `from`. Otherwise the new
+            // initial state could be older than `from`, which `Listener` reports as an error.
             let restart = self.seed.below(3) == 0;
             if restart && from.is_none_or(|from| from <= known) {
                 query += "&restart=initial-state";
@@ -275,7 +273,7 @@ impl RandomReader {
         sleep(Duration::from_millis(5)).await;
     }
 
-    /// Reads lists, which are compared with the events later.
+    /// Keeps listing instances, for comparison with the watched events at the end of the test.
     async fn list(mut self) {
         let client = self.client.with_timeout(Duration::from_secs(1));
         while self.is_running() {

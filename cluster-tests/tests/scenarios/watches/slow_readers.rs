@@ -20,9 +20,8 @@ const INSTANCES: usize = 15;
 const BYTES: usize = 15_000;
 
 /// Numbers of large and of small changes in the tests with a single slow client. The large changes
-/// fill the buffers of the client's connection. One test also shrinks the watch cache, which holds
-/// the node's recent changes in memory. There, the small changes overflow that cache, so the watch
-/// has to continue from the history on disk.
+/// fill the buffers of the client's connection. In one test, the small changes then overflow the
+/// node's in-memory cache of recent changes, so the watch has to continue from the history on disk.
 const LARGE_CHANGES: usize = 18;
 const SMALL_CHANGES: usize = 128;
 const AT_ONCE: usize = 32;

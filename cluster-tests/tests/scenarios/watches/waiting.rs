@@ -35,8 +35,8 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
         assert!(is_current(refused.problem().body["restart_from"].as_u64()), "{refused:?}");
     }
 
-    // Without a majority, node 1 cannot tell whether revision `from` does not exist or it merely
-    // has not received that revision yet. So it waits for the revision and times out.
+    // Without a majority, node 1 cannot find out whether the cluster has reached revision `from`.
+    // So it waits for that revision and times out.
     cluster.kill(2);
     cluster.kill(3);
     let query = format!("from={from}&wait=200ms");
@@ -155,7 +155,7 @@ async fn a_stopping_node_ends_its_watches_and_another_node_resumes_them() {
     watch_history.check();
 }
 
-/// Uses Server-Sent Events. A browser's `EventSource` sends `Last-Event-ID` when it reconnects.
+/// The test acts like a browser's `EventSource`, which sends `Last-Event-ID` when it reconnects.
 #[tokio::test]
 async fn after_a_crash_of_the_watched_node_last_event_id_resumes_at_another() {
     let mut cluster = three_nodes().start().await;

@@ -18,7 +18,7 @@ Data of an instance, for programs that list services:
 
 ==================  ================================================================================
 ``hostname``        host of the service
-``ip``, ``port``    nova's ``my_ip``; 0
+``ip``, ``port``    nova's ``my_ip``; the port is always 0
 ``version``         version of nova
 ``zone``            setting ``zone``; by default nova's zone for hosts without an aggregate
 metadata:

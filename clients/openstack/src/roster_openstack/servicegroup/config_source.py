@@ -63,9 +63,9 @@ class ConfigSource(sources.ConfigurationSourceDriver):
     def open_source_from_opt_group(
         self, conf: cfg.ConfigOpts, group_name: str
     ) -> sources.ConfigurationSource:
-        # `enable` imports nova, so call it only if nova has registered `servicegroup_driver`. Other
-        # programs that read nova.conf never register it. Nor has nova when it first reads the file
-        # to decide on monkey patching, which must happen before those imports.
+        # `enable` imports nova, so call it only once `servicegroup_driver` is registered. The
+        # option is missing in other programs that read nova.conf. It is also missing when nova
+        # reads the file early to decide on monkey patching, which must precede the imports.
         if _OPTION in conf:
             enable(conf)
         return _EmptySource()

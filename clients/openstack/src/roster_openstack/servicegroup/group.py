@@ -221,7 +221,7 @@ class Group:
 class HeartbeatTimes:
     """The time of the last heartbeat of each host in a group, by the cluster's clock. Reads the
     whole group in one request, at most once per ``interval`` seconds, and less often after a
-    failure. Callers wait for ``client``, so its timeout should be short."""
+    failure. That request blocks the caller, so give ``client`` a short timeout."""
 
     def __init__(self, client: Client, app: str, interval: float) -> None:
         self._client = client
@@ -263,5 +263,6 @@ class HeartbeatTimes:
         except RosterError as error:
             LOG.debug("Cannot read the heartbeat times of service group %s: %s", self._app, error)
         finally:
-            # A failed read counts too, so that the next call does not wait for another timeout.
+            # Start the pause after a failed read too, so that the next call does not wait for
+            # another timeout.
             self._read_at = lease_now()

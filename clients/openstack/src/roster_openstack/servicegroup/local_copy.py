@@ -13,8 +13,8 @@ from roster_client import Event
 
 
 class _PendingConfirmation(NamedTuple):
-    """The cluster was at ``revision`` at the time ``asked_at``. Once the copy reaches that
-    revision, it is at least as recent as that time."""
+    """The cluster's revision at the time ``asked_at``. Once the local copy reaches that revision,
+    it counts as up to date as of that time."""
 
     revision: int
     asked_at: float
@@ -51,7 +51,8 @@ class LocalCopy:
 
     @property
     def position(self) -> Optional[int]:
-        """The revision up to which the copy is complete; ``None`` during an initial state."""
+        """The revision up to which the copy is complete; ``None`` until the watch has sent its
+        whole initial state."""
         return self._position
 
     def is_up(self, host: str) -> bool:
@@ -90,8 +91,8 @@ class LocalCopy:
                     self._advance(event.revision)
 
     def confirm(self, asked_at: float) -> None:
-        """Records that the copy is known to be up to date as of ``asked_at``: asked at that time,
-        the cluster reported no changes that the copy lacks."""
+        """Records that the copy was up to date at the time ``asked_at``: a query sent to the
+        cluster then found no changes that the copy lacks."""
         with self._lock:
             self._set_confirmed(asked_at)
             self._pending = None

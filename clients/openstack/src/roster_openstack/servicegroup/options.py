@@ -116,7 +116,7 @@ def read(conf: Any) -> Settings:
     )
     return Settings(
         **given,
-        # Nova ensures that service_down_time is longer than report_interval.
+        # No check is needed: Nova ensures that service_down_time exceeds report_interval.
         service_down_time=float(conf.service_down_time),
         report_interval=float(conf.report_interval or 0),
     )

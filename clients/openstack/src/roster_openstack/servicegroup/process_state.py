@@ -1,5 +1,5 @@
-"""State that is shared by the drivers of one process. Nova creates several drivers, for which one
-client, one session and one copy per group are enough.
+"""State that is shared by the drivers of one process. Nova creates several drivers, which share one
+client, one session and one local copy of each group's members.
 
 Nova creates its services before it forks its workers. A forked child starts with empty state,
 because threads and connections do not survive a fork, and a session belongs to one process."""
@@ -43,7 +43,7 @@ class ProcessState:
         self._lock = threading.Lock()
         self._groups: Dict[str, Group] = {}
         self._heartbeat_times: Dict[str, HeartbeatTimes] = {}
-        # The registrars by host. A process has only one host, except in tests and simulators.
+        # Keyed by Nova's host name. A process has only one, except in tests and simulators.
         self._registrars: Dict[str, Registrar] = {}
         self._members: Dict[tuple[str, str], Member] = {}
 
@@ -62,7 +62,7 @@ class ProcessState:
         )
 
     def registrar(self, host: str) -> Registrar:
-        """Returns the :class:`Registrar` that keeps this process's services on a host
+        """Returns the :class:`Registrar` for a host. It keeps this process's Nova services
         registered."""
         ttl = self.settings.service_down_time
         name = f"{host}/{os.getpid()}"

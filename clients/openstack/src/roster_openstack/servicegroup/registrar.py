@@ -14,8 +14,8 @@ from roster_client.transport import Query
 # Errors after which the instance must be registered again.
 _UNREGISTERED = ("unknown-instance", "unknown-app", "unknown-session")
 
-# Minimum time that one node gets to answer a heartbeat. Short, so that other nodes get a turn
-# before the next heartbeat.
+# Lower bound of the timeout per node for a heartbeat. Small, so that the client can try other nodes
+# before the next heartbeat is due.
 _HEARTBEAT_NODE_SECONDS = 0.25
 
 # Time limit for leaving a service group. After that the registration is left to expire.
@@ -31,7 +31,7 @@ class Member:
     app: str
     id: str
     registration: Registration
-    """The data for the next registration, including changes that others have made."""
+    """The instance data for the next registration. Includes edits by other clients."""
     incarnation: Optional[int] = None
     """The number that identifies the member's current registration; ``None`` if it is not
     registered, as far as this process knows."""
@@ -48,18 +48,17 @@ class Registrar:
         self._client = client
         self._name = name
         self._ttl = ttl
-        # Reentrant, because a signal handler may stop the service in the thread that is registering
-        # it. The interrupted code then sees `Member.left` and starts no further registration.
+        # Reentrant, because a signal handler may call `leave` while the same thread is in
+        # `heartbeat`. That call then sees `Member.left` and starts no further registration.
         self._lock = threading.RLock()
         self._session: Optional[str] = None
         self._members: List[Member] = []
 
     def heartbeat(self, member: Member, timeout: float) -> bool:
-        """Renews a member, or registers it if the cluster does not know it. ``timeout`` limits the
-        heartbeat, in seconds. Returns true if this call registered the member, false if it only
-        renewed it or the member has left.
+        """Sends a heartbeat for a Nova service, with a limit of ``timeout`` seconds, or registers
+        the service if the cluster does not know it. Returns true only if this call registered it.
 
-        Raises a :class:`roster_client.RosterError` if both failed. The next heartbeat retries."""
+        Raises a :class:`roster_client.RosterError` on failure. The next call retries."""
         with self._lock:
             if member.left:
                 return False
@@ -71,10 +70,10 @@ class Registrar:
             return not member.left
 
     def leave(self, member: Member) -> None:
-        """Deregisters a member for good, unless another process has registered its id since.
+        """Deregisters a member for good, unless another process has taken over its id.
 
-        Raises a :class:`roster_client.RosterError` if the member may still be registered. Then the
-        registration expires."""
+        Raises a :class:`roster_client.RosterError` if the member may still be registered. It then
+        expires after its TTL."""
         member.left = True
         if not self._lock.acquire(timeout=_LEAVE_SECONDS_MAX):
             raise Unavailable("timed out waiting for a heartbeat in flight")
@@ -115,8 +114,8 @@ class Registrar:
         return False
 
     def _read_record(self, member: Member, timeout: float) -> None:
-        """Reads a member's record after somebody else has changed it, so that a later registration
-        keeps the change. If the read fails, it is tried again after the next heartbeat."""
+        """Reads the member's instance after another client has edited it, so that registering again
+        keeps the edit. A failed read is retried after the next heartbeat."""
         known = member.registration
         changed = read_record(
             self._client, member.app, member.id, member.incarnation, known, timeout

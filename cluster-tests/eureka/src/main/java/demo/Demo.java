@@ -9,7 +9,7 @@ import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.RestController;
 
-/** A service that registers by itself and tells which instances of another service it finds. */
+/** A service that registers itself and lists the instances that it discovers for a given service name. */
 @SpringBootApplication
 @RestController
 public class Demo {

@@ -68,7 +68,7 @@ final class DashboardProcess implements AutoCloseable {
         Runtime.getRuntime().addShutdownHook(new Thread(process::destroyForcibly));
     }
 
-    /** Calls the dashboard as its pages do. */
+    /** Calls the dashboard's HTTP API, as its web UI does. */
     JSONObject call(String method, String path, JSONObject body) throws Exception {
         return JSON.parseObject(send(method, path, body).body());
     }
@@ -93,7 +93,7 @@ final class DashboardProcess implements AutoCloseable {
         return machines == null ? List.of() : machines;
     }
 
-    /** Returns the number of calls in each second, passed and blocked ones together, by time in ms. */
+    /** Returns the service's calls per second (passed plus blocked), keyed by timestamp in ms. */
     Map<Long, Long> chart(SampleProcess service, long from, long to) throws Exception {
         String query = "?app=" + service.app + "&identity=" + SampleProcess.RESOURCE + "&startTime=" + from
             + "&endTime=" + to;
@@ -109,8 +109,8 @@ final class DashboardProcess implements AutoCloseable {
     }
 
     /**
-     * Returns an authority rule as a page sends it. The rule refuses the calls of one origin. Each resource can have
-     * one such rule.
+     * Returns an authority rule as the dashboard's web UI sends it. The rule blocks the caller named {@code refused}.
+     * Each resource can have one such rule.
      */
     static JSONObject authorityRule(SampleProcess machine, String resource, String refused) {
         return new JSONObject().fluentPut("app", machine.app).fluentPut("ip", "127.0.0.1")

@@ -90,8 +90,8 @@ class DashboardTest {
         assertEquals(0, first.call("POST", "/authority/rule", authorityRule(machine, "a", "x")).getIntValue("code"));
         assertEquals(0, other.join().getIntValue("code"));
         for (SampleProcess service : services) {
-            // Before it sends rules, the dashboard verifies that the address still belongs to this service. If the
-            // service's metric log does not prove that, the dashboard waits up to 15 s for a heartbeat.
+            // The long timeout is needed because the dashboard may wait up to 15 s for a heartbeat before it sends
+            // rules, to verify that the address still belongs to this service.
             eventually("all rules on " + service.id(), Duration.ofSeconds(40), () -> {
                 String rules = service.command("getRules?type=authority");
                 return rules.contains("\"old\"") && rules.contains("\"a\"") && rules.contains("\"b+c 100%\"");
@@ -132,7 +132,7 @@ class DashboardTest {
         eventually("the page names the field", Duration.ofSeconds(10), () -> first.call("GET",
             "/authority/rules?app=shop&ip=127.0.0.1&port=" + services.get(0).port, null)
             .getString("msg").contains("authority rule 1 has no \"limitApp\""));
-        // Sentinel's own scripts would hide this error behind an empty list, so the page must load roster.js.
+        // The page must load roster.js, which displays this error. Sentinel's own scripts show only an empty list.
         assertTrue(first.send("GET", "/index.htm", null).body().contains("<script src=\"./roster.js\">"));
         assertEquals(3, JSON.parseArray(services.get(0).command("getRules?type=authority")).size());
 
@@ -187,7 +187,7 @@ class DashboardTest {
     void charts_stay_complete_when_a_dashboard_reaches_no_node() throws Exception {
         long lost = System.currentTimeMillis() / 1000 * 1000;
         proxy.close();
-        // The chart includes the time before test 6 moved machines to a new dashboard.
+        // Check the chart from before test 6 on, so that it also covers that test's change of dashboards.
         long from = twoMachinesSince;
         long to = lost + 19_000;
         Map<Long, Long> logged = new TreeMap<>();
@@ -209,8 +209,8 @@ class DashboardTest {
             });
         }
         first.close();
-        // Wait until a machine without heartbeats would be evicted. Both machines must stay: the second dashboard has
-        // to take over those that the first one polled, and send heartbeats on their behalf.
+        // Wait longer than the TTL, then check that neither machine was evicted. That requires the second dashboard to
+        // take over the first one's machines, and to send heartbeats on their behalf.
         Thread.sleep(Math.max(0, lost + TestCluster.TTL.plusSeconds(2).toMillis() - System.currentTimeMillis()));
         assertEquals(2, second.machines("shop").size());
     }

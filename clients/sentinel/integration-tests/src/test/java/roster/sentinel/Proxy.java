@@ -40,7 +40,7 @@ final class Proxy implements AutoCloseable {
             try {
                 task.run();
             } catch (IOException e) {
-                // One of both sides closed the connection.
+                // One of the two sides closed the connection.
             }
         });
         thread.setDaemon(true);

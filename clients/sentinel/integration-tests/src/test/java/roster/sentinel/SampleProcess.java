@@ -75,7 +75,7 @@ final class SampleProcess implements AutoCloseable {
         start();
     }
 
-    /** Returns a port that the system does not give to outgoing connections, so that it stays free for a while. */
+    /** Returns a free port below the ephemeral range, so that no outgoing connection takes it. */
     static int freePort() {
         while (true) {
             int port = ThreadLocalRandom.current().nextInt(15_000, 32_000);
@@ -87,7 +87,7 @@ final class SampleProcess implements AutoCloseable {
         }
     }
 
-    /** Id of the machine in the registry. */
+    /** Returns the instance id of this service in Roster. */
     String id() {
         return "127.0.0.1:" + port;
     }
@@ -111,7 +111,7 @@ final class SampleProcess implements AutoCloseable {
         return HttpClient.newHttpClient().send(request, HttpResponse.BodyHandlers.ofString()).body();
     }
 
-    /** Returns the calls of {@link #RESOURCE} that the service has logged: a count for each second, keyed in ms. */
+    /** Returns the service's logged calls of {@link #RESOURCE} per second, keyed by the second's timestamp in ms. */
     Map<Long, Long> calls(long from, long to) throws Exception {
         return command("metric?startTime=" + from + "&endTime=" + to + "&identity=" + RESOURCE).lines()
             .filter(line -> line.contains("|")).map(MetricNode::fromThinString)

@@ -12,9 +12,8 @@ import java.util.Objects;
 /**
  * A Sentinel data source that supplies the value of one document of an app, at start and after every change.
  *
- * <p>The last good value stays while no node answers, when the document is deleted, and when its text is broken: if the
- * converter throws or returns null, or if the document has the name of a {@link RuleKind} and Sentinel could not use
- * its rules.
+ * <p>The last good value stays if no node answers, or if the document is deleted or invalid. A document is invalid if
+ * the converter throws or returns null. A document named after a {@link RuleKind} must also have valid rules.
  *
  * <pre>{@code
  * RosterDataSource<List<FlowRule>> rules = new RosterDataSource<>(

@@ -17,7 +17,7 @@ import java.util.Map;
  * Reads the Sentinel rules of this process's app from Roster and applies them, at start and after every change. Rules
  * that Sentinel could not use are logged, and the last good ones of their kind stay.
  *
- * <p>Sentinel runs this class automatically, before the first guarded call. The rules go through the same command
+ * <p>Sentinel runs this class automatically when it initializes. The rules go through the same command
  * handlers that dashboards use, so a kind of rule works whenever its Sentinel module is on the class path.
  */
 @InitOrder(Integer.MIN_VALUE)

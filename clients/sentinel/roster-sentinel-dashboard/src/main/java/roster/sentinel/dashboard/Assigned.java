@@ -19,7 +19,7 @@ final class Assigned {
     /** True while a request for metrics is in flight. */
     boolean isBusy;
     final MetricLog log;
-    /** Time in ms at which this dashboard got the machine. */
+    /** Timestamp in ms at which the machine was assigned to this dashboard. */
     final long assignedAt;
 
     /** For each kind of rule, the revision of the rules that were last sent to the machine. */
@@ -29,15 +29,15 @@ final class Assigned {
      * because they could otherwise overtake it and be overwritten by the older rules.
      */
     final Set<RuleKind> sending = EnumSet.noneOf(RuleKind.class);
-    /** Time in ms since which changed rules wait to be sent to the machine, or 0 if there are none. */
+    /** Timestamp in ms at which changed rules began waiting to be sent to the machine; 0 if none are waiting. */
     long rulesWait;
     /**
-     * True if the machine's metric log or a heartbeat has proved, since {@link #rulesWait}, that the address still
-     * belongs to this machine. Waiting rules need this proof, because another app may have taken over the address.
+     * True once a heartbeat or the machine's metric log has confirmed that the address still belongs to this machine.
+     * Changed rules wait for a fresh confirmation, because another app may have taken over the address.
      */
     boolean isRecognized;
     /**
-     * Time in ms of the machine's last heartbeat, as reported by Roster when it was asked at {@link #heartbeatAskedAt}.
+     * Timestamp in ms of the machine's last heartbeat, as fetched from Roster at {@link #heartbeatAskedAt}.
      */
     long heartbeat;
     long heartbeatAskedAt;

@@ -33,11 +33,11 @@ class Machines extends SimpleMachineDiscovery {
 
     private final Nodes nodes;
     private final Watch watch;
-    /** Time of the last heartbeat that each machine sent itself, in ms since 1970, as of {@link #heardAt}. */
+    /** Time of each machine's last heartbeat, in ms since 1970, as read from Roster at {@link #heardAt}. */
     private volatile Map<String, Long> heartbeats = new HashMap<>();
     /**
-     * Times in ms at which the machines last answered a dashboard's poll. The pages show an answer like a heartbeat, so
-     * that a running machine is healthy even if its own heartbeats reach no node.
+     * Times in ms at which the machines last answered a dashboard's poll. Such an answer counts as a heartbeat, so
+     * that a running machine shows as healthy even if its own heartbeats reach no node.
      */
     private volatile Map<String, Long> answers = new HashMap<>();
     private volatile long heardAt = System.currentTimeMillis();
@@ -112,8 +112,8 @@ class Machines extends SimpleMachineDiscovery {
     }
 
     /**
-     * Returns when Roster last answered, in ms since 1970, if it has been silent for more than {@link #SILENT_MS}.
-     * Otherwise returns 0.
+     * Returns the time of Roster's last answer, in ms since 1970, or 0 if that answer is at most {@link #SILENT_MS}
+     * old.
      */
     long silentSince() {
         return System.currentTimeMillis() - heardAt > SILENT_MS ? heardAt : 0;
@@ -154,14 +154,14 @@ class Machines extends SimpleMachineDiscovery {
         machine.setHostname(record.getString("hostname"));
         machine.setVersion(record.getString("version"));
         long now = System.currentTimeMillis();
-        // Heartbeats after heardAt are unknown here, so add the time that has passed since then. Otherwise all machines
+        // Keep the heartbeat as old as it was when it was last read from Roster (at heardAt). Otherwise all machines
         // would look unhealthy while Roster is unreachable.
         long heard = lastHeartbeat(key, record) + now - heardAt;
         machine.setLastHeartbeat(Math.min(now, Math.max(heard, answers.getOrDefault(key, 0L))));
         return machine;
     }
 
-    /** Passes a heartbeat on, as the machine sent it. */
+    /** Forwards a machine's heartbeat to Roster. */
     @Override
     public long addMachine(MachineInfo machine) {
         StringBuilder form = new StringBuilder()

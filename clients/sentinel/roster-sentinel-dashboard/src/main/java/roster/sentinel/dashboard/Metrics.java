@@ -15,8 +15,8 @@ import java.util.function.BiFunction;
 import java.util.stream.Collectors;
 
 /**
- * The metrics of the last 5 minutes. Each dashboard stores those of its own machines, summed by app, resource and
- * second. A query adds up those of all dashboards.
+ * The metrics of the last 5 minutes. Each dashboard stores only the metrics of the machines that it polls, summed by
+ * app, resource and second. A query adds up the metrics of all dashboards.
  */
 class Metrics implements MetricsRepository<MetricEntity> {
     static final long KEPT_MS = 5 * 60_000;
@@ -27,7 +27,7 @@ class Metrics implements MetricsRepository<MetricEntity> {
     /** The metrics that this dashboard has fetched: by app, then by resource, then by time in ms. */
     private final Map<String, Map<String, TreeMap<Long, MetricEntity>>> own = new ConcurrentHashMap<>();
     private final Map<String, Sum> sums = new ConcurrentHashMap<>();
-    /** Function that fetches an app's metrics since a time in ms from the other dashboards. */
+    /** Fetches metrics from the other dashboards. Takes the app and the start time in ms. */
     private final BiFunction<String, Long, List<MetricEntity>> others;
 
     private static final class Sum {
@@ -146,7 +146,7 @@ class Metrics implements MetricsRepository<MetricEntity> {
             ? new ArrayList<>() : new ArrayList<>(seconds.subMap(start, true, end, true).values());
     }
 
-    /** Returns the resources of the last minute, those with the most blocked calls first, then the busiest. */
+    /** Returns the resources with metrics in the last minute, by most blocked calls, then by most passed calls. */
     @Override
     public List<String> listResourcesOfApp(String app) {
         if (app == null) {

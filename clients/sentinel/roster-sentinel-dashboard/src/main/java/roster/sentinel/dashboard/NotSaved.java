@@ -1,6 +1,6 @@
 package roster.sentinel.dashboard;
 
-/** Thrown when a change could not be made, or rules cannot be shown. The dashboard's pages show the message. */
+/** A failure to save a change or to read rules. The dashboard shows the message to the user. */
 final class NotSaved extends RuntimeException {
     NotSaved(String message) {
         super("Roster: " + message);

@@ -47,7 +47,7 @@ final class Others implements Filter {
         this.poller = poller;
     }
 
-    /** Returns the metrics that the other dashboards have of an app, since a time in ms. */
+    /** Returns the other dashboards' metrics of an app, from the time {@code since} (in ms). */
     List<MetricEntity> metrics(String app, long since) {
         List<MetricEntity> all = new ArrayList<>();
         for (String body : ask(METRICS + "?app=" + Nodes.encode(app) + "&since=" + since)) {

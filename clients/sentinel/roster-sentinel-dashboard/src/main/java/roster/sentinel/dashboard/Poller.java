@@ -28,8 +28,8 @@ import roster.sentinel.Nodes;
 final class Poller {
     private static final Logger LOG = LoggerFactory.getLogger(Poller.class);
     /**
-     * Length of the time windows in which metrics are fetched. All dashboards use the same window boundaries, so that
-     * their shares of a chart are complete up to the same second.
+     * Length of the time windows in which metrics are fetched. All dashboards use the same window boundaries, so that a
+     * chart combined from their data is complete up to one common second.
      */
     private static final long WINDOW_MS = 6_000;
     /** Maximum time that a machine (a Sentinel client) needs to write a past second's metrics to its metric log. */
@@ -114,8 +114,8 @@ final class Poller {
     }
 
     /**
-     * Drops all machines and metrics after the other dashboards have taken over this one's machines. Those dashboards
-     * fetch the same metrics again, so the charts would otherwise count the metrics twice.
+     * Drops all machines and metrics. Called when the other dashboards have taken over this one's machines: they fetch
+     * the same metrics again, so the charts would otherwise count them twice.
      */
     void evicted() {
         thread.execute(() -> {
@@ -126,7 +126,7 @@ final class Poller {
         });
     }
 
-    /** Returns the parts of the machines' metric logs that this dashboard has read. */
+    /** Returns how far this dashboard has read each machine's metric log. */
     Map<String, MetricLog> progress() {
         return progress;
     }
@@ -192,8 +192,8 @@ final class Poller {
     }
 
     /**
-     * Detects a takeover while this dashboard cannot reach any node, and so cannot learn of its eviction from Roster.
-     * Asks the other dashboards instead, and stops polling if they have started to read its machines' metrics.
+     * Stops polling if the other dashboards have taken over this one's machines. Asks those dashboards directly,
+     * because a dashboard that cannot reach any Roster node does not learn of its eviction.
      */
     private void noticeTakeover(long now) {
         long confirmed = worker.confirmedAt();
@@ -203,8 +203,8 @@ final class Poller {
         takeoverCheckedAt = now;
         Map<String, MetricLog> present = others.progress();
         present.values().removeIf(log -> log.until <= confirmed);
-        // Also check the machines that this dashboard polled earlier and whose old metrics it still stores. If the
-        // other dashboards consider it dead, they fetch those metrics again and remove it from storedBy.
+        // A takeover also shows in machines that this dashboard polled earlier. If the other dashboards consider this
+        // one dead, they fetch those old metrics again and remove its entries from storedBy.
         Predicate<String> isReadAgain =
             key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(worker.incarnation());
         if (present.keySet().stream().anyMatch(isReadAgain.or(assigned::containsKey))) {
@@ -263,8 +263,8 @@ final class Poller {
     }
 
     /**
-     * Fetches those metrics of a machine that no live dashboard has stored. The fetched range ends at the time {@code
-     * window}, in ms, and is at most 5 minutes long.
+     * Fetches a machine's metrics up to the time {@code window} (in ms), going back at most 5 minutes. Skips the
+     * metrics that a live dashboard already stores.
      */
     private void fetch(Assigned machine, long window, Set<Long> alive) {
         long self = worker.incarnation();

@@ -28,8 +28,8 @@ class Rules {
     private static final Logger LOG = LoggerFactory.getLogger(Rules.class);
     private static final int TIMEOUT_MS = 3_000;
     /**
-     * Timeout per node when a page loads rules. It is short, because the page can fall back on the watch's copy, which
-     * is nearly up to date.
+     * Timeout per node when a page loads rules. It is short, because the page can fall back on a local copy, which
+     * a watch keeps up to date.
      */
     private static final int PAGE_TIMEOUT_MS = 1_000;
     private static final int ATTEMPTS_MAX = 10;
@@ -74,7 +74,7 @@ class Rules {
             this.problem = problem;
         }
 
-        /** Creates a version from rules that are not saved in Roster. */
+        /** Creates a document for rules that are not saved in Roster. */
         Document(RuleKind kind, String app, JSONArray rules) {
             this(kind, new JSONObject().fluentPut("app", app).fluentPut("value", rules));
         }
@@ -98,7 +98,7 @@ class Rules {
             old != null && old.revision == revision ? old : new Document(kind, document));
     }
 
-    /** Reads the rule document from Roster, or from the watch's copy if no node answers. Null if there is none. */
+    /** Reads the rule document from Roster, or returns the last known one if no node answers. Null if there is none. */
     Document current(RuleKind kind, String app) {
         try {
             return read(kind, app, PAGE_TIMEOUT_MS);

@@ -50,8 +50,7 @@ final class Watch {
     }
 
     /**
-     * Returns the watched objects by {@link #key}. Each shard stands for one instance, so a shard's assignment to a
-     * worker is stored under the key of that instance.
+     * Returns the watched objects by {@link #key}. A shard has the key of the instance that it stands for.
      */
     Map<String, JSONObject> values() {
         return values;

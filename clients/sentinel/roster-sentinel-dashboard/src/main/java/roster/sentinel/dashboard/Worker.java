@@ -16,7 +16,7 @@ import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import roster.sentinel.Nodes;
 
-/** This dashboard as a worker: its registration, and the machines that the shard set assigns to it. */
+/** This dashboard as a worker of a shard set: its registration, and the Sentinel machines that it must poll. */
 final class Worker {
     private static final Logger LOG = LoggerFactory.getLogger(Worker.class);
     private static final int TIMEOUT_MS = 3_000;
@@ -45,7 +45,7 @@ final class Worker {
     private volatile long confirmedAt = System.currentTimeMillis();
 
     /**
-     * @param path    prefix of this dashboard's paths, without a slash at the end
+     * @param path    this dashboard's servlet context path, without a trailing slash
      * @param evicted runs when the other dashboards have taken over this one's machines
      */
     Worker(Nodes nodes, RosterProperties settings, String address, int port, String path, Runnable evicted) {
@@ -75,12 +75,12 @@ final class Worker {
         return confirmedAt;
     }
 
-    /** Stops working on all machines until a node answers again. */
+    /** Stops polling the Sentinel machines until a Roster node answers again. */
     void suspend() {
         suspended = true;
     }
 
-    /** Returns the instances as which the other dashboards are registered in Roster. */
+    /** Returns the instance records of the other dashboards. */
     List<JSONObject> others() {
         List<JSONObject> others = new ArrayList<>(dashboards.values().values());
         others.removeIf(record -> record.getString("id").equals(id));

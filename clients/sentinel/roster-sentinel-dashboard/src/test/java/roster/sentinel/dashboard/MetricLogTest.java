@@ -17,8 +17,8 @@ class MetricLogTest {
     private final MetricLog log = new MetricLog();
 
     /**
-     * Reads a machine's metric lines up to second 15 into {@code log}. The machine's heartbeat at second 12 proves that
-     * the lines came from this machine, and not from another app at its address.
+     * Reads two responses with a machine's metrics, up to second 15, into {@code log}. The machine sends a heartbeat
+     * between them, which proves that it sent the responses, and not another app that took over its address.
      */
     private void readProvedLog() {
         assertTrue(log.read(lines(6, 9), 5_000, 10_000));

@@ -4,7 +4,7 @@ import com.alibaba.csp.sentinel.Entry;
 import com.alibaba.csp.sentinel.SphU;
 import com.alibaba.csp.sentinel.slots.block.BlockException;
 
-/** Calls one guarded resource at a steady rate until it is stopped. */
+/** Calls one Sentinel resource at a steady rate until the process is stopped. */
 public final class SampleService {
     private SampleService() {
     }
