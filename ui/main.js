@@ -209,7 +209,7 @@ function linksToOtherNodes(nodes) {
   return links.length > 0 ? [' Open this page on ', links.flatMap((link, index) => (index > 0 ? [', ', link] : [link])), '.'] : null;
 }
 
-/** Links to this page on another node. Returns null for the node itself, or if its address is not valid in a URL. */
+/** Links to this page on another node. Returns null if that node served this page, or if its address is invalid. */
 function linkToNode(id, api) {
   let base;
   try {

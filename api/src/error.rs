@@ -228,19 +228,25 @@ pub(crate) struct FieldError {
     detail: String,
 }
 
-/// Minimum length of `SECRET` for a word of the form `rst_NAME_SECRET` to count as an access token.
-const SECRET_CHARS_MIN: usize = 12;
+/// Minimum length of the secret in a token's text, `rst_NAME_SECRET`. A shorter one is taken for
+/// part of an ordinary name. `roster token create` makes secrets of 43 characters.
+const SECRET_CHARS_MIN: usize = 32;
 
-/// Hides the secret of a token in a message. Messages quote the names in a request, and a user
-/// may have pasted a token in place of a name.
-fn without_secrets(message: String) -> String {
-    let words = message.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'));
-    let secrets = words.filter_map(|word| word.strip_prefix("rst_")?.split_once('_'));
-    let secret = secrets.map(|(_name, secret)| secret).find(|it| it.len() >= SECRET_CHARS_MIN);
-    match secret {
-        Some(secret) => message.replace(secret, "…"),
-        None => message,
+/// Hides the secrets of tokens in a message. Messages quote the names in a request, and a user may
+/// have pasted a token in place of a name.
+fn without_secrets(message: &str) -> String {
+    let ends_word = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_');
+    let mut hidden = String::with_capacity(message.len());
+    for word in message.split_inclusive(ends_word) {
+        let secret = word.split_once("rst_").and_then(|(_, token)| token.split_once('_'));
+        match secret.map(|(_name, secret)| secret.trim_end_matches(ends_word)) {
+            Some(secret) if secret.len() >= SECRET_CHARS_MIN => {
+                hidden += &word.replace(secret, "…");
+            }
+            Some(_) | None => hidden += word,
+        }
     }
+    hidden
 }
 
 impl ApiError {
@@ -248,7 +254,7 @@ impl ApiError {
         Self(Arc::new(Problem {
             status: code.status(),
             code: code.as_str().into(),
-            detail: without_secrets(detail.into()),
+            detail: without_secrets(&detail.into()),
             unknown: false,
             client: None,
             revision: None,
@@ -266,7 +272,7 @@ impl ApiError {
     }
 
     fn field(self, field: Cow<'static, str>, why: String) -> Self {
-        let detail = without_secrets(why);
+        let (field, detail) = (without_secrets(&field).into(), without_secrets(&why));
         self.with(|p| p.fields.push(FieldError { field, code: p.code.clone(), detail }))
     }
 

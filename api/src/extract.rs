@@ -221,7 +221,7 @@ impl Params {
         Ok(Reading { consistency, min_revision })
     }
 
-    /// Takes a parameter whose value is a name.
+    /// Takes a parameter and parses its value as a validated name, such as an [`AppName`].
     pub fn name<N>(
         &mut self,
         field: &'static str,
@@ -269,9 +269,9 @@ pub struct ClientConnection {
     pub kind: ConnectionKind,
 }
 
-/// A per-connection flag that is set by the first request on the connection or, if the node
-/// requires tokens, by the first one that passes authentication. The server closes connections
-/// without the flag early, so that unauthenticated clients cannot use up the connection limit.
+/// A flag that marks a connection as having sent an accepted request. If the node requires tokens,
+/// only authenticated requests count. The server closes connections without the flag early, so that
+/// unauthenticated clients cannot use up the connection limit.
 #[derive(Clone, Debug, Default)]
 pub struct InUse(Arc<AtomicBool>);
 
@@ -298,8 +298,8 @@ pub enum ConnectionKind {
     AdminSocket,
 }
 
-/// The client's IP address, or `unknown`. The history records it as the author of a change if the
-/// request has neither a token nor `?by=`.
+/// The client's IP address, or `unknown`. The event history records it as the author of a change if
+/// the request has neither a token nor `?by=`.
 pub(crate) struct Origin(pub SmolStr);
 
 impl<S: Send + Sync> FromRequestParts<S> for Origin {

@@ -59,8 +59,8 @@ impl Default for ApiOptions {
 }
 
 /// Settings for the routes that imitate Sentinel's dashboard, where instances are called machines.
-/// All are durations in milliseconds. The settings that are taken from that dashboard only affect
-/// Roster's responses: Roster removes a silent machine only when its TTL expires.
+/// All are in milliseconds. Only `ttl_ms` removes silent machines; the others only affect
+/// responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentinelSettings {
     /// Time without a heartbeat after which a machine is reported as unhealthy. Sentinel's name:
@@ -153,8 +153,8 @@ impl SentinelSettings {
         !self.app_rule(newest_ago_ms, self.remove_app_no_machine_ms)
     }
 
-    /// Returns whether an app counts as active: it has machines, and either `threshold_ms` is 0
-    /// (off), a machine is healthy, or the latest heartbeat is less than `threshold_ms` old.
+    /// Returns true if an app counts as active: one of its machines is healthy, or sent a heartbeat
+    /// within `threshold_ms`. If `threshold_ms` is 0, every app with a machine is active.
     fn app_rule(&self, newest_ago_ms: Option<u64>, threshold_ms: u64) -> bool {
         newest_ago_ms
             .is_some_and(|ago| threshold_ms == 0 || self.healthy(ago) || ago < threshold_ms)

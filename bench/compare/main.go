@@ -1,4 +1,4 @@
-// Measures Roster, etcd and ZooKeeper in turn on this machine. `run` builds and starts it.
+// Measures Roster, etcd and ZooKeeper in turn on this machine. Start it with bench/compare/run.
 package main
 
 import (

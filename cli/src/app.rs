@@ -36,6 +36,8 @@ enum AppCommand {
     Put(Put),
     /// Delete an app and its ring; fails if it has instances or documents, unless you give
     /// --cascade
+    ///
+    /// An app whose instances are the workers of a shard set cannot be deleted.
     #[command(after_help = "Example: roster app delete pay --cascade --yes")]
     Delete(Delete),
     /// List the documents (named JSON values) of an app
@@ -89,7 +91,7 @@ struct Put {
     #[arg(long, value_name = "DURATION")]
     ttl_max: Option<Span>,
     /// Delete the app after it has had no instances for this long, unless it has documents or a
-    /// ring [default: never]
+    /// ring, or provides the workers of a shard set [default: never]
     #[arg(long, value_name = "DURATION")]
     remove_when_empty_after: Option<Span>,
     /// Export the app's instance count in /metrics on every node, for use in alerts

@@ -58,8 +58,8 @@ enum CertCommand {
     /// Writes ca.crt, ca.key and one folder per node, such as DIR/1, into DIR. Pass a node's folder
     /// to `roster serve --certs`. The CA is valid for 10 years, a node's certificate for 5 years.
     ///
-    /// Keep ca.key where no node can read it. To create more certificates later, ca.crt and ca.key
-    /// must be in DIR again; otherwise you get a new CA.
+    /// Keep ca.key where no node can read it. To create more certificates with the same CA later,
+    /// ca.crt and ca.key must both be in DIR.
     #[command(
         after_help = "Example: roster cert create certs 1=a.example 2=b.example 3=c.example,10.0.0.3"
     )]

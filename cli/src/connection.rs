@@ -103,10 +103,12 @@ impl ConnectionOptions {
 ///
 /// Fails if another user may have planted the socket at `ROSTER_ADMIN_SOCKET` to pose as the node.
 fn admin_socket() -> Result<Option<PathBuf>, String> {
-    let socket = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from);
-    socket.as_deref().map(trusted_metadata).transpose()?;
-    let in_data = || Some(PathBuf::from(variable("ROSTER_DATA_DIR")?).join("admin.sock"));
-    Ok(socket.or_else(in_data).filter(|socket| socket.try_exists().unwrap_or(true)))
+    if let Some(socket) = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from) {
+        let may_exist = trusted_metadata(&socket)?.is_some() || socket.try_exists().is_err();
+        return Ok(may_exist.then_some(socket));
+    }
+    let in_data = variable("ROSTER_DATA_DIR").map(|data| PathBuf::from(data).join("admin.sock"));
+    Ok(in_data.filter(|socket| socket.try_exists().unwrap_or(true)))
 }
 
 /// The addresses of nodes, with the CA file and token for requests to them.

@@ -97,7 +97,7 @@ struct Resign {
     /// Number that identifies this leadership, as shown by `roster election show`
     #[arg(long, value_name = "NUMBER", required_unless_present = "session")]
     fencing_token: Option<Revision>,
-    /// Session id of the leader or candidate, as shown by `roster election show`
+    /// Id of the session under which the leader or candidate campaigned
     #[arg(long, value_name = "ID", conflicts_with = "fencing_token")]
     session: Option<String>,
     #[command(flatten)]

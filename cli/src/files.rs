@@ -61,17 +61,19 @@ impl<'a> StagedFile<'a> {
 }
 
 /// Returns the metadata of a file, or `None` if there is no such file. Fails if another user may
-/// have planted it: others can write to the folder, and the file is a link or has another owner.
+/// have planted the file: others can write to its folder, and the file is a link, or belongs
+/// neither to the caller nor to the folder's owner.
 pub(crate) fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, String> {
     let Ok(folder) = fs::metadata(folder_of(path)) else { return Ok(None) };
     if folder.mode() & WRITABLE_BY_OTHERS == 0 {
         return Ok(fs::metadata(path).ok());
     }
     let Ok(file) = fs::symlink_metadata(path) else { return Ok(None) };
-    if file.is_symlink() || file.nlink() > 1 || file.uid() != geteuid().as_raw() {
+    let trusted_owners = [geteuid().as_raw(), folder.uid()];
+    if file.is_symlink() || file.nlink() > 1 || !trusted_owners.contains(&file.uid()) {
         return Err(format!(
-            "{} is a link or belongs to another user, and others can write to its folder; remove \
-             it, or use a folder that only its owner can write to",
+            "{} is a link or belongs to another user, and others can write to its folder; use a \
+             folder that only its owner can write to",
             path.display()
         ));
     }

@@ -157,7 +157,7 @@ struct Heartbeat {
     #[command(flatten)]
     which: InstanceRef,
     /// Fail unless the instance has this incarnation: the number that identifies one registration
-    /// of its id, as shown by `roster instance show`
+    /// of its id, as shown by `roster instance show -o wide`
     #[arg(long, value_name = "NUMBER")]
     incarnation: Option<Incarnation>,
     #[command(flatten)]

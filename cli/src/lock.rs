@@ -60,20 +60,23 @@ enum LockCommand {
     /// Run a command while holding a lock
     ///
     /// The command gets the environment variables ROSTER_LOCK_NAME and ROSTER_FENCING_TOKEN (a
-    /// number that is higher for each new holder). Signals are passed on to the command.
+    /// number that is higher for each new holder). Signals are passed on to the command and its
+    /// child processes.
     ///
     /// The lock is lost if no node can be reached for 80 % of --ttl, or if an operator breaks it.
-    /// The command and its child processes then get SIGTERM, and SIGKILL after another 10 % of
-    /// --ttl. Children that remain when the command has exited are killed at once.
+    /// The command and its children then get SIGTERM. SIGKILL follows after another 10 % of --ttl,
+    /// or as soon as the command has exited.
     ///
     /// If roster itself is killed, the command and its children are killed too, except daemons and
     /// programs that change their user (sudo). If roster is only suspended (SIGSTOP), the command
-    /// keeps running. If standard input is a terminal, signals reach only the command, not its
-    /// children.
+    /// keeps running.
     ///
-    /// The exit code is that of the command, or: 3 if the waiting request was cancelled, 4 if the
-    /// lock was lost or did not become free within --wait, 5 if the cluster became unavailable
-    /// during the wait.
+    /// If standard input is a terminal, the children neither get passed-on signals nor are killed
+    /// with roster.
+    ///
+    /// The exit code is that of the command, or: 3 if the session (the lease under which roster
+    /// waits) was closed, 4 if the lock was lost or did not become free within --wait, 5 if the
+    /// cluster became unavailable during the wait.
     #[command(
         after_help = "Example: roster lock run backup/db1 --wait 30s -- pg_dump -f db1.sql db1"
     )]
@@ -284,9 +287,10 @@ pub(super) async fn release(
         .await
 }
 
-/// Takes a lock or leadership away from its holders. `what` starts the success message: "lock" or
-/// "leadership of". Without a fencing token, the call is not retried, since a second attempt could
-/// take the lock from the next holder.
+/// Takes a lock or leadership away from its holders. Without a fencing token, the call is not
+/// retried, since a second attempt could take the lock from the next holder.
+///
+/// `what` is the first part of the success message: "lock" or "leadership of".
 pub(super) async fn force_release(
     target: &Target,
     path: String,

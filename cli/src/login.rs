@@ -33,7 +33,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    /// Reads the file; `None` if there is none.
+    /// Reads `login.toml`; `None` if it does not exist.
     pub fn read() -> Result<Option<Self>, Error> {
         let Some(path) = path() else { return Ok(None) };
         let problem = |why: &dyn std::fmt::Display| {
@@ -105,7 +105,7 @@ fn read_token() -> Result<String, CommandError> {
     Ok(token.trim().to_owned())
 }
 
-/// Deletes the file of `roster login`.
+/// Deletes `login.toml`, which `roster login` wrote.
 pub(crate) fn log_out() -> Result<(), CommandError> {
     let path = path().ok_or_else(|| "HOME is not set".to_owned())?;
     match fs::remove_file(&path) {

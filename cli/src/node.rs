@@ -112,8 +112,7 @@ impl Node {
     }
 }
 
-/// Sends a request that changes a node, and prints "node {node} {now}". The request is idempotent,
-/// so the client may retry it.
+/// Sends an idempotent request that changes a node. `now` describes the result for the user.
 async fn change(target: &Target, call: Call, node: u64, now: &str) -> Result<(), CommandError> {
     let text = |_: Value| format!("node {node} {now}");
     target.send(call.idempotent(), &node.to_string(), text).await

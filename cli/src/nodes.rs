@@ -19,10 +19,10 @@ struct Member {
     role: Option<String>,
 }
 
-/// Returns a connection to all nodes of the cluster. One of the given nodes reports the addresses
-/// of all others. If the user gave as many addresses as the cluster has nodes, these are used
-/// instead: nodes in containers may report addresses that cannot be reached from here. A connection
-/// through an admin socket stays with that node.
+/// Returns a connection to all nodes, at the addresses that the cluster reports.
+///
+/// Returns `connection` unchanged if it uses an admin socket, or already has as many addresses as
+/// there are nodes: nodes in containers may report addresses that are unreachable from here.
 pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
     let cluster: Cluster = read_cluster(connection).await?.json()?;
     match connection.nodes().len() == cluster.nodes.len() {
@@ -64,9 +64,9 @@ fn to_members(connection: &Connection, cluster: Cluster) -> Result<Connection, E
     Ok(if all.is_empty() { connection.clone() } else { connection.at(all.join(",")) })
 }
 
-/// Returns the endpoints for addresses that the cluster reports. Leaves out those that
-/// [`Client::member_endpoint`] refuses, and tells the user why. Returns none for an admin socket,
-/// through which only its own node can be reached.
+/// Converts the API addresses that the cluster reports to endpoints. Skips, with a note to the
+/// user, those that are malformed or would get the token unencrypted. Returns an empty list for an
+/// admin socket, which reaches only its own node.
 pub(crate) fn member_endpoints<'a>(
     connection: &Connection,
     addresses: impl IntoIterator<Item = &'a String>,

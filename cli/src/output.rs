@@ -213,7 +213,7 @@ pub const USAGE: u8 = 2;
 /// Exit code: an object does not exist.
 const NOT_FOUND: u8 = 3;
 
-/// Exit code: the change conflicts with the current state of the cluster, or a lock may be lost.
+/// Exit code: the change conflicts with the cluster's state, or a held lock may have been lost.
 pub(crate) const CONFLICT: u8 = 4;
 
 /// Exit code: no leader, no answer in time or overload; retrying later may help.
@@ -322,8 +322,8 @@ pub fn note(text: &str) {
     let _ = writeln!(io::stderr(), "roster: {}", escaped(text));
 }
 
-/// Returns true if the reader of standard output has closed it. A command that prints rarely calls
-/// this function periodically, since it would otherwise notice only at its next write.
+/// Returns true if the reader of standard output has closed it. Commands with infrequent output
+/// poll this function, since they would otherwise notice only at their next write.
 pub(crate) fn output_closed() -> bool {
     let out = io::stdout();
     let mut fds = [PollFd::new(&out, PollFlags::empty())];

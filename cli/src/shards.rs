@@ -356,8 +356,8 @@ impl WatchableSet {
         self.show(&["scaling"], scaling_text).await
     }
 
-    /// Reads the API path `what` below the shard set's path, and prints the answer. With `--watch`,
-    /// shows it again when workers, instances or the holders of shards change.
+    /// Prints the response to `GET /v1/shard-sets/{set}/{what}`. With `--watch`, prints it again
+    /// when workers, instances or the holders of shards change.
     async fn show(
         &self,
         what: &[&str],

@@ -21,8 +21,8 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Pause between two attempts, and between two writes of a writer.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// TTL of the writers' instances and of the lockers' sessions, which have to outlive any test
-/// without heartbeats.
+/// TTL of the writers' instances and of the lockers' sessions. They get no heartbeats, so it must
+/// be longer than any test.
 const WRITTEN_TTL: &str = "10m";
 
 /// Time for which a locker waits for the lock before it asks another node.
@@ -32,8 +32,8 @@ const LOCK_WAIT: &str = "500ms";
 pub struct Shape {
     pub app: String,
     pub writers: usize,
-    /// Number of clients that read the writers' instances. Each reader follows one writer, so there
-    /// must not be more readers than writers. A reader polls for an instance before it exists.
+    /// Number of clients that poll for the writers' instances. Each reader follows one writer, so
+    /// there must not be more readers than writers.
     pub readers: usize,
     pub renewers: usize,
     pub renewer_ttl: Duration,

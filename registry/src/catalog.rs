@@ -122,10 +122,10 @@ enum Timer {
     EmptyApp(AppName),
     Scaling(ShardSetName),
     EvictionOverride(Scope),
-    /// Ends the grace period after the [`TtlScale`], the factor that lengthens all TTLs, was
-    /// lowered. From then on, sessions expire by the shorter TTLs.
+    /// Enforces a lowered [`TtlScale`], the factor by which a busy cluster lengthens all TTLs.
+    /// Until this timer fires, clients may still rely on the longer TTLs.
     TtlScale,
-    /// A secret of the token expires.
+    /// Removes the expired secrets of an access token.
     Token(TokenName),
 }
 
@@ -140,10 +140,11 @@ impl Timer {
 type ApplyResult = Result<Reply, Refusal>;
 
 impl Catalog {
-    /// Returns the state of a new cluster whose first entry follows the revision `began_after`.
-    /// `level` is the version of the commands and records that the cluster uses. Pass the highest
-    /// one that the binaries of all members support, at most `LEVEL`. A cluster of level 0 does not
-    /// sign session ids and ignores `session_key`.
+    /// Returns the state of a new cluster, whose revisions begin after `began_after`.
+    ///
+    /// `level` is the version of the cluster's commands and records. Pass the highest version that
+    /// all members support, at most `LEVEL`. Level 0 does not sign session ids and ignores
+    /// `session_key`.
     pub fn of_new_cluster(began_after: Revision, level: u32, session_key: SessionKey) -> Self {
         debug_assert!(level <= LEVEL, "a binary creates only clusters that it can join");
         let clock = Clock { last_session: began_after.0, began_after, level, ..Clock::default() };
@@ -154,8 +155,8 @@ impl Catalog {
         catalog
     }
 
-    /// Sets the number of nodes that should vote. Does nothing if the cluster's level (the version
-    /// of its commands and records) is 0, which lacks this setting.
+    /// Sets the desired number of Raft voters. Does nothing at cluster level 0, the oldest version
+    /// of the commands and records, which lacks this setting.
     pub fn set_voters(&mut self, count: u32) {
         if self.clock.level > 0 {
             self.clock.voters = count;
@@ -255,10 +256,9 @@ impl Catalog {
     /// Advances cluster time to the log entry's time, and fires the timers that are due. Cluster
     /// time is a clock that runs only while there is a leader, and never goes back.
     ///
-    /// `with_events` is false if the entry's command came from a client with a token. The history
-    /// attributes all events of an entry to that token, so a timer's events would seem to come from
-    /// the client. Firing then stops before the first timer that emits events, and the leader soon
-    /// proposes a [`Command::Tick`] to fire the remaining timers.
+    /// If `with_events` is false, stops before the first timer that emits events; the leader soon
+    /// proposes a [`Command::Tick`] to fire the rest. Pass false if a client with a token sent the
+    /// entry's command: the event history would attribute the timers' events to that client.
     fn advance(&mut self, at: At, with_events: bool, events: &mut Vec<Event>) {
         self.clock.cluster_ms = self.clock.cluster_ms.max(at.stamp.cluster_ms);
         self.clock.wall_ms = self.clock.wall_ms.max(at.stamp.wall_ms);
@@ -313,7 +313,7 @@ impl Catalog {
         self.apps.get(app)
     }
 
-    /// Returns all apps after `after`, in name order.
+    /// Returns the apps in name order, starting after the given name.
     pub fn apps_after<'a>(
         &'a self,
         after: Option<&AppName>,
@@ -379,7 +379,7 @@ impl Catalog {
         only.into_iter().chain(held.take_while(move |key| key.app == *app))
     }
 
-    /// Returns the only instance of a private session.
+    /// Returns the instance for which a private session was created; `None` for a shared session.
     fn instance_of(&self, session: SessionId) -> Option<InstanceKey> {
         let (app, id) = self.sessions.get(&session)?.instance()?;
         Some(InstanceKey::new(app.clone(), id.clone()))
@@ -413,14 +413,13 @@ impl Catalog {
         self.suspects.len()
     }
 
-    /// Returns the scopes (all instances, one app or one node) in which self-preservation is
-    /// active.
+    /// Returns the groups of instances ([`Scope`]) in which self-preservation is active.
     pub fn preserved_scopes(&self) -> impl Iterator<Item = (&Scope, &SelfPreservation)> {
         self.preserved_scopes.iter()
     }
 
-    /// Returns the scopes (all instances, one app or one node) in which self-preservation is
-    /// active, starting after `scope` in sort order.
+    /// Returns the groups of instances ([`Scope`]) in which self-preservation is active, starting
+    /// after `scope` in sort order.
     pub fn preserved_scopes_after<'a>(
         &'a self,
         scope: Option<&Scope>,

@@ -128,8 +128,8 @@ settings! {
     /// Address at which clients reach this node [default: the address of --listen; if that is
     /// 0.0.0.0, the host of --advertise-peer with the port of --listen]
     advertise_api: String as "HOST:PORT";
-    /// Address at which the other nodes reach this one, HOST:PORT [default: its entry on the
-    /// --cluster list]
+    /// Address at which the other nodes reach this one [default: its entry on the --cluster list;
+    /// with --join, the address of --peer-listen]
     advertise_peer: String as "HOST:PORT";
     /// Log level or filter, such as info or roster=debug
     log: String as "FILTER" = "info";
@@ -141,7 +141,8 @@ settings! {
     /// every node. A node uses it to find the others while its data folder is empty
     cluster: String as "LIST";
     /// Add this node to a running cluster, whose nodes have these peer addresses (HOST:PORT,…). The
-    /// node becomes a standby (non-voting member). Omit --cluster then, and set --advertise-peer
+    /// node becomes a standby (non-voting member). Nodes on the --cluster list ignore this setting,
+    /// except with --replace-disk
     join: String as "ADDRESSES";
     /// Rejoin the cluster under the same id, after a lost disk or at a new address. The data folder
     /// must be empty; the node gets the data from the others. The cluster refuses the node's old

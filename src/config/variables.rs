@@ -37,7 +37,7 @@ pub fn unknown_variables(names: impl IntoIterator<Item = String>) -> Vec<String>
 }
 
 fn warning(name: &str, settings: &[String]) -> String {
-    // The common prefix is left out: it would make all names look similar.
+    // Compare the names without `ROSTER_`, which would make all of them look similar.
     let own = |name: &'static str| name.trim_start_matches(PREFIX);
     let names = settings.iter().map(|name| name.trim_start_matches(PREFIX));
     match nearest(name.trim_start_matches(PREFIX), names.chain(OTHER_VARIABLES.map(own))) {

@@ -91,10 +91,11 @@ impl RingEpochs {
         }
     }
 
-    /// Records that a live instance stopped work on all keys that it lost up to the ring version
-    /// `epoch`. Does nothing unless `epoch` is the ring's current version on this node. An older
-    /// epoch does not show that the instance has given up the keys it lost since. If this node has
-    /// not applied `epoch` yet, the instance acknowledges it again with its next heartbeat.
+    /// Records that an instance has acknowledged the ring version `epoch`: it has stopped work on
+    /// the keys that it does not own in that version.
+    ///
+    /// Ignores any version but the current one. An older one is outdated, and the instance repeats
+    /// a newer one with its next heartbeat.
     pub fn ack_epoch(&mut self, app: &AppName, id: &InstanceId, epoch: Revision) {
         if let Some(epoch_ack) = self.rings.get_mut(app)
             && epoch_ack.epoch == epoch
@@ -305,7 +306,7 @@ mod tests {
         assert!(world.stable_epoch() < world.epoch(), "b may work on keys that a gained");
         world.acks_epochs("b");
         assert_eq!(world.stable_epoch(), world.epoch());
-        // Later epochs do not wait for instance `b`, which has stopped all work.
+        // Instance `b` has left the ring and stopped all work, so later epochs do not wait for it.
         world.begins("c");
         world.acks_epochs("a");
         assert_eq!(world.stable_epoch(), world.epoch());
@@ -319,8 +320,8 @@ mod tests {
         let skipped = world.epoch();
         world.acks_epochs("b");
         world.leaves("c");
-        // Instance `a` skips the ring's second epoch (version). It keeps working on the keys that
-        // it owns in the first and third, even if the second gave them to another instance.
+        // Instance `a` never acknowledges the ring's second epoch (version), so it may still work
+        // on keys that this epoch gave to another instance.
         world.acks_epochs("a");
         assert_eq!(world.stable_epoch(), first, "b may begin on what a never stopped: {skipped}");
         world.acks_epochs("b");

@@ -1,6 +1,6 @@
 //! A node as the API and its peers see it. [`Node`] exists from the start of the process, so that
 //! the API can report progress while the node joins or loads; [`RaftNode`] exists once Raft runs.
-//! [`registry`] answers the API.
+//! [`registry`] serves the API's requests.
 
 mod admin_socket;
 pub(crate) mod background;
@@ -134,8 +134,8 @@ impl Node {
         )
     }
 
-    /// Returns the nodes of the cluster as far as they are known before Raft runs: those of the
-    /// `--cluster` list, or the members that another node reported to a joining node.
+    /// Returns the nodes known before Raft runs: the `--cluster` list or, if this node joins an
+    /// existing cluster, the members that another node reported.
     pub fn cluster_list(&self) -> ClusterList {
         let joined = match self.config.join.is_empty() {
             true => None,
@@ -155,8 +155,7 @@ impl Node {
     }
 
     /// Starts forwarding heartbeats to the cluster's leader, so that clients can send them here
-    /// while this node loads its state. Call it once, on the Tokio runtime that runs Raft (the core
-    /// threads).
+    /// while this node loads its state. Call it once, on the Tokio runtime that runs Raft.
     pub fn forward_heartbeats_at_startup(&self) {
         drop(self.startup_forwarding.set(StartupForwarding::new(
             &self.config,
@@ -227,7 +226,7 @@ impl Node {
         })
     }
 
-    /// Stores that the Raft log exists: from now on a missing log is an error.
+    /// Records on disk that the Raft log exists, so that a missing log is an error at later starts.
     pub fn mark_log_created(&self) -> std::io::Result<()> {
         self.change_identity(|identity| {
             identity.log_begun = true;
@@ -288,8 +287,8 @@ impl Node {
         self.store_joined_cluster(form.cluster_id, 0).map_err(|e| e.to_string())
     }
 
-    /// Stores that this node joined a cluster created by another node. See
-    /// [`ClusterIdentity::joined_at`].
+    /// Records on disk that this node joined a cluster created by another node. `joined_at` is a
+    /// log index, see [`ClusterIdentity::joined_at`].
     pub fn store_joined_cluster(&self, id: String, joined_at: u64) -> std::io::Result<()> {
         self.store_cluster(ClusterIdentity { joined_at, ..self.new_cluster(id, false) })
     }

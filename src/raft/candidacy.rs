@@ -1,4 +1,4 @@
-//! Permission to stand for election.
+//! Decides whether and when this node may stand for election as Raft leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,8 +72,8 @@ impl Candidacy {
         members.filter(|(id, _)| **id < own).count() as u32
     }
 
-    /// Turns openraft's election timer on or off, by way of the periodic ticks that drive it.
-    /// Roster needs the ticks for nothing else, and each tick wakes an idle node.
+    /// Turns openraft's election timer on or off, by switching the ticks that drive it. Nothing
+    /// else needs the ticks, and they would wake an idle node.
     fn update_timer(&self) {
         self.raft
             .runtime_config()
@@ -93,8 +93,8 @@ impl Candidacy {
         let Ok(started) = started.await else { return };
         loop {
             drop(metrics.borrow_and_update());
-            // The vote changes with every election, and every message from the leader renews the
-            // vote's timestamp.
+            // openraft updates the timestamp of its vote at every election, and with every message
+            // from the leader.
             let vote = self.raft.with_raft_state(move |state| {
                 let changed =
                     state.vote_last_modified().filter(|changed| Some(*changed) != started);

@@ -1,5 +1,5 @@
-//! HTTP routes of the peer port. Until the node belongs to a cluster, it only answers probes and
-//! helps to create one; Raft calls and forwarded requests are refused with the reason.
+//! HTTP routes of the peer port. A node without a cluster answers only probes and requests to
+//! create a cluster. It refuses Raft calls and forwarded requests, and says why.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,8 +187,8 @@ impl<'a> Caller<'a> {
         [self.cluster, self.from, self.from_disk, self.to_disk].iter().all(|value| value.is_empty())
     }
 
-    /// Refuses a caller that belongs to another cluster, that expects another disk on this node, or
-    /// whose own disk id differs from the one in the membership.
+    /// Refuses a caller from another cluster. Also refuses the call if either node's disk was
+    /// replaced, which shows as a disk id other than the expected one.
     fn check(&self, running: &RaftNode) -> Result<CallerStatus, String> {
         let own = running.identity.cluster_id();
         if self.cluster != own {

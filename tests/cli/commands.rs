@@ -90,7 +90,7 @@ impl Running {
     }
 }
 
-/// A pseudoterminal that is the controlling terminal of no process.
+/// A pseudoterminal for commands under test. It never becomes their controlling terminal.
 pub struct Terminal(OwnedFd);
 
 impl Terminal {
@@ -186,8 +186,8 @@ async fn a_watch_from_a_compacted_revision_fails_and_names_the_revision_to_resta
     let (code, _, error) = output(&["watch", "--from", "7"], &[&node]).await;
     assert_eq!(code, Some(1));
     assert!(error.contains("from revision 90"), "{error}");
-    // The command tries three times, because the address may be a load balancer with other nodes
-    // that still have the changes.
+    // The command tries its only address three times, because a load balancer there might pick
+    // another node that still has the changes.
     assert_eq!(node.lines(), ["GET /v1/watch?from=7&wait=5s"; 3]);
 }
 

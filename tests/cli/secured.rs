@@ -286,7 +286,7 @@ async fn escape_sequences_in_an_answer_do_not_reach_the_terminal() {
 async fn an_admin_socket_that_another_user_may_have_planted_is_refused() {
     let cluster = Secured::start().await;
     let link = cluster.folder.path().join("admin.sock");
-    std::os::unix::fs::symlink(cluster.data().join("admin.sock"), &link).expect("a link");
+    std::os::unix::fs::symlink(cluster.data().join("node-1/admin.sock"), &link).expect("a link");
     for (mode, code) in [(0o700, 0), (0o1777, 2)] {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
         std::fs::set_permissions(cluster.folder.path(), mode).expect("a mode");

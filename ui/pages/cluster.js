@@ -1,4 +1,4 @@
-// The nodes, the alarms, self-preservation and the tokens.
+// The dashboard's cluster page: nodes, alarms, self-preservation and tokens.
 
 import { get, getLocal, may } from '../api.js';
 import { alarms, cluster, compareStates, health, lastBackup, leader, onCluster, role, roleMark, voters, whyNeeded } from '../cluster.js';

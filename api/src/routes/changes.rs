@@ -49,8 +49,8 @@ pub(super) async fn changes(api: Api, mut params: Params) -> HandlerResult {
     })?;
     let wait = params.wait()?.unwrap_or_default();
     params.end()?;
-    // `collect` returns at least all changes up to the revision of this read. If the read is
-    // linearizable, the answer therefore includes every write acknowledged before the request.
+    // `upto` is the revision of a read, and `collect` returns at least all changes up to it. So a
+    // linearizable request sees every write that was acknowledged before it.
     reading.min_revision = reading.min_revision.max(Some(index));
     let upto = api.read(&interest, reading).await?.revision();
     let (changed, revision) = collect(&api, interest.clone(), index, upto, wait).await?;

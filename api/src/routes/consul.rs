@@ -87,9 +87,8 @@ fn list<'a, T: Serialize + From<Member<'a>>>(members: impl Iterator<Item = Membe
     list.into()
 }
 
-/// Encodes an app's name and the Consul tags of all its instances as one member of a JSON object,
-/// which [`object`] assembles. Returns no bytes for an app without instances, which leaves the app
-/// out, as in Consul.
+/// Encodes `"app":[tags]` with the Consul tags of all the app's instances. [`object`] joins these
+/// fragments. Returns no bytes for an app without instances, since Consul omits those.
 fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     let mut members = members(catalog, name, app).peekable();
     if members.peek().is_none() {

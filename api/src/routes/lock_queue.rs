@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
-use roster_registry::access::{Grants, Level};
+use roster_registry::access::Level;
 use roster_registry::command::{
     AcquireLock, BreakLock, Command, LeaveQueue, Outcome, QueueExit, Refusal, Reply,
 };
@@ -83,17 +83,8 @@ impl Api {
         match entry.take(command).await? {
             Taken::Waits { asked } if !wait.is_zero() => {
                 let outcome = entry.wait(asked, deadline).await?;
-                let name = entry.lock.name.as_str();
-                // The caller's token may have been revoked during the wait.
-                if let Err(why) = self.registry.check_grants(|it| it.require(Level::Join, name)) {
-                    let (api, withdrawal) = (self.clone(), entry.withdrawal(true));
-                    tokio::spawn(async move {
-                        // Give the owner time to repeat the request with a valid access token.
-                        sleep(RESUMES_WITHIN).await;
-                        withdraw(&api, withdrawal, false).await;
-                    });
-                    return Err(why);
-                }
+                // The caller's token may have been revoked at the very end of the wait.
+                entry.check_grants().map_err(|why| entry.refuse(why))?;
                 Ok(outcome)
             }
             Taken::Waits { asked } => Ok(entry.known(AcquireOutcome::Waits { at: asked })),
@@ -199,8 +190,8 @@ enum Stage {
     Proposed(JoinHandle<Result<Outcome, ApiError>>),
     /// The owner has a place in the queue.
     Queued,
-    /// The client gets the result, or an error after which it has to retry, so `drop` does not need
-    /// to remove the owner from the queue.
+    /// `drop` has nothing to clean up: the client gets either the result or an error that makes it
+    /// retry.
     Known,
 }
 
@@ -274,15 +265,31 @@ impl QueueEntry {
                 Left::Gone { at } => Err(self.still_held(at).await),
             },
             Err(Interrupted::Ended(why)) => Err(self.known(why)),
-            // Only candidates of elections stay in the queue. This node can no longer watch the
-            // election, but the candidate may still win. The error therefore tells the client that
-            // the outcome is unknown.
+            Err(Interrupted::Refused(why)) => Err(self.refuse(why)),
+            // This node can no longer watch the election. The candidate stays in the queue and may
+            // still win, so the error tells the client that the outcome is unknown.
             Err(Interrupted::Unfollowed(why)) if stays => Err(self.known(why.unknown())),
             Err(Interrupted::Unfollowed(why)) => match self.leave().await? {
                 Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
                 Left::Gone { .. } => Err(why),
             },
         }
+    }
+
+    /// Checks that the caller's access token still permits the lock request.
+    fn check_grants(&self) -> Result<(), ApiError> {
+        self.api.registry.check_grants(|it| it.require(Level::Join, self.lock.name.as_str()))
+    }
+
+    /// Returns `why`, and withdraws the lock request after [`RESUMES_WITHIN`]. Until then, an owner
+    /// whose access token was rotated can repeat the request with the new one and keep its place.
+    fn refuse(&mut self, why: ApiError) -> ApiError {
+        let (api, withdrawal) = (self.api.clone(), self.withdrawal(true));
+        tokio::spawn(async move {
+            sleep(RESUMES_WITHIN).await;
+            withdraw(&api, withdrawal, false).await;
+        });
+        self.known(why)
     }
 
     /// Passes `answer` through, and records that the client will learn the result, so that `drop`
@@ -303,7 +310,7 @@ impl QueueEntry {
             let left = || deadline.saturating_duration_since(Instant::now());
             let interest = of_lock_request(&self.lock, &self.by);
             let followed = self.api.registry.follow(interest, after, left()).await;
-            let mut feed = match followed.map_err(Interrupted::Ended)? {
+            let mut feed = match followed.map_err(Interrupted::Refused)? {
                 Ok(feed) => feed,
                 Err(SubscribeError::Ahead { .. }) => return Ok(None),
                 Err(SubscribeError::Unavailable(why)) => {
@@ -327,14 +334,7 @@ impl QueueEntry {
                     }
                     FeedItem::UpTo(_) if left().is_zero() => return Ok(None),
                     FeedItem::UpTo(_) => {}
-                    FeedItem::TokensChanged => {
-                        let name = self.lock.name.as_str();
-                        let may_wait = |grants: &Grants| grants.require(Level::Join, name);
-                        self.api
-                            .registry
-                            .check_grants(may_wait)
-                            .map_err(Interrupted::Unfollowed)?;
-                    }
+                    FeedItem::TokensChanged => self.check_grants().map_err(Interrupted::Refused)?,
                     FeedItem::Lagging(upto) => {
                         after = upto;
                         break;
@@ -441,8 +441,8 @@ impl QueueEntry {
         LeaveQueue { lock, by, last_request, if_acquired, request: None }
     }
 
-    /// Creates the error `lock-held`, which reports the newest fencing token that this node knows.
-    /// `ended` is the revision at which the owner left the queue.
+    /// Creates the error `lock-held` for a waiter that gave up and left the queue at revision
+    /// `ended`. The error reports the newest fencing token that this node knows.
     async fn still_held(&self, ended: Revision) -> ApiError {
         let reading = Reading { consistency: Consistency::Stale, min_revision: Some(ended) };
         let version = self.api.registry.read(&self.lock, reading).await;
@@ -461,10 +461,11 @@ enum Left {
 
 /// The reason to stop waiting for the lock.
 enum Interrupted {
-    /// The lock request has ended, or the client has to repeat it on another node.
+    /// The request was removed from the queue, or the client has to repeat it on another node.
     Ended(ApiError),
-    /// This node can no longer watch the lock, or the caller's access token has lost the right to
-    /// wait for the lock. Either way, the caller would not learn whether it gets the lock.
+    /// The caller's access token no longer permits the lock request.
+    Refused(ApiError),
+    /// This node can no longer watch the lock, so it would not learn whether the owner gets it.
     Unfollowed(ApiError),
 }
 

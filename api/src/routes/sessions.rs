@@ -68,9 +68,9 @@ pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
     let (reading, paging) = (params.reading()?, params.paging()?);
     params.end()?;
     let page = api.page(ListId::new("sessions", None), reading, paging).await?;
-    // The list leaves out private sessions, which each belong to one instance. Filling even a short
-    // page can mean skipping a million of them one by one, so the total number of sessions decides
-    // whether to run in the background.
+    // Even a short page can be slow: it may have to skip a million private sessions (those of a
+    // single instance), which are not listed. So decide by the total number of sessions whether to
+    // run in the background.
     if page.catalog().session_count() <= INLINE_ITEMS_MAX {
         return list_page(&page).await;
     }

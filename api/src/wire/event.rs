@@ -55,14 +55,14 @@ pub(crate) struct EventView<'a> {
     /// In the event about a shard's deletion: the worker that held the shard in `set`.
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<&'a str>,
-    /// Other sets that had the deleted shard, with its holder in each.
+    /// In the event about a shard's deletion: its shard sets other than `set`, with their holders.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     also_held: Vec<HeldView<'a>>,
-    /// The fencing token of an assignment that has ended.
+    /// In the event about the end of a shard's assignment to a worker: its fencing token.
     #[serde(skip_serializing_if = "Option::is_none")]
     fencing_token: Option<u64>,
-    /// The object after the change. Absent in `delete` events, except those of locks, elections and
-    /// alarms, where it is the request or alarm that ended.
+    /// The object after the change. Absent in `delete` events, except for locks, elections and
+    /// alarms: there it is the lock request, candidacy or alarm that ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<EventValue<'a>>,
     /// The reason for a deletion, or for a change of state, in one word.
@@ -72,8 +72,8 @@ pub(crate) struct EventView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     detail: Option<SmolStr>,
-    /// The name of the token that requested the change. In a cluster without tokens, present only
-    /// for the deletion of a document, where it names the author.
+    /// The name of the token that requested the change. For a deleted document, it also has the
+    /// request's `?by=`; with neither a token nor `?by=`, it is the client's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     by: Option<&'a str>,
 }
@@ -415,8 +415,8 @@ impl Frames {
         }
     }
 
-    /// Writes an event of a change. Only the `last` event of a revision gets an SSE id, so a client
-    /// that resumes from an id never misses part of a revision. The other events get `"more":true`.
+    /// Writes an event that follows the initial state. Only a revision's last event gets an SSE id,
+    /// so a client cannot resume in the middle of a revision. The other events get `"more":true`.
     pub fn event(&mut self, open: &[u8], name: &str, revision: Revision, last: bool) {
         if last {
             self.frame(name, Id::Set(revision), open, b"}");
@@ -475,7 +475,7 @@ pub(crate) enum Mark {
 #[derive(Serialize, ToSchema)]
 pub(crate) struct MarkView {
     event: &'static str,
-    /// The revision of the initial state, or up to which all changes were sent.
+    /// The revision of the initial state, or the revision up to which all changes were sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
     /// The revision from which to continue with a new watch.

@@ -348,7 +348,7 @@ impl<'a> ElectionView<'a> {
         Self { candidates: candidates.collect(), ..Self::without_candidates(name, lock) }
     }
 
-    /// Creates the view of an election for a list, which leaves out the candidates.
+    /// Creates the view of an election without its candidates, for the list of elections.
     pub fn without_candidates(name: &'a LockName, lock: &'a LockQueue) -> Self {
         let leader = lock.holders().next();
         Self {

@@ -91,8 +91,7 @@ async fn every_operation_refuses_callers_without_a_valid_token() {
         }
         let method = operation.method.to_uppercase();
         let path = operation.path.replace(['{', '}'], "");
-        // `x-consul-token` is a valid header for a token on Consul's paths, so it is not wrong
-        // there.
+        // Skip `x-consul-token` on Consul's paths, where it is a valid way to send a token.
         let is_right = |(name, _): &(&str, &str)| {
             *name == "x-consul-token" && operation.described["tags"][0] == "consul"
         };
@@ -454,8 +453,8 @@ async fn an_observer_without_the_right_learns_nothing() {
     assert!(!reused.text().contains("hidden"), "{}", reused.text());
 }
 
-/// A node that is cut off from the cluster still accepts a revoked token, so the token is checked
-/// again when the write is applied.
+/// A node may not yet know that a token was revoked, so the token is checked again when the write
+/// is applied.
 #[tokio::test]
 async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
     let server = secured();

@@ -1,4 +1,4 @@
-//! Consul's catalogue and health checks. `cluster-tests/consul` reads them with HashiCorp's client.
+//! Tests of the routes that imitate Consul's catalogue and health checks.
 
 use std::future::Future;
 

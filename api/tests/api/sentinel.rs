@@ -263,8 +263,8 @@ async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     let names = server.get("/app/names.json").await.json();
     assert_eq!(names["data"], serde_json::json!(["a", "b"]));
 
-    // The machine of app `a`, which the machine of `b` displaced, comes back. So both are alive and
-    // share the address, as behind a NAT. From now on neither displaces the other.
+    // The machine of app `a` was removed above, but sends heartbeats again. So both machines are
+    // alive and share the address, as behind a NAT. Neither may remove the other again.
     let written = server.registry.written();
     for _ in 0..3 {
         machine(&server, "a", 1).await;
@@ -274,8 +274,8 @@ async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     assert_eq!((ends(&server, "a").await.len(), ends(&server, "b").await.len()), (1, 0));
 }
 
-/// Repeats a heartbeat until it is refused. The refusal may take a while, because the server looks
-/// for addresses that several apps share only periodically.
+/// Repeats a heartbeat until it is refused. That may take a while, because the server only
+/// periodically looks for addresses that apps share.
 async fn refused(server: &Server, heartbeat: &str) -> Reply {
     let repeating = async {
         loop {
@@ -306,11 +306,10 @@ async fn heartbeats_by_others_are_told_apart_and_refused_at_an_address_of_two_ap
     let stale = observe.replace("incarnation=1", "incarnation=9");
     assert_eq!(server.call(&stale, "").await.problem(), (409, "stale-incarnation".into()));
 
-    // The server refuses heartbeats on behalf of a machine (`observed=true`) if an instance of
-    // another app has the same IP address and port. Below, that is true only for the machine at
-    // port 3, and the instance that conflicts with it registers last. So once the heartbeat for
-    // port 3 is refused, the server has seen all registrations. It must still accept the heartbeat
-    // for port 1.
+    // A heartbeat on behalf of a machine (`observed=true`) is refused only if an instance of
+    // another app has the same IP address and port: here at port 3, but not at port 1. The conflict
+    // at port 3 is registered last, so its refusal shows that the server has seen all
+    // registrations.
     machine(&server, "a", 3).await;
     for (other, port) in [("a", 1), ("b", 2), ("b", 3)] {
         let body = format!(r#"{{"ip":"10.0.0.9","port":{port}}}"#);

@@ -74,9 +74,9 @@ impl Figure {
             Self::HeartbeatsBatchedCpu => ("heartbeats, 1,000 per call, msgpack: CPU", 0.001, CPU),
             Self::Register => ("register, single calls, 64 writers", 12_000.0, PER_SECOND),
             Self::RegisterBatched => ("register, 500 per call", 100_000.0, PER_SECOND),
-            // With few instances, most of the memory is logs and buffers of fixed size. The goal is
-            // the memory per instance that r-nacos, another registry, needs with 100,000 instances;
-            // ZooKeeper, etcd and Consul need more.
+            // `MemorySmall` has a higher limit because buffers of fixed size dominate with few
+            // instances. The limit is what r-nacos, another registry, needs per instance with
+            // 100,000 instances.
             Self::MemorySmall => ("memory per instance", 2_400.0, BYTES),
             Self::Memory => ("memory per instance", 700.0, BYTES),
             Self::EvictionMedian => ("eviction after TTL, idle, p50", 60.0, MS),
@@ -158,7 +158,7 @@ impl Measured {
         self.values.values().any(Result::is_err)
     }
 
-    /// Formats results for the terminal as soon as they are measured.
+    /// Formats the results of `figures` as a progress message for the terminal.
     pub fn progress(&self, figures: &[Figure]) -> String {
         let shown = figures.iter().filter_map(|figure| {
             let (what, _, unit) = figure.definition();
@@ -189,8 +189,8 @@ pub struct Line {
 }
 
 impl Line {
-    /// Creates the line for a figure, or returns `None` if the figure needs more than the `fleet`
-    /// instances that the run registers.
+    /// Creates the table line for a figure. `fleet` is the number of instances that the benchmark
+    /// registers; returns `None` if that is too few for this figure.
     pub fn new(figure: Figure, fleet: usize, results: &Measured) -> Option<Self> {
         let (what, goal, unit) = figure.definition();
         let measured = results.value(figure);

@@ -42,8 +42,8 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Starts a new cluster with default settings and temporary data under `under`, and waits until
-    /// all nodes are ready.
+    /// Starts a new cluster with default settings, and waits until all nodes are ready. Its data
+    /// goes into a temporary folder inside `under`.
     pub async fn start(roster: Roster, under: &Path) -> Result<Self, String> {
         let folder =
             tempfile::Builder::new().prefix("roster-bench-").tempdir_in(under).map_err(|e| {
@@ -120,7 +120,7 @@ impl Servers {
         }
     }
 
-    /// Starts a node with `more` arguments, without waiting until it is ready.
+    /// Starts a node with the extra arguments in `more`. Does not wait until it is ready.
     pub fn start_node(&mut self, node: usize, more: &[OsString]) -> Result<(), String> {
         let error_text = |e: io::Error| format!("cannot start node {}: {e}", node + 1);
         let log = self.log(node);

@@ -34,8 +34,8 @@ enum EvictionsCommand {
     Allow(SetOverride),
     /// Keep instances registered even after their heartbeats have stopped
     ///
-    /// Such instances get the state `suspect`, and keep their locks and shards. This lasts until
-    /// --expires, or until you run `roster cluster evictions clear`.
+    /// Such instances show as `suspect`, and keep their shards. Locks and leaderships do not expire
+    /// either. This lasts until --expires, or until you run `roster cluster evictions clear`.
     #[command(
         after_help = "Example: roster cluster evictions suspend --reason 'network work' --expires 2h"
     )]

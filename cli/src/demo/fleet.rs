@@ -370,8 +370,8 @@ impl Fleet {
     }
 }
 
-/// Returns a made-up IP address for instance `number`. `network` is the first two octets, and has
-/// room for 62,500 distinct addresses.
+/// Returns a made-up IP address for instance `number`. `network` is the first two octets. Addresses
+/// repeat after 62,500 instances.
 fn address_of(network: &str, number: usize) -> String {
     format!("{network}.{}.{}", number / 250 % 250, number % 250 + 1)
 }

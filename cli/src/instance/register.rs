@@ -94,8 +94,8 @@ pub(super) struct Register {
     #[arg(long)]
     no_create_app: bool,
     /// Send heartbeats until Ctrl-C, then deregister the instance. Implies --takeover, unless you
-    /// give --create-only. Exits with code 4 if another process takes over the id; do not restart
-    /// the command then, or the two processes will keep replacing each other
+    /// give --create-only. Without --file, exits with code 4 if another process takes over the id;
+    /// do not restart the command then, or the two processes will keep replacing each other
     #[arg(long)]
     keep_alive: bool,
     #[command(flatten)]
@@ -115,7 +115,7 @@ pub(super) struct Deregister {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["app", "id", "reason", "incarnation"])]
     file: Option<PathBuf>,
     /// Fail unless the instance has this incarnation: the number that identifies one registration
-    /// of its id, as shown by `roster instance show`
+    /// of its id, as shown by `roster instance show -o wide`
     #[arg(long, value_name = "NUMBER")]
     incarnation: Option<Incarnation>,
     /// Reason for the removal. With it, `roster events` shows that an operator removed the

@@ -49,8 +49,8 @@ def test_waits_outlast_a_load_balancer_that_ends_silent_connections(name: str) -
         wait_until(lambda: nodes.get_lock(name).waiting == 2, "the second waiter")
         campaigned = pool.submit(client.campaign, name, first, wait=600)
         changed = pool.submit(client.ring, name, index=ring.epoch, wait=600)
-        # The balancer cuts each of the four waiting calls every 3 seconds. Four cuts each take
-        # longer than the client's default timeout of 10 seconds, which must not end the calls.
+        # The balancer cuts each of the four waiting calls every 3 seconds. So 16 cuts take 12
+        # seconds, which shows that the client's default timeout of 10 seconds does not end them.
         wait_until(lambda: balancer.silenced >= 16, "the fourth end of each wait")
         assert not any(f.done() for f in (acquired_first, acquired_second, campaigned, changed))
 

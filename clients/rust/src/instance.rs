@@ -36,19 +36,18 @@ pub struct Registration {
     #[serde(serialize_with = "as_base64")]
     pub payload: Vec<u8>,
     /// Time without a heartbeat after which the instance expires, 1 s to 24 h in whole
-    /// milliseconds; default from the app. Cannot be combined with `session`.
+    /// milliseconds. Defaults to the app's TTL. Cannot be combined with `session`.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub ttl: Option<Duration>,
     /// The session that keeps the instance alive; by default the instance gets one of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
-    /// Replaces a live instance of the same id immediately. [`Client::keep_alive`] always does so.
-    /// Such a registration is not retried after an unknown outcome, since each one creates a new
-    /// incarnation.
+    /// Replaces a live instance of the same id immediately. [`Client::keep_alive`] does so by
+    /// default. The request is not retried if it may have taken effect.
     #[serde(skip)]
     pub takeover: bool,
-    /// Fails with `instance-exists` if there is a live instance of the same id. The error names
-    /// that instance. Such a registration is not retried after an unknown outcome.
+    /// Fails with `instance-exists`, naming the live instance, if the id is in use. The request is
+    /// not retried if it may have taken effect.
     #[serde(skip)]
     pub only_if_absent: bool,
     /// Fails with `unknown-app` instead of creating the app.
@@ -153,8 +152,7 @@ const PAGE: usize = 10_000;
 /// Maximum number of attempts to read all pages of a list.
 const LIST_ATTEMPTS_MAX: usize = 4;
 
-/// Maximum number of attempts to take over an id, while other processes change its record or
-/// register it as well.
+/// Maximum number of attempts to replace a live instance that other processes keep changing.
 const TAKEOVER_ATTEMPTS_MAX: usize = 10;
 
 fn instance(app: &str, id: &str) -> Result<String, Error> {
@@ -200,8 +198,8 @@ impl Registration {
 }
 
 impl Client {
-    /// Registers an instance, or updates it if it is live. The instance expires without heartbeats;
-    /// [`Client::keep_alive`] also sends them.
+    /// Registers an instance, or updates it if it is live. To also send the heartbeats that it
+    /// needs, use [`Client::keep_alive`].
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -274,8 +272,8 @@ impl Client {
         }
         for _ in 1..LIST_ATTEMPTS_MAX {
             match self.all_pages(&first).await {
-                // Only the node that sent the first page keeps the state at that page's revision. A
-                // later page failed over to another node, so start again.
+                // The request for a later page went to another node, but only the node that sent
+                // the first page keeps the list at that revision. Start again.
                 Err(error) if error.code() == "compacted" => {}
                 result => return result,
             }

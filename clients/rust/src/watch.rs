@@ -35,10 +35,10 @@ pub struct WatchRequest {
     pub apps: Vec<String>,
     /// Only these locks.
     ///
-    /// If `locks` or `elections` is set, the watch includes no other locks or elections. It then
-    /// includes other kinds of objects only if `apps` or `kinds` asks for them.
+    /// If `locks` or `elections` is set, the watch gets only the named locks and elections, plus
+    /// the other kinds of objects that `apps` or `kinds` asks for.
     ///
-    /// If both are empty, the names in `apps` also select locks and elections.
+    /// If both are empty, `apps` also filters locks and elections, by their names.
     pub locks: Vec<String>,
     /// Only these elections; see `locks`.
     pub elections: Vec<String>,
@@ -89,18 +89,18 @@ pub enum Item {
         /// The line as the node sent it.
         line: Box<str>,
     },
-    /// Some changes have been compacted, or are too large to buffer. The initial state follows,
-    /// because `restart` was requested or the previous initial state was not complete yet.
+    /// The next changes are compacted or too large to buffer, so the initial state follows. Happens
+    /// only with [`WatchRequest::restart`], or during an initial state.
     Compacted {
         /// The initial state will have this revision or a later one.
         restart_from: Revision,
         /// The reason why the changes are unavailable, as text for people.
         detail: String,
-        /// The line as the node sent it, if it was part of the stream.
+        /// The line as the node sent it; `None` if this item does not come from a stream line.
         line: Option<Box<str>>,
     },
-    /// The stream ended, and the watch reconnects by itself. Reported once for each reason until
-    /// [`Item::Resumed`].
+    /// The stream ended, and the watch reconnects by itself. Each node and reason is reported once
+    /// per outage.
     Interrupted {
         /// The node that ended the stream or cannot be reached.
         endpoint: String,
@@ -111,7 +111,7 @@ pub enum Item {
     Resumed {
         /// The node to which the watch is connected.
         endpoint: String,
-        /// Changes after this revision follow; `None` if the initial state does.
+        /// The revision after which the watch continues; `None` if the initial state comes first.
         from: Option<Revision>,
     },
 }
@@ -395,7 +395,7 @@ impl WatchConnection {
                 Ok(())
             }
             Ok(Next::Lagging(detail)) => {
-                // Only this client was too slow, so the watch may reconnect to the same node.
+                // This client read too slowly. The node is not at fault, so reconnect to it.
                 self.interrupted(self.endpoint(), format!("lagging: {detail}"));
                 self.pause = self.backoff.next(None);
                 Ok(())

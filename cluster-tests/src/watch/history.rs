@@ -247,9 +247,9 @@ impl State {
         // A lock or election has one object per holder or waiter. The session and the owner tell
         // these objects apart.
         let id = match event["kind"].as_str() {
-            Some("lock") => {
+            Some("lock" | "election") => {
                 let (session, owner) = (&event["value"]["session"], &event["value"]["owner"]);
-                format!("{} {} {session} {owner}", str_field("lock"), str_field("id"))
+                format!("{} {session} {owner}", str_field("id"))
             }
             Some(_) | None => str_field("id"),
         };

@@ -31,8 +31,8 @@ impl Interest {
         let among = |set: &BTreeSet<String>, name: &str| {
             set.is_empty() || event[name].as_str().is_some_and(|value| set.contains(value))
         };
-        // Locks and elections belong to no app: the filter by app matches their names instead.
-        let of = if event["kind"] == "lock" { "id" } else { "app" };
+        // Locks belong to no app: the filter by app matches their names instead.
+        let of = if event["kind"] == "lock" || event["kind"] == "election" { "id" } else { "app" };
         among(&self.apps, of) && among(&self.kinds, "kind")
     }
 

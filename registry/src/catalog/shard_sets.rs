@@ -69,9 +69,9 @@ impl Catalog {
         let revision = self.known_shard_set(&c.set)?.record.revision;
         check(c.condition, Some(revision), || Refusal::ShardSetExists(c.set.clone()))?;
         self.touched.shard_sets.remove(&c.set);
-        // `remove_shard_set` subtracts the hash of each current shard from the hash of the whole
-        // state. That would be wrong for a shard that this log entry has changed, because shards
-        // are rehashed only at the end of an entry. But this entry has changed no shard.
+        // `remove_shard_set` subtracts each shard's current hash from the state hash. Changed
+        // shards are rehashed only at the end of a log entry, so this is correct only because this
+        // entry has not changed any shard.
         let Some(deleted) = self.remove_shard_set(&c.set) else {
             return Ok(Reply::ShardSetDeleted);
         };

@@ -12,9 +12,8 @@ use crate::limits::TOKENS_MAX;
 use crate::names::TokenName;
 
 impl Catalog {
-    /// Creates a token, or replaces its grants and its note. A token can have several secrets while
-    /// they are rotated. The given secret is added only if the token does not have it yet, so that
-    /// the command can be repeated.
+    /// Creates a token, or replaces its grants and its note. Adds the command's secret to the
+    /// token's secrets, unless it is already among them, so repeating the command is harmless.
     pub(super) fn put_token(
         &mut self,
         at: At,

@@ -1,4 +1,4 @@
-//! Tests at limits that random sequences do not reach.
+//! Tests at size limits that the property tests' random command sequences do not reach.
 
 use super::*;
 use roster_registry::command::{

@@ -31,8 +31,8 @@ pub struct Model {
 }
 
 impl Model {
-    /// Applies the entry `at`, which the catalogue answered with `outcome`. `before` and `after`
-    /// are the states before and after the entry; the model looks up sessions there.
+    /// Applies a command to the model, and checks the catalogue's `outcome` and locks against it.
+    /// `before` and `after` are the catalogue before and after the command.
     pub fn follow(
         &mut self,
         at: At,
@@ -64,7 +64,7 @@ impl Model {
         assert_eq!(self.queues, known, "after {command:?}");
     }
 
-    /// `None` if the command is not about locks.
+    /// Applies a lock command and returns the expected answer; `None` for other commands.
     fn decide(&mut self, at: At, command: &Command, before: &Catalog) -> Option<Answer> {
         let exists = |session: SessionId| before.session(session).is_some();
         let shared = |session| before.session(session).is_some_and(|s| !s.is_private());
@@ -163,8 +163,8 @@ impl Model {
     }
 }
 
-/// Grants the lock to the first request, and to the following ones as long as all of them share the
-/// lock.
+/// Grants the lock to the first request in the queue. If that is in shared mode, also grants it to
+/// the shared requests directly behind it.
 fn grant_lock(at: At, queue: &mut [LockRequest]) {
     let mut all_share = true;
     for (position, lock_request) in queue.iter_mut().enumerate() {

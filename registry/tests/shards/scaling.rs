@@ -1,4 +1,4 @@
-//! Tests of the desired number of workers: it rises at once, falls late, and does not oscillate.
+//! Tests of the desired number of workers: it rises at once, but falls only after a cool-down.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

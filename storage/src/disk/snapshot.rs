@@ -1,10 +1,11 @@
 //! Snapshots: the whole state in one file, which is also the form in which it is sent to followers.
 //!
-//! A file gets its final name only when it is complete and synced. The file of the previous
-//! snapshot is kept as a spare, which the next snapshot overwrites: freeing and allocating hundreds
-//! of megabytes would delay the log's syncs on the same disk by a quarter of a second. A spare that
-//! is still being sent is removed instead of reused, and its open handle keeps it readable, so that
-//! sending a snapshot never conflicts with writing the next.
+//! A file gets its final name only when it is complete and synced.
+//!
+//! The previous snapshot's file is kept as a spare, which the next snapshot overwrites. Freeing and
+//! allocating hundreds of megabytes instead would delay the log's syncs by a quarter of a second.
+//! If the spare is still being sent to a follower, it is deleted rather than overwritten, and the
+//! sender reads on through its open handle.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -48,7 +49,7 @@ pub(super) fn file_name(index: u64) -> String {
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
     pub meta: SnapshotMeta,
-    /// The path of the file, which a newer snapshot may have removed.
+    /// The path of the file. May be invalid once a newer snapshot has replaced this one.
     pub path: PathBuf,
     pub bytes: u64,
     /// XXH64 of all bytes of the file.
@@ -158,8 +159,7 @@ impl SnapshotFile {
     /// Passes the file to `take` in pieces of `length` bytes, until `take` returns false.
     ///
     /// # Errors
-    /// The file cannot be read, or does not match its checksum. The next snapshot then replaces it,
-    /// even if the state has not changed.
+    /// The file cannot be read, or does not match its checksum. Both set [`Self::is_damaged`].
     pub fn send(
         &self,
         length: usize,
@@ -186,10 +186,8 @@ impl SnapshotFile {
     }
 
     /// Returns whether reading or sending the file has failed. The node should then write a new
-    /// snapshot from its state in memory.
-    ///
-    /// That is impossible if this file came from the leader and could not be loaded, because the
-    /// node then does not have the state in memory. The write fails and stops the node.
+    /// snapshot from its state in memory. If it lacks that state, because it could not load this
+    /// snapshot from the leader, it stops instead.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
@@ -277,10 +275,11 @@ impl Incoming {
     }
 }
 
-/// A writer that syncs its file after every [`PIECE_BYTES`]: hundreds of megabytes in a single sync
-/// would delay the log's syncs on the same disk. Can use direct I/O, which bypasses the page cache:
-/// copying a snapshot into the cache takes longer than encoding it, and the file is not read soon.
-/// [`Write::flush`] writes the last, partial piece.
+/// A writer that syncs its file after every [`PIECE_BYTES`], because one large sync would delay the
+/// log's syncs on the same disk. [`Write::flush`] writes the last, partial piece.
+///
+/// Can bypass the page cache with direct I/O, since copying a snapshot into the cache takes longer
+/// than encoding it.
 struct SyncedPieces {
     file: Arc<File>,
     direct_io: bool,
@@ -300,7 +299,7 @@ impl SyncedPieces {
         Self { file, direct_io: false, written: 0, buffer, begin: 0, filled: 0 }
     }
 
-    /// Uses direct I/O if the file system supports it, for data that is not read soon.
+    /// Creates a writer that uses direct I/O where supported, for data that is not read soon.
     fn direct_io(file: Arc<File>) -> Self {
         let buffer = vec![0; PIECE_BYTES + BLOCK_BYTES];
         match buffer.as_ptr().align_offset(BLOCK_BYTES) {
@@ -414,11 +413,11 @@ fn index_of(name: &str) -> Option<u64> {
 pub(super) struct Spare(TempFile);
 
 impl Spare {
-    /// Returns the folder's spare file for the next snapshot to overwrite, or deletes it if it may
-    /// still be being sent to another node.
+    /// Returns the folder's spare file for the next snapshot to overwrite.
     ///
-    /// `retired` is the open file of the previous snapshot. The spare is reused only if it is that
-    /// same file, and no other reference to `retired` exists.
+    /// `retired` is the open file of the previous snapshot. The spare must be that same file, and
+    /// `retired` its last reference. Otherwise a transfer to another node may still be reading the
+    /// spare, so this deletes it and returns `None`.
     ///
     /// Renames the file first, since other threads may replace the spare when they install a
     /// snapshot, or delete it when the disk is full.

@@ -27,11 +27,11 @@ use sled::{Batch, Db, IVec};
 
 use crate::disk::{ensure_dir, fsync_dir};
 
-/// The size of sled's page cache. It holds newly written pages. The history stores changes in
-/// blocks, so these pages contain the blocks' index records, and small blocks that still grow.
+/// The size of sled's page cache. The cache holds newly written pages: small blocks of changes, and
+/// the index records of all blocks.
 const CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The reason why an operation of sled failed.
+/// The reason why a call to sled failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
     #[error("it is in use: {0}")]

@@ -58,7 +58,7 @@ impl Document {
         self.operations().filter(of_path).min_by_key(|o| o.path.matches('{').count())
     }
 
-    /// Panics if the document does not describe this answer.
+    /// Panics if the OpenAPI document does not describe this response.
     pub fn describes(
         &self,
         (method, path): (&str, &str),

@@ -96,7 +96,7 @@ def test_the_host_comes_from_the_metadata_or_else_from_the_id(
 
 def test_the_age_counts_from_the_last_check() -> None:
     copy = copy_of(put(2, "a/1", "a"))
-    # Events of the watch do not prove that the copy is current, so it has no age before `confirm`.
+    # `age` is the time since `confirm` last declared the copy current. Watch events do not count.
     copy.apply(Event("bookmark", 9))
     assert copy.age(100.0) is None
     copy.confirm(100.0)

@@ -9,8 +9,7 @@ import pytest
 
 from roster_openstack.tooz_driver import RosterDriver
 
-# The heartbeat interval that the cluster asks for, in seconds. tooz waits only half of the time
-# that the driver's `heartbeat()` returns, so the test halves that time too.
+# The heartbeat interval that the cluster asks for, in seconds.
 INTERVAL = 5.0
 
 
@@ -20,6 +19,7 @@ def test_the_interval_has_jitter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RosterDriver, "_started_state", lambda self: state)
     driver = object.__new__(RosterDriver)
     driver._state = state
+    # tooz waits only half of the time that `heartbeat()` returns.
     pauses = [driver.heartbeat() / 2 for _ in range(200)]
     assert INTERVAL * 0.9 <= min(pauses) < INTERVAL * 0.97
     assert INTERVAL * 1.03 < max(pauses) <= INTERVAL * 1.1

@@ -184,7 +184,7 @@ fn renewed(stable_epoch: &Arc<AtomicU64>) -> Action {
     }))
 }
 
-/// Returns a key of each worker in a ring of two.
+/// Returns a key that worker `me` owns and a key that worker `other` owns.
 fn keys() -> (String, String) {
     let description: RingDescription = serde_json::from_value(ring(1, [0, 1])).expect("a ring");
     let view = RingView::try_from(description).expect("a ring");
@@ -270,7 +270,7 @@ struct Blocking {
 impl RingWork for Blocking {
     async fn stop_lost(&self, _old: &RingView, _new: &RingView) {
         self.begun.notify_one();
-        // Also returns when the test drops its end of the channel.
+        // Blocks until the test sends a message or drops the sender.
         let _ = self.resume.lock().recv();
     }
 
@@ -335,10 +335,9 @@ async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     let client = Client::with(&endpoints(&[&node]), options).expect("a client");
     let kept = client.keep_alive("pay", "me", Registration::default()).await.expect("registered");
     node.wait_for_requests_with(HEARTBEATS, 1).await;
-    // The lease is the time for which the client can be sure that it is registered. The heartbeat
-    // was sent right after the registration, but the node answers it only once the first lease has
-    // run out. The renewed lease counts from when the heartbeat was sent, so it has almost run out
-    // as well.
+    // The lease is the time for which the client can be sure that it is registered. Hold back the
+    // answer to the first heartbeat until the registration's lease has run out. That heartbeat was
+    // sent right after the registration, so the lease that it grants is almost over as well.
     let over = async {
         while kept.lease().is_safe() {
             tokio::task::yield_now().await;

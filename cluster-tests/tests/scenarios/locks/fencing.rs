@@ -1,5 +1,5 @@
 //! Mutual exclusion: processes hold one Roster lock in turn, while nodes and holders die or freeze.
-//! Each holder creates a local file while it works, which reveals two holders at once.
+//! Each holder keeps a local file while it works, so the test can detect two simultaneous holders.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,8 +24,8 @@ const HOLDERS: usize = 4;
 /// Number of times that the lock has to change hands after each fault.
 const HANDOVERS: usize = 8;
 
-/// Time limit for [`HANDOVERS`] handovers. It may include the TTL of a dead holder and an election,
-/// on a busy machine.
+/// Time limit for [`HANDOVERS`] handovers of the lock. Long enough for a dead holder's TTL and a
+/// Raft election on a busy machine.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy, Debug)]
@@ -121,8 +121,8 @@ impl Scenario {
         scenario
     }
 
-    /// Starts a process that competes for the lock. The processes rotate their lists of nodes, so
-    /// that they spread over the cluster.
+    /// Starts a process that competes for the lock. The processes begin at different nodes, to
+    /// spread over the cluster.
     fn start_holder(&mut self) {
         let id = format!("h{}", self.started);
         self.worker_settings.nodes = self.cluster.endpoints(self.started);
@@ -189,9 +189,8 @@ impl Scenario {
         self.cluster.leader().await;
     }
 
-    /// Calls `freeze` to freeze the process that holds the lock, and returns the id of the process.
-    /// If the process turns out to have just finished its work, calls `resume` to resume it, and
-    /// tries again.
+    /// Freezes the lock's holder in the middle of its work, and returns the holder's id. If the
+    /// holder turns out to have just finished its work, resumes it and tries again.
     async fn stop_during_work(
         &mut self,
         freeze: impl Fn(&mut Worker),

@@ -29,8 +29,8 @@ const EPOCHS_BETWEEN: usize = 12;
 /// this many entries.
 const SNAPSHOT_EVERY: u64 = 20;
 
-/// Maximum number of times that the test crashes a node to make it catch up from a snapshot. The
-/// node needs a snapshot only if it has missed more entries than the leader's log keeps.
+/// Maximum number of times that the test crashes a node to make it catch up from a snapshot. One
+/// crash may not be enough, because the leader may still have the missed entries.
 const DEATHS_MAX: u32 = 5;
 
 /// Number of entries that a node keeps in its Raft log although its snapshot already covers them.
@@ -171,10 +171,9 @@ async fn create_ring_with_vacant_slots(at: &NodeClient<'_>) {
     }
 }
 
-/// Registers a new member of the ring and checks which slots it gets; returns the revision of this
-/// change. A new member gets vacant slots in the order in which they were vacated, and ring
-/// descriptions do not show this order. So only a new member reveals whether a node lost the order
-/// when it loaded or received a snapshot.
+/// Checks that snapshots preserve the order in which the ring's slots (one per unit of weight) were
+/// vacated. The API does not show this order, but a new member fills vacant slots in it. So this
+/// registers a member and checks its slots. Returns the revision of that change.
 async fn check_order_of_vacant_slots(cluster: &Cluster, client: &Client) -> u64 {
     let before = same_everywhere(client, &cluster.ids(), QUIET).await;
     assert_eq!(before["slots"], json!([0, 0, -1, -1, -1, -1, -1, -1, -1, -1, -1]));

@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use cluster_tests::client::{CallError, Client, Credentials, NodeClient, instance};
+use cluster_tests::client::{CallError, CallResult, Client, Credentials, NodeClient, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::files_in;
 use cluster_tests::metrics::Metrics;
@@ -19,10 +20,10 @@ use tokio::time::timeout;
 
 use crate::three_nodes;
 
-/// An API token named `ci`. The next two constants are its secret part and its SHA-256 hash.
-const CI: &str = "rst_ci_PlantedSecret";
+/// An API token named `ci`. The next two constants are the start of its secret, and its SHA-256.
+const CI: &str = "rst_ci_PlantedSecretOfTheUsualLength-0123456789_ab";
 const SECRET: &str = "PlantedSecret";
-const CI_SHA256: &str = "70805948526fc72dc6ada172e1cf2ac5599d6dea653cf31ca9f47ffa288d3fe7";
+const CI_SHA256: &str = "f54cd6b210fefdd5a95eb01f232f868ec6aed89426d8179e1f3e2494ca5ccfce";
 
 const WATCHES: usize = 1_000;
 
@@ -62,6 +63,7 @@ async fn a_token_and_a_key_appear_nowhere() {
         (Method::GET, "/v1/apps/pay".into(), SECRET.into()),
         (Method::GET, format!("/v1/apps/pay?token={CI}"), CI.into()),
         (Method::GET, format!("/v1/apps/{CI}"), CI.into()),
+        (Method::GET, format!("/v1/apps/pay?{CI}=1"), CI.into()),
         (Method::DELETE, format!("/v1/tokens/{CI}"), CI.into()),
         (Method::GET, format!("/unknown/{CI}"), CI.into()),
         (Method::POST, format!("/registry/machine/{CI}{machine}"), CI.into()),
@@ -146,44 +148,86 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     assert!(last <= revoked, "a watch got revision {last}, the token was revoked at {revoked}");
 }
 
+const ACQUIRE: &str = "/v1/locks/pay/acquire";
+const CAMPAIGN: &str = "/v1/elections/pay/campaign";
+
 #[tokio::test]
 async fn a_revocation_ends_the_requests_that_wait_for_a_change() {
     let folder = TempDir::new().expect("a folder");
     let (cluster, client) = secured_node(folder.path(), "info").await;
     let (admin, client) = (cluster.client(), client.with_timeout(READY_WITHIN));
     let (admin, ci) = (admin.at(1), client.at(1));
-    let acquire = async |client: &NodeClient<'_>| {
-        let post = |path, body| client.send(client.request(Method::POST, path).json(&body));
-        let session = post("/v1/sessions", json!({"ttl": "10m"})).await?.json()["session"].take();
-        post("/v1/locks/pay/acquire", json!({"session": session, "wait": "5m"})).await
-    };
+    let (holder, waiter) = (open_session(&admin).await, open_session(&ci).await);
     admin.register("pay", "a", "10m").await.expect("registered");
-    let index = acquire(&admin).await.expect("the lock is free").revision;
+    wait_in_queue(&admin, ACQUIRE, &holder).await.expect("the lock is free");
+    let index = wait_in_queue(&admin, CAMPAIGN, &holder).await.expect("elected").revision;
     let poll = async |path: &str| ci.get(&format!("{path}index={index}&wait=5m")).await;
     let watch = Stream::open(&ci, "app=pay&kind=instance", Form::Lines).await.expect("it begins");
-    let waiters =
-        async || admin.get("/v1/locks/pay").await.expect("read").json()["waiting"].clone();
     let revoke = async {
-        until("all four requests wait", READY_WITHIN, async || {
-            let watchers =
-                Metrics::of(&admin).await.expect("metrics").value("roster_watchers", &[]);
-            if watchers == 4.0 { Ok(()) } else { Err(watchers) }
-        })
-        .await;
-        assert_eq!(waiters().await, 1);
+        until_waiting_requests(&admin, 5).await;
         admin.delete("/v1/tokens/ci").await.expect("revoked");
     };
-    let (list, changes, lock, _, ()) = tokio::join!(
+    let (list, changes, lock, election, _, ()) = tokio::join!(
         poll("/v1/apps/pay/instances?"),
         poll("/v1/changes?app=pay&kind=instance&"),
-        acquire(&ci),
+        wait_in_queue(&ci, ACQUIRE, &waiter),
+        wait_in_queue(&ci, CAMPAIGN, &waiter),
         last_revision(watch),
         revoke
     );
-    for ended in [list, changes, lock] {
+    for ended in [list, changes, lock, election] {
         assert_eq!(ended.expect_err("the token is revoked").status(), Some(401));
     }
-    assert_eq!(waiters().await, 0);
+    until_nobody_waits(&admin, "/v1/locks/pay").await;
+    until_nobody_waits(&admin, "/v1/elections/pay").await;
+}
+
+#[tokio::test]
+async fn a_waiter_whose_token_is_rotated_stays_in_the_queue_to_repeat_its_request() {
+    let folder = TempDir::new().expect("a folder");
+    let (cluster, client) = secured_node(folder.path(), "info").await;
+    let (admin, client) = (cluster.client(), client.with_timeout(READY_WITHIN));
+    let (admin, ci) = (admin.at(1), client.at(1));
+    let (holder, waiter) = (open_session(&admin).await, open_session(&ci).await);
+    wait_in_queue(&admin, ACQUIRE, &holder).await.expect("the lock is free");
+    let rotate = async {
+        until_waiting_requests(&admin, 1).await;
+        let rotated = json!({"grants": ["join pay"], "sha256": "0".repeat(64)});
+        let before = Instant::now();
+        admin.put("/v1/tokens/ci", &rotated).await.expect("rotated");
+        before
+    };
+    let (refused, rotated_at) = tokio::join!(wait_in_queue(&ci, ACQUIRE, &waiter), rotate);
+    assert_eq!(refused.expect_err("the secret is replaced").status(), Some(401));
+    until_nobody_waits(&admin, "/v1/locks/pay").await;
+    assert!(rotated_at.elapsed() >= Duration::from_secs(2), "it had no time to repeat the request");
+}
+
+async fn until_nobody_waits(at: &NodeClient<'_>, lock_or_election: &str) {
+    until("the queue is empty", READY_WITHIN, async || {
+        let waiting = at.get(lock_or_election).await.expect("it is held").json()["waiting"].take();
+        if waiting == 0 { Ok(()) } else { Err(waiting) }
+    })
+    .await;
+}
+
+async fn open_session(at: &NodeClient<'_>) -> Value {
+    let request = at.request(Method::POST, "/v1/sessions").json(&json!({"ttl": "10m"}));
+    at.send(request).await.expect("opened").json()["session"].take()
+}
+
+/// Requests a lock or a leadership, and waits for it for longer than the test runs.
+async fn wait_in_queue(at: &NodeClient<'_>, path: &str, session: &Value) -> CallResult {
+    at.send(at.request(Method::POST, path).json(&json!({"session": session, "wait": "5m"}))).await
+}
+
+/// Waits until the node has `count` open watches, long polls and waits for locks.
+async fn until_waiting_requests(at: &NodeClient<'_>, count: u8) {
+    until("the requests wait", READY_WITHIN, async || {
+        let open = Metrics::of(at).await.expect("metrics").value("roster_watchers", &[]);
+        if open == f64::from(count) { Ok(()) } else { Err(open) }
+    })
+    .await;
 }
 
 /// Reads a watch until the node ends it with a `forbidden` line. Returns the revision of the last

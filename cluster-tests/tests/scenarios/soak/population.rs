@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// node.
 const CALL_PARTS: u32 = 4;
 
-/// One incarnation of an instance.
+/// One registration (incarnation) of an instance.
 pub struct Member {
     pub incarnation: Incarnation,
     pub ttl: Duration,
@@ -161,7 +161,7 @@ impl Population {
         Self { shared, groups, heartbeat_tasks: Mutex::new(heartbeat_tasks) }
     }
 
-    /// Returns all incarnations, including evicted ones.
+    /// Returns all registrations of instances so far, including evicted ones.
     pub fn members(&self) -> Vec<Arc<Member>> {
         self.groups.iter().flat_map(|group| group.members()).collect()
     }

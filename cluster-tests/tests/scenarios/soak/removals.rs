@@ -35,11 +35,11 @@ pub struct ObservedEvictions {
     pub suspicions: usize,
     /// Number of times that self-preservation began, and number of times that it ended.
     pub preserved_scopes: (usize, usize),
-    /// Number of opened streams.
+    /// Number of times that the watch connected to the node.
     pub streams: usize,
 }
 
-/// Watches the instances at one node until it is dropped.
+/// A watch of the instances on one node. Dropping this value ends the watch.
 pub struct EvictionWatch {
     pub node: u64,
     observed: Arc<Mutex<ObservedEvictions>>,

@@ -68,7 +68,7 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
         client.at(writer).put(&one, &body).await.expect("updated");
         assert_eq!(answer(reading).await.expect("read").json()["port"], port, "node {node}");
 
-        // An operator's override changes the state of the instance.
+        // A long poll also returns when an operator sets the state of the instance.
         let known = client.at(node).get(&one).await.expect("read").revision;
         let reading = poll(&client, node, &one, known);
         let state = if turn == 0 { "draining" } else { "maintenance" };

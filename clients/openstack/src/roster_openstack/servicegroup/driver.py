@@ -48,8 +48,8 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
             raise cfg.ConfigFileValueError(f"[roster]: {error}") from error
 
     def join(self, member: str, group: str, service: Any = None) -> None:
-        """Registers ``service`` of the host ``member`` immediately, and sends heartbeats from the
-        service's timer. If Roster does not answer, the service starts anyway, and the timer
+        """Registers a service immediately; ``member`` is the name of its host. The service's timer
+        sends heartbeats. If Roster does not answer, the service starts anyway, and the timer
         retries."""
         if service is None:
             raise RuntimeError("service is a mandatory argument for the Roster ServiceGroup driver")
@@ -85,9 +85,10 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
             _leave(state.registrar(member), joined)
 
     def is_up(self, service_ref: Mapping[str, Any]) -> bool:
-        """Returns whether any process of the service's host is in its group. Sends no request.
+        """Returns whether the service's group (its topic) has a process on the service's host.
+        Sends no request.
 
-        Raises :class:`ServiceGroupUnavailable` if that is unknown."""
+        Raises :class:`ServiceGroupUnavailable` if the group's members are unknown."""
         group, host = service_ref["topic"], service_ref["host"]
         try:
             up = self._process_state().group(group).is_up(host)
@@ -99,7 +100,7 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
 
     def updated_time(self, service_ref: Mapping[str, Any]) -> Optional[datetime.datetime]:
         """Returns the time of the service's last heartbeat or of the last change of its database
-        row, whichever is later, in UTC. The known time of the heartbeat may be up to 5 s old."""
+        row, whichever is later, in UTC. The heartbeat time is cached for up to 5 s."""
         in_row = _in_utc(service_ref["updated_at"])
         times = self._process_state().heartbeat_times(service_ref["topic"])
         last_heartbeat = times.last_heartbeat(service_ref["host"])
@@ -112,15 +113,14 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
     def get_all(self, group: str) -> List[str]:
         """Returns the hosts of a group that are up, sorted by name.
 
-        Raises :class:`ServiceGroupUnavailable` if that is unknown."""
+        Raises :class:`ServiceGroupUnavailable` if the group's members are unknown."""
         try:
             return self._process_state().group(group).hosts()
         except GroupUnknown as error:
             raise ServiceGroupUnavailable() from error
 
     def get_one(self, group: str) -> Optional[str]:
-        """Returns a random host of :meth:`get_all`; ``None`` if there is none or that is
-        unknown."""
+        """Returns a random host of the group that is up; ``None`` if no such host is known."""
         try:
             hosts = self.get_all(group)
         except ServiceGroupUnavailable:
@@ -177,9 +177,9 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
 
 
 def _leave_after_stop(service: Any, registrar: Registrar, member: Member) -> None:
-    """Makes a service leave its group after its ``stop`` has returned. Until then the service is
-    finishing its requests, and must count as up for the clients that wait for them. Wraps ``stop``
-    instead of using ``atexit``, because worker processes skip exit handlers."""
+    """Makes a service leave its group after its ``stop`` has returned. Until then it must count as
+    up, because clients still wait for its responses. Wraps ``stop`` instead of using ``atexit``,
+    because worker processes skip exit handlers."""
     stop = service.stop
 
     @functools.wraps(stop)

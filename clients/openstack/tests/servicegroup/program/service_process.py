@@ -22,7 +22,7 @@ CONF = nova.conf.CONF
 
 
 class Service(oslo_service.Service):  # type: ignore[misc]
-    """The part of ``nova.service.Service`` that drivers use."""
+    """The part of ``nova.service.Service`` that ServiceGroup drivers use."""
 
     def __init__(self, host: str, topic: str) -> None:
         super().__init__()

@@ -59,7 +59,7 @@ class ServiceTest {
 
     @Test
     void rules_apply_from_the_first_call_on_and_the_last_good_ones_stay() throws Exception {
-        // These documents fill the first page of a list with the default limit.
+        // Fill a default page (500) of the document list. The service must still find its rules, which sort later.
         for (int number = 0; number < 500; number++) {
             cluster.putDocument("shop", "a-" + number, "0");
         }
@@ -74,7 +74,7 @@ class ServiceTest {
             // limit as 0, so the service must refuse it.
             cluster.putDocument("shop", "flow", "[{'resource':'checkout','threshold':9}]".replace('\'', '"'));
             cluster.putDocument("shop", "flow", "\"\"");
-            // Sentinel for Java would drop this rule, so the service must refuse it.
+            // This rule's strategy needs a refResource. Sentinel would drop the rule, so the service must refuse it.
             cluster.putDocument("shop", "flow", "[{'resource':'a','count':9,'strategy':1}]".replace('\'', '"'));
             cluster.putDocument("shop", "degrade",
                 "[{'resource':'checkout','count':100,'timeWindow':5}]".replace('\'', '"'));

@@ -85,7 +85,7 @@ final class Credentials {
         return text;
     }
 
-    /** Makes a connection trust the CAs of the file, if there is one. */
+    /** Makes a connection trust the CAs in {@code roster.ca-file}, if that is set. */
     void secure(HttpURLConnection connection) throws IOException {
         if (caFile == null) {
             return;
@@ -99,7 +99,7 @@ final class Credentials {
         ((HttpsURLConnection) connection).setSSLSocketFactory(sockets);
     }
 
-    /** Reads the CAs' file again after a TLS handshake failed, because the cluster may have another CA now. */
+    /** Rereads the CA file after a failed TLS handshake, because the cluster's CA may have changed. */
     void readCasAgain() {
         if (caFile != null) {
             try {

@@ -23,13 +23,13 @@ final class MetricLog {
      */
     public volatile TreeMap<Long, Long> storedBy = new TreeMap<>();
     /**
-     * The last log line read, which serves as the machine's fingerprint. Null if there is no usable line, for example
-     * because the machine has not logged metrics for two different seconds yet.
+     * The last line read from the machine's metric log. A response that repeats it comes from the same machine. Null if
+     * there is no usable line.
      */
     public volatile String line;
     /**
-     * Time in ms since which the machine's identity is in doubt, or 0 if it is not. A heartbeat after this time removes
-     * the doubt, because it proves that the machine still has its address.
+     * Time in ms since which another app may be answering at the machine's address, or 0. A later heartbeat of the
+     * machine proves otherwise, and resets this to 0.
      */
     public volatile long unprovenSince;
 
@@ -74,8 +74,8 @@ final class MetricLog {
     }
 
     /**
-     * Returns the time in ms at which the next request must begin, so that its answer has the last line and all metrics
-     * since {@code from}.
+     * Returns the start time in ms of the next metrics request: early enough to cover {@code from}, and to read {@link
+     * #line} again.
      */
     long overlap(long from) {
         return line == null ? from : Math.min(from, second());
@@ -87,8 +87,8 @@ final class MetricLog {
     }
 
     /**
-     * Records that the machine did not answer. It may have stopped, and another app may take over its address. Without
-     * a line to tell the two apart, its identity is in doubt until its next heartbeat.
+     * Records that the machine did not answer, so another app may take over its address. If {@link #line} is null,
+     * responses are not trusted until the machine's next heartbeat.
      */
     void fail(long now) {
         if (line == null) {
@@ -115,8 +115,8 @@ final class MetricLog {
         }
         long known = line == null ? 0 : second();
         MetricNode last = last(answer);
-        // Sentinel does not always return the lines of a log's first second again, so they are no reliable fingerprint.
-        // Therefore take a new line only if the response has lines for at least two new seconds.
+        // Sentinel may omit a log's first second from later responses, so its lines cannot identify the machine.
+        // Therefore update the line only if the response covers at least two new seconds.
         if (answer.stream().mapToLong(MetricNode::getTimestamp)
             .anyMatch(time -> time > known && time < last.getTimestamp())) {
             unprovenSince = line == null ? now : unprovenSince;

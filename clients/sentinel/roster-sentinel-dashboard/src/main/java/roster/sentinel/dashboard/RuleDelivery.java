@@ -78,9 +78,9 @@ final class RuleDelivery {
     }
 
     /**
-     * Records the time of a machine's last heartbeat, as a node reported it; 0 if unknown. Delivers the machine's
-     * rules if the heartbeat is fresh, because the machine must then still be at its address. A heartbeat is fresh if
-     * the previous query for it, less than {@link #JUST_NOW_MS} ago, returned an older one.
+     * Records the time of a machine's last heartbeat, as a node reported it; 0 if unknown. If the time has advanced
+     * since a query less than {@link #JUST_NOW_MS} ago, the machine must still be at its address, so this delivers its
+     * rules.
      *
      * @param askedAt time in ms at which a node was asked for the heartbeat
      */
@@ -95,8 +95,8 @@ final class RuleDelivery {
     }
 
     /**
-     * Follows up on a successful metrics request: checks whether the machine has lost its rules in a restart, and
-     * saves the rules that it already has in Roster if {@code roster.adopt-rules} is set.
+     * Follows up on a successful metrics request: checks whether the machine has lost its rules in a restart. If {@code
+     * roster.adopt-rules} is set, also copies the machine's existing rules into Roster.
      */
     void check(Assigned machine) {
         machine.isRecognized |= machine.log.provesIdentity();

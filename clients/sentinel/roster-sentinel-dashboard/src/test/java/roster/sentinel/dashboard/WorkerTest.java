@@ -30,8 +30,8 @@ class WorkerTest {
      */
     private volatile JSONObject registered;
     /**
-     * Applies the dashboard's first registration late. The fake node answers that request with 503, and runs this when
-     * the first heartbeat arrives.
+     * The dashboard's first registration request, held back to simulate a delay. The fake node answers it with 503, but
+     * applies it when the first heartbeat arrives.
      */
     private Runnable late;
 
@@ -104,8 +104,8 @@ class WorkerTest {
             awaitHeartbeats();
             assertEquals(1, revision());
 
-            // Simulate an eviction, after which a delayed request of the same dashboard registers it again (revision
-            // 2). The dashboard must recognize the record as its own and register once more (revision 3).
+            // Simulate that the dashboard is evicted and that one of its own delayed requests then registers it again
+            // (revision 2). The dashboard must not take this for a rival; it must register once more (revision 3).
             replace(registered);
             awaitHeartbeats();
             assertEquals(3, revision());
