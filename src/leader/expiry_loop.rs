@@ -50,7 +50,7 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     let applied = leader.applied();
     tracing::info!(
         term,
-        applied,
+        revision = applied,
         sessions = table.len(),
         "this node is now the leader and accepts heartbeats"
     );

@@ -779,8 +779,8 @@ mod tests {
         let disk = disk.expect("an empty folder");
         let (published, commit) = (disk.state_machine.published(), ReportedCommit::default());
         let network = Network::new(Peers::of_new_disk(), commit.clone());
-        // A single node gets only one acknowledgement, from its own election. That confirms the
-        // leadership for half a leader lease, so the lease must be much longer than the test.
+        // A leader answers heartbeats without asking Raft only in the first half of its leader
+        // lease. A single node has no followers to renew that lease, so it must outlast the test.
         let (lease, heartbeat_interval) = (Duration::from_secs(3_600), 50);
         let config = Arc::new(openraft::Config { heartbeat_interval, ..Default::default() });
         let raft = Raft::new(1, config, network, disk.log, disk.state_machine);

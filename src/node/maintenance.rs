@@ -83,7 +83,7 @@ fn log_new_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
     let index = newest.index();
     if *last_logged != Some(index) {
         *last_logged = Some(index);
-        tracing::info!(index, bytes = newest.bytes, "snapshot saved");
+        tracing::info!(revision = index, bytes = newest.bytes, "snapshot saved");
     }
 }
 

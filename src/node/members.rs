@@ -187,7 +187,7 @@ impl RaftNode {
                 old_disk_id = %old,
                 new_disk_id = %new,
                 term,
-                applied,
+                revision = applied,
                 "node {id} rejoins with an empty data folder; its old one is refused from now on"
             );
             let seen = self.see_members(Duration::MAX);
@@ -331,7 +331,7 @@ impl RaftNode {
                 }
                 Ok(removal) => {
                     let (term, applied) = (self.term(), self.applied());
-                    tracing::warn!(node = id, change = %removal, term, applied, "removing a node");
+                    tracing::warn!(node = id, change = %removal, term, revision = applied, "removing a node");
                     // Fails if the members have changed meanwhile; then the caller tries again.
                     self.change_members(seen.entry, removal, false).await.map(Ok)
                 }
@@ -413,10 +413,10 @@ impl RaftNode {
         match is_drained {
             true => tracing::warn!(
                 term,
-                applied,
+                revision = applied,
                 "node drained for maintenance: it does not lead and is not ready until `roster node resume` or a restart"
             ),
-            false => tracing::info!(term, applied, "node no longer drained"),
+            false => tracing::info!(term, revision = applied, "node no longer drained"),
         }
         if !is_drained || self.leader.term().is_none() {
             return Ok(());
@@ -453,7 +453,7 @@ impl RaftNode {
                 continue;
             }
             let (term, applied) = (self.term(), self.applied());
-            tracing::info!(to = target, term, applied, "transferring leadership");
+            tracing::info!(to = target, term, revision = applied, "transferring leadership");
             self.leader.transfer_to(target).await;
             let another = leader_becomes(&self.raft, |leader| leader.is_some_and(|id| id != own));
             if timeout(TAKES_OVER_WITHIN, another).await.is_ok() {
@@ -526,8 +526,14 @@ pub async fn adjust_voters(running: Arc<RaftNode>) {
                 if problem.recent().is_none() {
                     let applied = running.applied();
                     match seen.is_joint {
-                        true => tracing::info!(term, applied, "completing a membership change"),
-                        false => tracing::info!(%change, term, applied, "changing the voters"),
+                        true => tracing::info!(
+                            term,
+                            revision = applied,
+                            "completing a membership change"
+                        ),
+                        false => {
+                            tracing::info!(%change, term, revision = applied, "changing the voters")
+                        }
                     }
                 }
                 if let Err(e) = running.change_members(seen.entry, change, true).await {

@@ -116,7 +116,7 @@ pub async fn run(
     tracing::info!(
         node = config.node_id,
         version = crate::VERSION,
-        disk = identity.disk_id,
+        disk_id = identity.disk_id,
         api = %config.listen,
         peer = %config.peer_listen,
         "starting node"
@@ -154,8 +154,10 @@ pub async fn run(
     if let Some(running) = running {
         let (term, applied) = (running.term(), running.applied());
         match &ended {
-            Ok(()) => tracing::info!(term, applied, "stopping"),
-            Err(why) => tracing::error!(term, applied, "stopping because of an error: {why}"),
+            Ok(()) => tracing::info!(term, revision = applied, "stopping"),
+            Err(why) => {
+                tracing::error!(term, revision = applied, "stopping because of an error: {why}")
+            }
         }
         transfer_leadership_before_stop(running).await;
     }
@@ -174,7 +176,7 @@ pub async fn run(
         drop(tokio::task::spawn_blocking(move || watches.stop()).await);
     }
     let applied = running.map(|running| running.applied());
-    tracing::info!(applied, "stopped");
+    tracing::info!(revision = applied, "stopped");
     ended
 }
 
@@ -234,7 +236,7 @@ async fn join_cluster(
     node.set_running(running.clone());
     tracing::info!(
         term = running.term(),
-        applied = running.applied(),
+        revision = running.applied(),
         "state loaded, Raft started"
     );
     warn_of_changed_settings(&running);

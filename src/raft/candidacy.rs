@@ -153,7 +153,7 @@ fn log_members(members: &StoredMembership) {
     let voters: Vec<_> = members.get_joint_config().iter().map(list).collect();
     let standbys = list(&members.learner_ids().collect());
     // During joint consensus there are two sets of voters, which are logged as "old -> new".
-    tracing::info!(index, voters = voters.join(" -> "), standbys, "members changed");
+    tracing::info!(revision = index, voters = voters.join(" -> "), standbys, "members changed");
 }
 
 fn list(ids: &BTreeSet<NodeId>) -> String {

@@ -176,16 +176,22 @@ impl LeaderStatus {
                                 tracing::info!(
                                     leader,
                                     term,
-                                    applied,
+                                    revision = applied,
                                     "last known leader before this node restarted"
                                 );
                             }
-                            false => tracing::info!(leader, term, applied, "leader elected"),
+                            false => {
+                                tracing::info!(leader, term, revision = applied, "leader elected")
+                            }
                         }
                     }
                     None => {
                         let previous_leader = known.map(|(leader, _)| leader);
-                        tracing::info!(previous_leader, applied, "no leader, election in progress");
+                        tracing::info!(
+                            previous_leader,
+                            revision = applied,
+                            "no leader, election in progress"
+                        );
                     }
                 }
                 known = now;

@@ -249,7 +249,12 @@ impl Client {
         }
         let (bytes, index) = (snapshot.bytes, snapshot.index());
         if self.problem.recent().is_none() {
-            tracing::info!(peer = %self.link, bytes, index, "sending snapshot");
+            tracing::info!(
+                peer = self.link.to_string(),
+                bytes,
+                revision = index,
+                "sending snapshot"
+            );
         }
         let head = SnapshotHead {
             vote,

@@ -280,7 +280,13 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
         .map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))?;
     let index = head.meta.last_log_id.map_or(0, |id| id.index);
     let (term, applied) = (running.term(), running.applied());
-    tracing::info!(bytes = head.bytes, index, term, applied, "snapshot received");
+    tracing::info!(
+        bytes = head.bytes,
+        revision = index,
+        term,
+        own_revision = applied,
+        "snapshot received"
+    );
     let snapshot = Snapshot { meta: head.meta, snapshot };
     render(&running.raft.install_full_snapshot(head.vote, snapshot).await.map_err(fatal)?)
 }

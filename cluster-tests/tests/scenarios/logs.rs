@@ -99,7 +99,7 @@ async fn cluster_events_are_logged_with_term_and_index() {
         (next, "state loaded, Raft started"),
     ] {
         let line = wait_for_line(node, message).await;
-        assert!(line["term"].is_u64() && line["applied"].is_u64(), "{line}");
+        assert!(line["term"].is_u64() && line["revision"].is_u64(), "{line}");
     }
     assert_eq!(wait_for_line(next, "leader elected").await["leader"], next);
     assert_eq!(
@@ -107,5 +107,5 @@ async fn cluster_events_are_logged_with_term_and_index() {
             ["node"],
         leader
     );
-    assert!(wait_for_line(leader, "stopped").await["applied"].as_u64() > Some(0));
+    assert!(wait_for_line(leader, "stopped").await["revision"].as_u64() > Some(0));
 }

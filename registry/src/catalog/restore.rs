@@ -108,8 +108,8 @@ impl Restorer {
         Ok(self.builder.finish())
     }
 
-    /// Counts one more instance on the session that had the id `former` in the backup. Returns the
-    /// session's new id, or `None` if the backup has no such session.
+    /// Adds one to the number of instances of the session that had the id `former` in the backup.
+    /// Returns the session's new id, or `None` if the backup has no such session.
     fn attach(&mut self, former: SessionId) -> Option<SessionId> {
         let at = self.sessions.binary_search_by_key(&former, |(id, _)| *id).ok()?;
         let attachments = &mut self.sessions[at].1.attachments;
