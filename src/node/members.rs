@@ -532,7 +532,7 @@ pub async fn adjust_voters(running: Arc<RaftNode>) {
                             "completing a membership change"
                         ),
                         false => {
-                            tracing::info!(%change, term, revision = applied, "changing the voters")
+                            tracing::info!(%change, term, revision = applied, "changing the voters");
                         }
                     }
                 }

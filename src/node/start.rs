@@ -156,7 +156,7 @@ pub async fn run(
         match &ended {
             Ok(()) => tracing::info!(term, revision = applied, "stopping"),
             Err(why) => {
-                tracing::error!(term, revision = applied, "stopping because of an error: {why}")
+                tracing::error!(term, revision = applied, "stopping because of an error: {why}");
             }
         }
         transfer_leadership_before_stop(running).await;

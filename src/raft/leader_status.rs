@@ -181,7 +181,7 @@ impl LeaderStatus {
                                 );
                             }
                             false => {
-                                tracing::info!(leader, term, revision = applied, "leader elected")
+                                tracing::info!(leader, term, revision = applied, "leader elected");
                             }
                         }
                     }

@@ -239,9 +239,9 @@ async fn request(client: &Client, change: Change) {
 fn newest_members(cluster: &Cluster, id: u64) -> Option<u64> {
     #[derive(Deserialize)]
     struct Line {
-        index: u64,
+        revision: u64,
     }
     let log = cluster.last_log(id);
     let lines = log.lines().filter(|line| line.contains("\"members changed\""));
-    lines.filter_map(|line| serde_json::from_str(line).ok()).map(|line: Line| line.index).max()
+    lines.filter_map(|line| serde_json::from_str(line).ok()).map(|line: Line| line.revision).max()
 }
