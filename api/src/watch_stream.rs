@@ -99,8 +99,9 @@ struct ChangeStream {
     feed: Box<dyn Feed>,
     /// Changes received from the feed that have not been filtered and sent yet.
     changes: VecDeque<Arc<Change>>,
-    /// The filtered change being sent, of which `sent` events are already written.
+    /// The change whose events are being sent.
     current: Option<FilteredChange>,
+    /// Number of events of `current` that are already written.
     sent: usize,
 }
 

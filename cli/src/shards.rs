@@ -22,7 +22,7 @@ pub struct Shards {
 
 #[derive(Debug, clap::Subcommand)]
 enum ShardsCommand {
-    /// Show the shards of a set, and the worker that holds (is assigned) each one
+    /// Show the shards of a set, and the worker to which each one is assigned
     #[command(after_help = "Example: roster shards list polling --worker f1")]
     List(List),
     /// Show the workers of a set and how many shards each one holds

@@ -619,8 +619,8 @@ fn weight(worker: &Worker) -> u64 {
     u64::from(worker.weight.max(1))
 }
 
-/// The available workers of a shard set, ranked to find the standbys of any number of shards.
-/// Standbys are the workers that should prepare to take a shard over.
+/// A lookup table for the standbys of shards: the workers that should prepare to take a shard over.
+/// It is built once and then used for many shards.
 pub struct StandbyRanking<'a> {
     table: &'a ShardTable,
     /// The ids of the ranked workers, in ascending order. The ranking refers to workers by their

@@ -261,7 +261,8 @@ impl RaftNode {
         self.forward.read_index().await.is_ok_and(|newest| newest < seen.0)
     }
 
-    /// Waits until full disks keep this node from applying `index`, then returns the reason.
+    /// Returns an explanation as soon as [`Self::can_apply`] fails for `index`. Used to end a wait
+    /// for `index` early.
     async fn cannot_apply(&self, index: u64) -> String {
         let mut changes = self.disk.changes();
         loop {

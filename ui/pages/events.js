@@ -14,7 +14,7 @@ const RETRY = 3_000;
 /** Number of events per request while the browser, not the node, filters them. */
 const STEP = 2_000;
 
-/** Milliseconds after which a search with few matches stops until the user asks for older events. */
+/** Time limit for a search through the history, in milliseconds. The user can then ask for older events. */
 const SEARCH_MAX = 3_000;
 
 /** Maximum number of events in memory. */

@@ -96,7 +96,8 @@ pub enum Item {
         restart_from: Revision,
         /// The reason why the changes are unavailable, as text for people.
         detail: String,
-        /// The line as the node sent it; `None` if this item does not come from a stream line.
+        /// The event's JSON text as the node sent it. `None` if there was no such event: the node
+        /// answered with an HTTP error, or a revision was too large for this client.
         line: Option<Box<str>>,
     },
     /// The stream ended, and the watch reconnects by itself. Each node and reason is reported once

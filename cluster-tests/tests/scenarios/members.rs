@@ -149,8 +149,8 @@ async fn the_only_voter_can_be_replaced_by_another_node() {
     .await;
     client.at(next).get("/v1/apps/pay/instances/before").await.expect("it is still there");
 
-    // Node 1 must exit again after a restart. This is a special case, because a removed node
-    // usually does not have the entry that removed it in its own log.
+    // Node 1 must exit again after a restart. Unlike most removed nodes, it has its own removal in
+    // its log, because it was the leader.
     cluster.start(1, &[]);
     let (status, log) = cluster.ends(1, ENDS_WITHIN).await;
     assert_eq!(status.code(), USAGE, "{log}");

@@ -19,7 +19,8 @@ pub struct ScalingPolicy {
     pub min: u32,
     /// The maximum number of workers. If it is below `min`, `min` applies.
     pub max: u32,
-    /// The time for which fewer workers must be enough, without interruption, before scaling down.
+    /// The delay before the desired number of workers is lowered. The load must stay low for all of
+    /// this time.
     pub cooldown_ms: u64,
 }
 

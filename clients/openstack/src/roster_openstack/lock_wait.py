@@ -77,7 +77,7 @@ class LockOwner:
     def acquire(
         self, wait: float = 0.0, cancellation: Optional[Cancellation] = None
     ) -> AcquiredLock:
-        """Requests the lock, and keeps the owner's place in the queue if it has one. Raises
+        """Requests the lock. An owner that is already waiting keeps its queue position. Raises
         :class:`LockHeld` if the lock was not free in time."""
         return self._client.acquire_lock(
             self.lock,

@@ -91,7 +91,7 @@ class Scripted(Client):
 
 
 class Driver:
-    """The part of the coordinator that locks use."""
+    """A fake tooz driver, with only the members that a lock needs."""
 
     def __init__(self, client: Client) -> None:
         self.client = client

@@ -146,9 +146,9 @@ class ShardWorker:
 
     def stop(self) -> None:
         """Stops the work on all shards. No work starts after this. The worker still holds the
-        shards until it deregisters (:meth:`KeepAlive.leave`). Raises :class:`RuntimeError` if the
-        ``stop`` of a shard fails: the work on it may go on, so call this method again before the
-        worker deregisters."""
+        shards until it deregisters (:meth:`KeepAlive.leave`). Raises :class:`RuntimeError` if your
+        callback for stopping a shard fails. That shard's work may still be running, so call this
+        method again before the worker deregisters."""
         self._stopped.set()
         with self._lock:
             self._stop_all()
