@@ -1,8 +1,8 @@
 //! Watches over plain HTTP.
 //!
 //! [`Stream`] reads the lines of one watch. [`Listener`] checks that they are in order and complete
-//! (invariant S10 in ARCHITECTURE.md). [`WatchHistory`] checks that all listeners, lists and writers
-//! of a test saw the same history.
+//! (invariant S10 in ARCHITECTURE.md). [`WatchHistory`] checks that all listeners, lists and
+//! writers of a test saw the same history.
 
 mod history;
 mod listener;

@@ -40,8 +40,8 @@ pub struct Worker {
 }
 
 impl WorkerSettings {
-    /// Starts a worker. `incarnation` is part of the names of its log files, and keeps apart the logs of
-    /// processes with the same id.
+    /// Starts a worker. `incarnation` is part of the names of its log files, and keeps apart the
+    /// logs of processes with the same id.
     pub fn start(&self, id: &str, zone: &str, incarnation: usize) -> Worker {
         let log = self.logs.join(format!("{id}-life-{incarnation}.log"));
         let output = File::create(self.logs.join(format!("{id}-life-{incarnation}.output")))

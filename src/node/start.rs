@@ -140,7 +140,8 @@ pub async fn run(
     let api = serve(api, answers, clients, encryption.clone(), stop.clone());
     tasks.spawn_on(api, &runtimes.clients);
     let routes = routes::router(node.clone());
-    tasks.spawn(serve(peer, routes, nodes, encryption.clone(), peers_stop.clone()));
+    let peer_port =
+        tokio::spawn(serve(peer, routes, nodes, encryption.clone(), peers_stop.clone()));
     let certificates = encryption.certificates().cloned();
     let _reloader =
         certificates.map(|certs| AbortOnDropHandle::new(tokio::spawn(certs.reload_on_change())));
@@ -161,9 +162,15 @@ pub async fn run(
         }
         transfer_leadership_before_stop(running).await;
     }
-    peers_stop.cancel();
+    // A follower closes its peer port last, since unfinished reads may need more entries from the
+    // leader. A node that still leads closes it at once, which makes the others elect a new leader.
+    if running.is_some_and(|running| running.leader.term().is_some()) {
+        peers_stop.cancel();
+    }
     tasks.close();
     tasks.wait().await;
+    peers_stop.cancel();
+    drop(peer_port.await);
     if let Some(running) = running
         && let Err(e) = running.raft.shutdown().await
     {

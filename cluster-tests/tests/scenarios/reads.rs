@@ -4,7 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cluster_tests::client::instance;
+use cluster_tests::cluster::READY_WITHIN;
 use cluster_tests::history::{History, Sent};
+use cluster_tests::wait::until;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::three_nodes;
@@ -78,4 +83,38 @@ async fn answers_of_all_nodes_fit_their_revisions() {
     over.store(true, Ordering::Relaxed);
     readers.join_all().await;
     history.check(&cluster).await;
+}
+
+#[tokio::test]
+async fn a_stopping_node_keeps_receiving_writes_until_it_has_answered_its_reads() {
+    let mut cluster = three_nodes().start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let (client, address) = (cluster.client(), cluster.api(followers[0]));
+    for path in ["/v1/apps/pay", "/v1/apps/pay/ring"] {
+        client.at(leader).put(path, &json!({})).await.expect("created");
+    }
+
+    // This read has a body, so the test can keep it unfinished while the node begins to stop.
+    let body = r#"{"keys":["k"]}"#;
+    let head = format!(
+        "POST /v1/apps/pay/ring/owners HTTP/1.1\r\nhost: {address}\r\nexpect: 100-continue\r\n\
+         content-length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut read = TcpStream::connect(address).await.expect("connected");
+    read.write_all(head.as_bytes()).await.expect("sent");
+    read.peek(&mut [0]).await.expect("the node asks for the body");
+    let finish_read = async {
+        until("the node accepts no connections", READY_WITHIN, async || {
+            TcpStream::connect(address).await.err().ok_or("it still does")
+        })
+        .await;
+        client.at(leader).register("pay", "newest", "1m").await.expect("registered");
+        read.write_all(body.as_bytes()).await.expect("sent");
+        let mut response = String::new();
+        read.read_to_string(&mut response).await.expect("a response");
+        response
+    };
+    let ((), response) = tokio::join!(cluster.stop(followers[0]), finish_read);
+    assert!(response.contains("200 OK") && response.contains("newest"), "{response}");
 }
