@@ -106,7 +106,7 @@ pub(crate) fn apps<'a>(
 }
 
 /// Appends a comma and `item` as JSON to an encoded list. Even the first item gets a comma, so that
-/// lists can be concatenated; [`array`] drops the leading one.
+/// lists can be concatenated; `array` drops the leading one.
 pub(crate) fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {
     list.push(b',');
     // Encoding cannot fail: the writer is a vector, and all keys are strings.

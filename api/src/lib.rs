@@ -4,7 +4,7 @@
 //! [`registry::Registry`], and renders the result. Invalid requests are refused here, with a status
 //! of 4xx. This crate has no access to Raft, disks or other nodes.
 //!
-//! [`service`] is the entry point. `wire` holds the JSON types, `routes` the handlers, one file per
+//! `service` is the entry point. `wire` holds the JSON types, `routes` the handlers, one file per
 //! resource, and `state` the state that the handlers share. `error` maps errors to status codes,
 //! and `conventions` adds the common headers to every answer and the body to every error.
 

@@ -159,7 +159,7 @@ impl Runner<'_> {
         ended
     }
 
-    /// Prints the header of the results table, whose rows [`line`] formats.
+    /// Prints the header of the results table, whose rows `line` formats.
     fn print_header(&self) -> Result<(), CommandError> {
         let duration = humantime::format_duration(self.duration);
         print(&format!("nodes {}; {duration} per load", self.nodes.join(" ")))?;

@@ -3,7 +3,7 @@
 //! dashboard.
 //!
 //! [`Scenario`] runs the scripted part and [`Churn`] the random changes after it. [`Fleet`] has all
-//! registered instances, and [`AssignmentDiff`] counts the moved shards. The demo uses the public
+//! registered instances, and `AssignmentDiff` counts the moved shards. The demo uses the public
 //! client library against a real cluster. Everything that it creates has a unique name and is
 //! deleted at the end.
 

@@ -1,4 +1,4 @@
-//! The list of all settings. A setting needs an entry in [`settings!`] below, a field of
+//! The list of all settings. A setting needs an entry in `settings!` below, a field of
 //! [`Config`](super::Config) that `Settings::resolve` fills, and a line in deploy/roster.toml.
 
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 //!
 //! Sessions are looked up in the fastest place that is reliable: first in the cache of heartbeat
 //! batches ([`crate::leases::batch_cache`]), then in the index of instance names
-//! ([`crate::leases::name_index`]), then in the catalogue, which is the replicated state. Only the
+//! (`crate::leases::name_index`), then in the catalogue, which is the replicated state. Only the
 //! catalogue decides which heartbeats are refused.
 
 use std::sync::Arc;

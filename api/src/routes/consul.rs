@@ -80,7 +80,7 @@ fn members<'a>(
     instances.filter_map(move |(id, instance)| Member::of(catalog, name, id, instance))
 }
 
-/// Encodes instances as a fragment of a JSON array. [`array`] joins such fragments into a body.
+/// Encodes instances as a fragment of a JSON array. `array` joins such fragments into a body.
 fn list<'a, T: Serialize + From<Member<'a>>>(members: impl Iterator<Item = Member<'a>>) -> Bytes {
     let mut list = Vec::new();
     members.for_each(|member| push_item(&mut list, &T::from(member)));

@@ -63,7 +63,7 @@ impl Default for Targets {
 }
 
 /// Encodes an app's instances as Prometheus targets. The result is a fragment of a JSON array,
-/// which [`array`] joins with those of other apps.
+/// which `array` joins with those of other apps.
 fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     let mut list = Vec::new();
     for (id, instance) in &app.instances {

@@ -1,4 +1,4 @@
-//! openraft's state machine: applies entries with [`Catalog::apply`], publishes versions,
+//! openraft's state machine: applies entries with `Catalog::apply`, publishes versions,
 //! writes and installs snapshots.
 //!
 //! Entries are applied in batches. Each batch creates one new [`Version`], which is published as a
