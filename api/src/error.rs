@@ -20,6 +20,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa::openapi::Ref;
 
+use crate::access::PREFIX;
 use crate::registry::{HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
 
 macro_rules! codes {
@@ -238,7 +239,7 @@ fn without_secrets(message: &str) -> String {
     let ends_word = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_');
     let mut hidden = String::with_capacity(message.len());
     for word in message.split_inclusive(ends_word) {
-        let secret = word.split_once("rst_").and_then(|(_, token)| token.split_once('_'));
+        let secret = word.split_once(PREFIX).and_then(|(_, token)| token.split_once('_'));
         match secret.map(|(_name, secret)| secret.trim_end_matches(ends_word)) {
             Some(secret) if secret.len() >= SECRET_CHARS_MIN => {
                 hidden += &word.replace(secret, "…");

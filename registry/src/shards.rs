@@ -620,7 +620,7 @@ fn weight(worker: &Worker) -> u64 {
 }
 
 /// A lookup table for the standbys of shards: the workers that should prepare to take a shard over.
-/// It is built once and then used for many shards.
+/// One table serves many shards.
 pub struct StandbyRanking<'a> {
     table: &'a ShardTable,
     /// The ids of the ranked workers, in ascending order. The ranking refers to workers by their

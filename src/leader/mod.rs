@@ -434,9 +434,9 @@ impl Leader {
     /// already confirm the leadership.
     ///
     /// No node has answered with a higher revision than the returned one (invariant S2), which is
-    /// the maximum of the applied revision and `reported_commit`. `reported_commit` covers the
-    /// answers of followers, who only use revisions that this node reported to them as committed.
-    /// It also covers this node's heartbeat answers that were ahead of its applied revision.
+    /// the maximum of the applied revision and `reported_commit`. Followers answer only with
+    /// revisions that this node reported to them as committed. `reported_commit` includes those,
+    /// and this node's own heartbeat answers that were ahead of its applied revision.
     fn try_renewer_now(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
         let term = self.lease_status().confirmed_within(self.confirm_within)?;
         let table = self.leases.table().filter(|table| table.term() == term)?;

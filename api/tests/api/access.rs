@@ -263,9 +263,12 @@ async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
     let authorization = format!("Bearer {token}");
     let headers = [("authorization", authorization.as_str()), ("accept", "application/x-ndjson")];
     let mut watch = server.stream("/v1/watch?app=pay", &headers).await;
-    while server.call_as(&token, "GET /v1/whoami", "").await.status != 401 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let expiry = async {
+        while server.call_as(&token, "GET /v1/whoami", "").await.status != 401 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), expiry).await.expect("the secret expires");
     server.as_admin("PUT /v1/apps/pay", json!({})).await;
     let line = watch.line().await.expect("a line");
     assert!(line.starts_with(r#"{"event":"forbidden","#), "{line}");

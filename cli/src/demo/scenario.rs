@@ -58,15 +58,7 @@ impl<'a> Scenario<'a> {
         self.fleet.make_apps().await.map_err(report)?;
         self.fleet.register_instances().await.map_err(report)?;
         let all: BTreeSet<String> = self.fleet.services.iter().map(|one| one.shard()).collect();
-        self.wait_for("every node to know all instances", async |fleet| {
-            for node in &fleet.nodes {
-                if fleet.known_at(node).await? != all {
-                    return Ok(None);
-                }
-            }
-            Ok(Some(()))
-        })
-        .await?;
+        self.wait_until_all_nodes_list("every node to know all instances", &all).await?;
         print(&format!(
             "\n1. {} instances of {} apps registered, alternating between the nodes; every node \
              knows all of them ({:.1} s). Each is a shard.",
@@ -156,15 +148,8 @@ impl<'a> Scenario<'a> {
                 Ok((all && living).then(|| silent.elapsed()))
             })
             .await?;
-        self.wait_for("every node to remove the dead instances", async |fleet| {
-            for node in &fleet.nodes {
-                if fleet.known_at(node).await? != expected {
-                    return Ok(None);
-                }
-            }
-            Ok(Some(()))
-        })
-        .await?;
+        self.wait_until_all_nodes_list("every node to remove the dead instances", &expected)
+            .await?;
         let holders = self.wait_until_shared(&alive).await?;
         let deleted = deletions(&mut watch, instances.len()).await?;
         Ok(After { covered, holders, deleted })
@@ -200,6 +185,23 @@ impl<'a> Scenario<'a> {
         print(&format!("\n   Shards moved: {moved}; minimum possible: {min_moves}."))?;
         print("   The dead instances' shards were deleted, with one event each:\n")?;
         print(&indented(&deletions_table(&after.deleted)))
+    }
+
+    /// Waits until each node lists exactly the instances with these shard ids.
+    async fn wait_until_all_nodes_list(
+        &self,
+        what: &str,
+        expected: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        self.wait_for(what, async |fleet| {
+            for node in &fleet.nodes {
+                if fleet.known_at(node).await? != *expected {
+                    return Ok(None);
+                }
+            }
+            Ok(Some(()))
+        })
+        .await
     }
 
     /// Waits until the workers work on exactly the shards that the cluster assigned to them, every

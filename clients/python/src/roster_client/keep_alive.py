@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# After acking a new version (epoch) of its ring, an instance waits for all other workers to ack it.
-# It learns of that from the answers to its heartbeats, so it sends them at this short interval. It
-# does so for at most `_UNSTABLE_TTLS_MAX` TTLs, because a live worker may never ack.
+# The heartbeat interval while an instance waits for all other workers to ack a new version (epoch)
+# of its ring. The answers to its heartbeats say when they have. The wait lasts at most
+# `_UNSTABLE_TTLS_MAX` TTLs, because a live worker may never ack.
 _UNSTABLE_INTERVAL_SECONDS = 0.2
 _UNSTABLE_TTLS_MAX = 2
 
