@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use cluster_tests::client::instance;
+use cluster_tests::client::{Registered, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::faults::flip_a_bit;
 use cluster_tests::wait::until;
@@ -40,32 +40,31 @@ async fn a_snapshot_is_written_after_a_number_of_bytes() {
 /// its time writing snapshots.
 #[tokio::test]
 async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
+    const INSTANCES: u64 = 700;
     let cluster = three_nodes().nodes(1).set("--snapshot-every-mib", 1).start().await;
     let snapshots = cluster.data_dir(1).join("snapshots");
     let client = cluster.client();
     let build = "x".repeat(10_000);
     let body = json!({"ip": "192.0.2.1", "port": 1, "ttl": "10m", "metadata": {"build": build}});
-    let register = async |i| {
-        client.at(1).put(&instance("pay", &format!("i{i}")), &body).await.expect("registered");
+    let register = async |i: u64| {
+        let registered = client.at(1).put(&instance("pay", &format!("i{i}")), &body).await;
+        registered.expect("registered").parse::<Registered>().revision
     };
-    for i in 0..700 {
-        register(i).await;
+    // Only writes make a snapshot due, so this wait writes without a pause.
+    let write_until_snapshot_after = async |revision: u64| loop {
+        if let Some(newest) = newest_snapshot(&snapshots).filter(|newest| *newest > revision) {
+            break newest;
+        }
+        let written = register(0).await - revision;
+        assert!(written < 20 * INSTANCES, "no snapshot after {written} writes");
+    };
+    let mut last = 0;
+    for i in 0..INSTANCES {
+        last = register(i).await;
     }
-    let before = newest_snapshot(&snapshots);
-    until("there is a snapshot of all of them", READY_WITHIN, async || {
-        register(0).await;
-        if newest_snapshot(&snapshots) > before { Ok(()) } else { Err("not yet") }
-    })
-    .await;
-    let of_all = newest_snapshot(&snapshots);
-    for i in 0..350 {
-        register(i).await;
-    }
-    assert_eq!(
-        newest_snapshot(&snapshots),
-        of_all,
-        "a snapshot was written after half of the log that it takes"
-    );
+    let of_all = write_until_snapshot_after(last).await;
+    let writes = write_until_snapshot_after(of_all).await - of_all;
+    assert!(writes > INSTANCES / 2, "the next snapshot came after only {writes} writes");
 }
 
 #[tokio::test]

@@ -200,12 +200,12 @@ async fn with_data() -> Cluster {
     let client = cluster.client();
     let snapshots = cluster.data_dir(1).join("snapshots");
     let mut newest = newest_snapshot(&snapshots);
-    for i in 0..120 {
-        client.at(1).register("pay", &format!("i{i}"), "10m").await.expect("registered");
-    }
     for _ in 0..2 {
+        // More writes than a snapshot needs, so that the wait depends on no further ones.
+        for i in 0..120 {
+            client.at(1).register("pay", &format!("i{i}"), "10m").await.expect("registered");
+        }
         newest = until("there is a newer snapshot", ENDS_WITHIN, async || {
-            client.at(1).register("pay", "i0", "10m").await.expect("updated");
             let found = newest_snapshot(&snapshots);
             if found > newest { Ok(found) } else { Err("there is none") }
         })
