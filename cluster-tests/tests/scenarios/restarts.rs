@@ -7,9 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use cluster_tests::client::{CallError, Client, Registered};
+use cluster_tests::cluster::Cluster;
 use cluster_tests::history::{History, Sent, wait_for_removals};
 use cluster_tests::wait::{holds_throughout, until};
 use futures::future::join_all;
+use serde_json::Value;
 use tokio::task::JoinSet;
 
 use crate::three_nodes;
@@ -54,7 +56,6 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
 
     // One half resumes its heartbeats, the other stays silent.
     let (live, silent) = registered.split_at(INSTANCES / 2);
-    let ready_at = SystemTime::now();
     until("the silent half is evicted", TTL * 3, async || {
         heartbeat_all(&client, &history, live).await;
         let (_, listed) = client.at(1).list("pay").await.map_err(|e| e.to_string())?;
@@ -65,19 +66,25 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
     cluster.converged().await;
     let removed = wait_for_removals(&cluster, silent.len() * 3).await;
     assert_eq!(removed.len(), silent.len() * 3, "S6: {removed:?}");
+    let ttls_began = first_leader_at(&cluster);
     for removal in &removed {
-        // TTLs start again when the new leader is elected. The nodes become ready shortly after the
-        // election, so `ready_at` is a little late, which `slack` allows for.
-        let survived_for = removal.at.duration_since(ready_at).unwrap_or_default();
-        let slack = Duration::from_millis(200);
-        assert!(
-            survived_for + slack >= TTL,
-            "S4: {removal:?} only {survived_for:?} after the restart"
-        );
+        let survived_for = removal.at.duration_since(ttls_began).unwrap_or_default();
+        assert!(survived_for >= TTL, "S4: {removal:?} only {survived_for:?} after the restart");
     }
     let (_, listed) = client.at(1).list("pay").await.expect("listed");
     assert_eq!(listed.len(), live.len() + 1);
     history.check(&cluster).await;
+}
+
+/// Returns the time at which the first of the running processes began to accept heartbeats.
+fn first_leader_at(cluster: &Cluster) -> SystemTime {
+    let logs: String = cluster.ids().into_iter().map(|id| cluster.last_log(id)).collect();
+    let leads = logs.lines().filter(|line| line.contains("now the leader and accepts heartbeats"));
+    let time = |line| {
+        let line: Value = serde_json::from_str(line).expect("a log line");
+        humantime::parse_rfc3339(line["timestamp"].as_str().expect("a text")).expect("a time")
+    };
+    leads.map(time).min().expect("a node leads")
 }
 
 async fn heartbeat_all(client: &Client, history: &History, instances: &[Registered]) {

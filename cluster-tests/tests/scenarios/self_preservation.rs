@@ -208,6 +208,8 @@ async fn a_mass_loss_marks_instances_suspect_and_all_can_recover() {
     pay.stop(35);
     wait_for(&at, "pay", 5, 35).await;
     wait_for_preserved_scopes(&at, &["app pay"]).await;
+    // `/v1/cluster` reads the follower's own state. A linearizable read makes that catch up first.
+    wait_for(&client.at(followers[0]), "pay", 5, 35).await;
     let seen = client.at(followers[0]).get("/v1/cluster").await.expect("the cluster").json();
     assert_eq!(seen["alarms"][0]["code"], "self-preservation", "{seen}");
     assert_eq!(seen["counts"]["suspect"], 35, "{seen}");

@@ -157,8 +157,12 @@ async fn a_node_reports_a_changed_address_as_an_error() {
         cluster.stop(2).await;
         cluster.start(2, &[flag, "127.0.0.1:9"]);
         wait_for_reason(&client, 2, &["cluster: ", flag, &known, "127.0.0.1:9"]).await;
-        let log = cluster.last_log(2);
-        assert!(log.lines().any(|l| l.contains("\"ERROR\"") && l.contains(flag)), "{log}");
+        until("the node logs the error", READY_WITHIN, async || {
+            let log = cluster.last_log(2);
+            let is_logged = log.lines().any(|l| l.contains("\"ERROR\"") && l.contains(flag));
+            if is_logged { Ok(()) } else { Err(log) }
+        })
+        .await;
     }
     cluster.stop(2).await;
     cluster.start(2, &[]);

@@ -3,13 +3,14 @@
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
 
-use cluster_tests::cluster::{Cluster, Plan};
+use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN};
 use cluster_tests::faults::{files_in, flip_a_bit};
 use cluster_tests::seed::Seed;
+use cluster_tests::wait::until;
 use cluster_tests::watch::WatchHistory;
 
 use super::{reference, register, resume_from_each_revision, written_to_history};
-use crate::three_nodes;
+use crate::{newest_snapshot, three_nodes};
 
 /// Number of changes that a test makes in a row. A node keeps fewer in memory
 /// (`--watch-cache-size`), so watches have to read the older ones from disk.
@@ -69,6 +70,12 @@ async fn a_damaged_history_neither_stops_a_node_nor_hides_events() {
             last = register(&client, writer, "pay", &format!("i{}", i % 9)).await;
         }
         cluster.converged().await;
+        // A starting node writes the changes after its snapshot to the history again.
+        until("a snapshot has half of the changes", READY_WITHIN, async || {
+            let newest = newest_snapshot(&cluster.data_dir(victim).join("snapshots"));
+            if newest > Some(first.midpoint(last)) { Ok(()) } else { Err(format!("{newest:?}")) }
+        })
+        .await;
         cluster.stop(victim).await;
         do_damage(&history_of(&cluster, victim), damage, &mut seed);
         cluster.start(victim, &[]);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cluster_tests::client::Client;
+use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Interest, Listener, Stream, WatchHistory};
 use reqwest::Method;
@@ -37,13 +38,10 @@ async fn watches_above_the_limit_are_refused_until_others_end() {
         tokio::spawn(async move { client.at(1).get(&path).await })
     };
     // The node accepts two watchers, and the stream above is the first. Wait until the long poll
-    // counts as the second, so that further watches are refused.
+    // counts as the second. A watch as a probe could take that place itself.
     until("both places are taken", Duration::from_secs(10), async || {
-        match Stream::open(&at, "", Form::Lines).await {
-            Err(refused) if refused.status() == Some(503) => Ok(()),
-            Err(other) => panic!("{other}"),
-            Ok(_) => Err("there is room"),
-        }
+        let open = Metrics::of(&at).await.expect("metrics").value("roster_watchers", &[]);
+        if open == 2.0 { Ok(()) } else { Err(open) }
     })
     .await;
 

@@ -23,8 +23,8 @@ const BYTES: usize = 15_000;
 /// fill the buffers of the client's connection. In one test, the small changes then overflow the
 /// node's in-memory cache of recent changes, so the watch has to continue from the history on disk.
 const LARGE_CHANGES: usize = 18;
-const SMALL_CHANGES: usize = 128;
-const AT_ONCE: usize = 32;
+const SMALL_CHANGES: usize = 96;
+const AT_ONCE: usize = 48;
 
 /// Limit for the memory that all slow clients together may cost a node.
 const EXTRA_BYTES_MAX: u64 = 6 * MIB;
@@ -90,7 +90,7 @@ async fn a_watcher_that_resumes_reading_in_time_gets_everything_from_the_cache()
 
 #[tokio::test]
 async fn a_watcher_that_resumes_reading_in_time_gets_everything_from_the_history() {
-    resume_reading_in_time(small_queues().set("--watch-cache-size", SMALL_CHANGES / 2), true).await;
+    resume_reading_in_time(small_queues().set("--watch-cache-size", 64), true).await;
 }
 
 async fn resume_reading_in_time(plan: Plan, has_history: bool) {

@@ -24,6 +24,7 @@ async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let now = register(&client, 1, "pay", "first").await;
+    cluster.converged().await;
     let is_current =
         |revision: Option<u64>| revision.is_some_and(|r| (now..now + 1_000).contains(&r));
     let from = now + 1_000;
