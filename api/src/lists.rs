@@ -498,7 +498,8 @@ pub(crate) fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
         // Encoding cannot fail: the writer is a vector, and all keys are strings.
         let _ = serde_json::to_writer(&mut bytes, &InstanceView::new(catalog, name, id, instance));
     }
-    bytes.into()
+    // The cache counts the length of a list, so it must keep no unused capacity.
+    Bytes::copy_from_slice(&bytes)
 }
 
 /// Completes a cached instance list from [`encode`] to a response body, by appending the closing
