@@ -21,14 +21,6 @@ const LEADER_CHECK_EVERY: std::time::Duration = std::time::Duration::from_millis
 /// than an election takes, so that a node stays ready during an election.
 const LEADER_CHECK_TIMEOUTS: u32 = 4;
 
-/// The Raft log counts as idle if it grows by fewer than this many bytes between two checks.
-const QUIET_BYTES: u64 = 64 << 10;
-
-/// Number of consecutive maintenance checks that must find the Raft log idle before its cached
-/// entries are dropped from memory. If another node needs them later, they are read from disk,
-/// which delays no writes while the log is idle.
-const QUIET_CHECKS: u32 = 40;
-
 /// Disk space that a snapshot must leave free, so that the node can still store its Raft votes.
 pub const VOTES_BYTES: u64 = 16 << 20;
 
@@ -49,8 +41,8 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
         running.disk.measure();
         growth.measure(running.log.bytes());
         log_new_snapshot(&running, &mut newest);
-        if growth.quiet_checks == QUIET_CHECKS {
-            running.log.drop_cached();
+        if let Err(e) = running.log.write_committed() {
+            problem.report(format!("cannot write to the Raft log: {e}"));
         }
         let writable = running.disk.writable().is_ok();
         let done = if writable {
@@ -93,16 +85,12 @@ fn log_new_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
 struct Growth {
     bytes: u64,
     seen: u64,
-    /// Number of consecutive checks at which the log had grown by less than [`QUIET_BYTES`].
-    quiet_checks: u32,
 }
 
 impl Growth {
     fn measure(&mut self, log_bytes: u64) {
-        let new = log_bytes.saturating_sub(self.seen);
-        self.bytes += new;
+        self.bytes += log_bytes.saturating_sub(self.seen);
         self.seen = log_bytes;
-        self.quiet_checks = if new < QUIET_BYTES { self.quiet_checks.saturating_add(1) } else { 0 };
     }
 }
 
@@ -246,7 +234,7 @@ pub async fn check_leader(running: Arc<RaftNode>) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Growth, QUIET_BYTES, QUIET_CHECKS};
+    use super::Growth;
 
     #[test]
     fn a_purge_does_not_reduce_the_measured_growth() {
@@ -259,14 +247,5 @@ mod tests {
         growth.measure(50);
         growth.measure(70);
         assert_eq!(growth.bytes, 70);
-    }
-
-    #[test]
-    fn a_log_is_idle_after_many_checks_with_little_growth() {
-        let mut growth = Growth::default();
-        (0..QUIET_CHECKS).for_each(|_| growth.measure(100));
-        assert_eq!(growth.quiet_checks, QUIET_CHECKS);
-        growth.measure(100 + QUIET_BYTES);
-        assert_eq!(growth.quiet_checks, 0);
     }
 }

@@ -67,6 +67,9 @@ const RAFT_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 /// know the new leader, and learn the outcome of its pending proposals.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Time limit for a stopping node to write the committed index to its Raft log.
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Interval at which a stopping leader polls another node to see if it knows the new leader yet.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -177,9 +180,11 @@ pub async fn run(
         tracing::warn!("Raft did not stop cleanly: {e}");
     }
     if let Some(running) = running {
-        let watches = running.watches.clone();
-        // Stops the writer of the event history. An error is ignored, because the next start checks
-        // the history's files.
+        // Errors are ignored: the next start checks the history's files, and learns the committed
+        // index from the leader.
+        let (log, watches) = (running.log.clone(), running.watches.clone());
+        let write = move || log.write_committed().and_then(|()| log.wait_until_written());
+        drop(timeout(LAST_WRITE_TIMEOUT, tokio::task::spawn_blocking(write)).await);
         drop(tokio::task::spawn_blocking(move || watches.stop()).await);
     }
     let applied = running.map(|running| running.applied());

@@ -6,8 +6,9 @@
 //! - **Entries and votes** ([`LogStore`]) are written to the newest chunk (file) of the log and
 //!   fsynced before they are acknowledged. openraft can read entries before the fsync. The
 //!   directory entry of a new chunk is fsynced before the chunk is written.
-//! - **The committed index** is synced with the next entry. Losing it does no harm: the leader
-//!   sends it again.
+//! - **The committed index** is written with the next entry or by [`LogStore::write_committed`],
+//!   and synced with the next entry. After its loss, a restarted node lacks the newest changes
+//!   until the leader sends the index again.
 //! - **Snapshots** ([`SnapshotFile`]) are written under a `.tmp` name, fsynced and renamed, then
 //!   the folder is fsynced. Only then is the older snapshot retired, and only later does openraft
 //!   purge the log up to the new one. The retired file is renamed and kept as the *spare*, whose

@@ -38,9 +38,6 @@ const STAMP_BYTES: usize = 16;
 /// allocating memory.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The approximate memory that the log's cache needs for each entry, not counting the command.
-const ENTRY_OVERHEAD_BYTES: u64 = 128;
-
 /// The first byte of a payload. Never change these numbers.
 mod kind {
     pub const BLANK: u8 = 0;
@@ -64,7 +61,7 @@ impl raft_log::Types for LogTypes {
     }
 
     fn payload_size(payload: &StoredPayload) -> u64 {
-        payload.cost()
+        payload.command_bytes()
     }
 }
 
@@ -78,14 +75,12 @@ pub(super) struct StoredVote(pub Vote);
 pub(super) struct StoredPayload(pub EntryPayload);
 
 impl StoredPayload {
-    /// The approximate memory that the payload takes in the log's cache, in bytes.
-    pub fn cost(&self) -> u64 {
-        let body = match &self.0 {
-            EntryPayload::Blank => 0,
+    /// The size of the command in bytes; 0 for entries of other kinds.
+    pub fn command_bytes(&self) -> u64 {
+        match &self.0 {
             EntryPayload::Normal(proposal) => proposal.command.len() as u64,
-            EntryPayload::Membership(_) => ENTRY_OVERHEAD_BYTES,
-        };
-        ENTRY_OVERHEAD_BYTES + body
+            EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -26,10 +27,14 @@ use super::repair::{self, Repair};
 use super::{DiskError, ensure_dir};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use roster_registry::histogram::Histogram;
+use roster_registry::limits::COMMAND_BYTES_MAX;
 
 /// The maximum size of the commands in one read for replication, so that a lagging follower gets
 /// pieces that can be sent within one Raft heartbeat interval.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
+
+/// The approximate size of an entry without its command, which counts towards [`READ_BYTES_MAX`].
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
 /// The size of the buffer for reading the log's files at startup.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
@@ -49,15 +54,19 @@ pub struct LogOptions {
     /// The size at which a chunk (a file of the log) is closed and the next one begins. A purge
     /// removes whole chunks only; each new chunk costs a sync of the folder.
     pub chunk_bytes: usize,
-    /// The size of the in-memory cache of log entries. It should hold what a busy leader writes in
-    /// a second, because reading older entries from disk for a lagging follower blocks appends. The
-    /// entries of the newest log file stay in memory regardless of this limit.
+    /// The total size of the commands in the in-memory cache of log entries. Older entries are read
+    /// from their files.
+    ///
+    /// The cache must be larger than a chunk and one command. `raft-log` cannot read the newest
+    /// chunk, and yet may drop that chunk's entries from the cache if they replace entries of a
+    /// later term.
     pub cache_bytes: usize,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self { chunk_bytes: 8 * 1024 * 1024, cache_bytes: 32 * 1024 * 1024 }
+        let chunk_bytes = 4 * 1024 * 1024;
+        Self { chunk_bytes, cache_bytes: chunk_bytes + 2 * COMMAND_BYTES_MAX }
     }
 }
 
@@ -66,6 +75,8 @@ impl Default for LogOptions {
 pub struct LogStore {
     folder: Arc<Path>,
     log: Arc<RwLock<RaftLog<LogTypes>>>,
+    /// True if the committed index has changed since the last [`Self::write_committed`].
+    has_unwritten_commit: Arc<AtomicBool>,
     times: Arc<Histogram>,
 }
 
@@ -84,7 +95,8 @@ impl LogStore {
         ensure_no_hole(folder, &log)?;
         repair::record_newest(folder)?;
         let times = Arc::new(log_times());
-        Ok((Self { folder: folder.into(), log: Arc::new(RwLock::new(log)), times }, repairs))
+        let (log, has_unwritten_commit) = (Arc::new(RwLock::new(log)), Arc::default());
+        Ok((Self { folder: folder.into(), log, has_unwritten_commit, times }, repairs))
     }
 
     /// The last entry that was purged.
@@ -107,10 +119,13 @@ impl LogStore {
         self.log.read().read(from, to).map(entry).collect()
     }
 
-    /// Frees the memory of all cached entries except those in the newest log file. The dropped
-    /// entries are read from disk again when needed.
-    pub fn drop_cached(&self) {
-        self.log.read().drain_cache_evictable();
+    /// Writes the committed index to the log's file without a sync, if it has changed since the
+    /// last call. A restarted node applies the log up to that index without waiting for a leader.
+    pub fn write_committed(&self) -> io::Result<()> {
+        match self.has_unwritten_commit.swap(false, Ordering::Relaxed) {
+            true => self.log.write().flush(false, None),
+            false => Ok(()),
+        }
     }
 
     /// Waits until the writer has finished everything queued so far. For tests and a clean
@@ -180,7 +195,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for record in log.read(start, end.max(start)) {
-            bytes += record.as_ref().map_or(0, |(_, payload)| payload.cost());
+            bytes += record
+                .as_ref()
+                .map_or(0, |(_, payload)| ENTRY_OVERHEAD_BYTES + payload.command_bytes());
             if bytes > READ_BYTES_MAX && !entries.is_empty() {
                 break;
             }
@@ -236,8 +253,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Stores the committed index without a sync; the next entry's sync makes it durable too. If a
-    /// crash loses the index, the restarted node waits for the leader to send it again.
+    /// Buffers the committed index, which reaches the file with the next entry or with
+    /// [`Self::write_committed`]. A write of its own would wake the writer thread twice per entry.
+    /// If a crash loses the index, the restarted node waits for the leader to send it again.
     ///
     /// Skips an index beyond the end of the log. That occurs after a snapshot was installed, and
     /// the snapshot contains all entries up to that index.
@@ -246,7 +264,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         match committed.map(StoredLogId) {
             Some(id) if Some(&id) <= log.log_state().last() => {
                 log.commit(id)?;
-                log.flush(false, None)
+                self.has_unwritten_commit.store(true, Ordering::Relaxed);
+                Ok(())
             }
             Some(_) | None => Ok(()),
         }

@@ -91,13 +91,34 @@ fn leave(path: &Path, tail: &[u8]) -> u64 {
 #[tokio::test]
 async fn entries_dropped_from_the_cache_are_read_from_disk() {
     let folder = TempDir::new().expect("a folder");
-    let options = LogOptions { cache_bytes: 1 << 20, ..SMALL };
+    let options = LogOptions { cache_bytes: 1, ..SMALL };
     let (mut log, _) = open(folder.path(), options).expect("it opens");
     append(&mut log, (0..=200).map(|index| entry(index, 100)).collect::<Vec<_>>()).await;
     log.wait_until_written().expect("it is written");
-    log.drop_cached();
+    // The next entry drops all entries of the synced files from the cache.
+    append(&mut log, vec![entry(201, 100)]).await;
     let all = log.try_get_log_entries(0..=200).await.expect("they can be read");
     assert_eq!(all, (0..=200).map(|index| entry(index, 100)).collect::<Vec<_>>());
+}
+
+/// A new leader may replace uncommitted entries by those of an earlier term (figure 8 of the Raft
+/// paper). Their ids are then lower than the last id of the previous file.
+#[tokio::test]
+async fn entries_that_replace_those_of_a_later_term_stay_readable() {
+    const BYTES: usize = 100_000;
+    let (folder, options) = (TempDir::new().expect("a folder"), LogOptions::default());
+    let (mut log, _) = open(folder.path(), options).expect("it opens");
+    let per_chunk = (options.chunk_bytes / BYTES) as u64;
+    let of_term =
+        |term, index| Entry { log_id: LogId::new_term_index(term, index), ..entry(index, BYTES) };
+    append(&mut log, vec![of_term(1, 0)]).await;
+    append(&mut log, (1..per_chunk + 2).map(|index| of_term(5, index)).collect::<Vec<_>>()).await;
+    log.truncate_after(Some(LogId::new_term_index(1, 0))).await.expect("they are removed");
+    for index in 1..=per_chunk {
+        append(&mut log, vec![of_term(4, index)]).await;
+        let first = log.try_get_log_entries(1..=1).await.expect("it can be read");
+        assert_eq!(first, [of_term(4, 1)]);
+    }
 }
 
 /// Returns the bytes that these entries occupy in a log file.
@@ -148,6 +169,23 @@ async fn entries_vote_and_committed_index_survive_a_restart() {
     assert_eq!(log.read_committed().await.expect("a pointer"), Some(id(9)));
     let all = log.try_get_log_entries(..).await.expect("they can be read");
     assert_eq!(all, (0..=10).map(|i| entry(i, 100)).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn a_written_committed_index_survives_a_killed_process() {
+    let folder = written(10, LogOptions::default()).await;
+    let (mut log, _) = open(folder.path(), LogOptions::default()).expect("it opens");
+    log.save_committed(Some(id(9))).await.expect("it is saved");
+    log.write_committed().expect("it is handed to the writer");
+    log.wait_until_written().expect("it is written");
+    // A killed process leaves the files as they are while the log is still open.
+    let left = TempDir::new().expect("a folder");
+    for file in fs::read_dir(folder.path()).expect("it is listed") {
+        let file = file.expect("a file");
+        fs::copy(file.path(), left.path().join(file.file_name())).expect("it is copied");
+    }
+    let (mut log, _) = open(left.path(), LogOptions::default()).expect("it opens");
+    assert_eq!(log.read_committed().await.expect("a pointer"), Some(id(9)));
 }
 
 #[tokio::test]
