@@ -252,7 +252,8 @@ settings! {
     /// Size of the watch cache: the number of changes kept in memory so that interrupted watches
     /// can resume
     watch_cache_size: u64 as "CHANGES" = "65536, at least 64" => 65_536, at_least(64);
-    /// Maximum size of the watch cache, MiB
+    /// Maximum size of the watch cache, MiB. Changes that are also in the history on disk take only
+    /// an eighth of it
     watch_cache_mib: u64 as "MIB" = 64, at_least(1);
     /// Threads that serve clients
     client_threads: u64 as "COUNT" = "half of the cores" => cores(2), at_least(1);

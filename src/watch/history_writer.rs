@@ -108,6 +108,13 @@ impl HistoryHandle {
         matches!(self.shared.state.lock().stage, Stage::Opening)
     }
 
+    /// Returns the revision up to which all changes are on disk, or are recorded as missing. `None`
+    /// while the history is not open.
+    pub fn durable_upto(&self) -> Option<Revision> {
+        let state = self.shared.state.lock();
+        matches!(state.stage, Stage::Open(_)).then_some(state.durable_upto)
+    }
+
     /// Notifies the writer that the in-memory [`WatchCache`] has new changes to copy to disk.
     /// Cheap; never waits for the disk.
     pub fn wake(&self) {

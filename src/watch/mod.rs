@@ -247,6 +247,13 @@ impl Watches {
         drop(self.history.set(history_writer::start(folder, self.cache.clone(), limits)));
     }
 
+    /// Returns the revision up to which all changes are dispatched and are in the on-disk event
+    /// history, so that the cache may drop them. `None` if there is no history.
+    fn releasable_upto(&self) -> Option<Revision> {
+        let stored = self.history.get()?.durable_upto()?;
+        Some(stored.min(Revision(self.dispatched.load(Ordering::Acquire))))
+    }
+
     pub fn cache(&self) -> &Mutex<WatchCache> {
         &self.cache
     }
@@ -310,16 +317,24 @@ impl Watches {
         }
     }
 
+    /// Counts all changes as dispatched if there is no watcher, and returns whether it did. A
+    /// watcher that is added afterwards misses nothing, since it starts by reading the cache.
+    fn skip_if_unwatched(&self) -> bool {
+        let newest = self.cache.lock().newest();
+        // The state machine calls this, and must not wait while a watcher is added or removed.
+        let is_unwatched = self.watchers.try_read().is_some_and(|all| all.by_topic.is_empty());
+        if is_unwatched {
+            self.dispatched.fetch_max(newest.0, Ordering::AcqRel);
+        }
+        is_unwatched
+    }
+
     /// Passes one batch of new changes to the watchers. Returns whether there may be more.
     async fn dispatch_some(&self) -> bool {
-        let newest = self.cache.lock().newest();
-        // Without watchers, there is nobody to dispatch to, so skip to `newest`. A watcher that is
-        // added after this check misses nothing: it starts by reading `cache`, which has already
-        // received all changes up to `newest`.
-        if self.watchers.read().by_topic.is_empty() {
-            self.dispatched.store(newest.0, Ordering::Release);
+        if self.skip_if_unwatched() {
             return false;
         }
+        let newest = self.cache.lock().newest();
         let dispatched = Revision(self.dispatched.load(Ordering::Acquire));
         let step = self.cache.lock().after(dispatched, STEP);
         let Ok((changes, upto)) = step else {
@@ -330,14 +345,14 @@ impl Watches {
         for change in &changes {
             let mut woken = Vec::new();
             checked += self.dispatch_change(change, &mut woken);
-            self.dispatched.store(change.at.revision.0, Ordering::Release);
+            self.dispatched.fetch_max(change.at.revision.0, Ordering::AcqRel);
             wake(&woken).await;
             if checked >= CHECKED_AT_ONCE {
                 checked = 0;
                 yield_now().await;
             }
         }
-        self.dispatched.store(upto.0, Ordering::Release);
+        self.dispatched.fetch_max(upto.0, Ordering::AcqRel);
         yield_now().await;
         upto < newest
     }
@@ -352,7 +367,7 @@ impl Watches {
         for watcher in &all {
             watcher.queue.lock().overflow();
         }
-        self.dispatched.store(floor.0, Ordering::Release);
+        self.dispatched.fetch_max(floor.0, Ordering::AcqRel);
         all
     }
 
@@ -434,14 +449,20 @@ pub async fn close_watchers(watches: Arc<Watches>) {
 
 impl Observer for Watches {
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]) {
+        let releasable = self.releasable_upto();
         let mut cache = self.cache.lock();
+        if let Some(upto) = releasable {
+            cache.release(upto);
+        }
         for change in changes {
             cache.push(change.clone());
         }
         cache.advance_to(version.revision());
         drop(cache);
         self.notify_of_changed_tokens(version);
-        self.grown.notify_one();
+        if !self.skip_if_unwatched() {
+            self.grown.notify_one();
+        }
         if let Some(history) = self.history.get() {
             history.wake();
         }

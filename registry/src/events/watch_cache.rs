@@ -12,6 +12,10 @@ use crate::names::Revision;
 /// limit bounds that memory.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
+/// [`WatchCache::release`] shrinks the cache to `1 / RELEASED_PARTS` of its size limit. The rest is
+/// a reserve for bursts of changes, which the event history needs a moment to write.
+const RELEASED_PARTS: u64 = 8;
+
 /// The limits of the [`WatchCache`], which keeps recent changes in memory. If either limit is
 /// exceeded, the cache drops its oldest changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,12 +83,22 @@ impl WatchCache {
         }
         self.bytes += change.bytes();
         self.changes.push_back(change);
-        let limits = self.limits;
+        self.shrink(self.limits.bytes_max, self.newest);
+    }
+
+    /// Frees memory by dropping old changes up to the revision `stored`, which readers find in the
+    /// event history on disk. Keeps an eighth of the cache's size limit.
+    pub fn release(&mut self, stored: Revision) {
+        self.shrink(self.limits.bytes_max / RELEASED_PARTS, stored);
+    }
+
+    /// Drops the oldest changes, but none after `upto`, while the cache is too large.
+    fn shrink(&mut self, bytes_max: u64, upto: Revision) {
         // Keep the newest change, however large it is, since no watcher has read it yet.
         while self.changes.len() > 1
-            && (self.changes.len() > limits.changes_max || self.bytes > limits.bytes_max)
+            && (self.changes.len() > self.limits.changes_max || self.bytes > bytes_max)
+            && let Some(oldest) = self.changes.pop_front_if(|oldest| oldest.at.revision <= upto)
         {
-            let Some(oldest) = self.changes.pop_front() else { break };
             self.bytes -= oldest.bytes();
             self.floor = oldest.at.revision;
         }
@@ -205,6 +219,18 @@ mod tests {
         cache.reset_to(Revision(30));
         assert_eq!(cache.after(Revision(29), 9), Err(Compacted { floor: Revision(30) }));
         assert_eq!(cache.after(Revision(30), 9), Ok((vec![], Revision(30))));
+    }
+
+    #[test]
+    fn only_stored_changes_are_released_and_the_newest_stay() {
+        let limits = WatchCacheLimits { changes_max: 100, bytes_max: 16 * change(0).bytes() };
+        let mut cache = WatchCache::starting_after(Revision(10), limits);
+        (11..=20).for_each(|revision| cache.push(change(revision)));
+        cache.release(Revision(14));
+        assert_eq!(cache.floor(), Revision(14));
+        cache.release(Revision(20));
+        assert_eq!(cache.floor(), Revision(18));
+        assert_eq!(revisions(&cache.after(Revision(18), 9).expect("kept").0), vec![19, 20]);
     }
 
     #[test]

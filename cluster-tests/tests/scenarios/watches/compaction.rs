@@ -109,6 +109,8 @@ async fn a_stalled_watch_ends_with_an_announcement_when_its_events_are_compacted
 async fn truncating_the_history_never_hides_events_from_a_running_watch() {
     let cluster = three_nodes()
         .set("--watch-cache-size", KEPT)
+        // So large that only the number of changes limits the cache.
+        .set("--watch-cache-mib", 512)
         .set("--history-retention", "1s")
         .start()
         .await;
