@@ -658,13 +658,14 @@ impl History {
     }
 
     /// Returns the changes after `revision` that match `interest`, oldest first, and the revision
-    /// up to which they are complete. Returns at most about `count` changes. More may follow even
-    /// if the result is empty. Fails if the revisions directly after `revision` are missing.
+    /// up to which they are complete. Returns at most `count` changes, and decodes no further block
+    /// once they hold `count` events. More changes may follow even if the result is empty. Fails if
+    /// the revisions directly after `revision` are missing.
     pub fn after(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let (mut visible, mut upto) = (Vec::new(), revision);
         let mut looked_at = 0;
-        while visible.len() < count.max(1) && looked_at < BLOCKS_PER_READ_MAX {
+        while events_in(&visible) < count.max(1) && looked_at < BLOCKS_PER_READ_MAX {
             let row = match self.following(upto) {
                 Lookup::Covered(row) => row,
                 Lookup::End => break,
@@ -692,16 +693,16 @@ impl History {
         Ok((visible, upto))
     }
 
-    /// Returns up to about `count` changes before `revision` that match `interest`, newest first.
-    /// Also returns the newest revision that the read has not reached, or 0 if nothing older
-    /// exists. More changes may follow even if none is returned. Fails if the revisions directly
-    /// before `revision` are missing.
+    /// Returns the changes before `revision` that match `interest`, newest first. `count` limits
+    /// the read as in [`Self::after`]. Also returns the newest revision that the read has not
+    /// reached, or 0 if nothing older exists. More changes may follow even if none is returned.
+    /// Fails if the revisions directly before `revision` are missing.
     pub fn before(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let start = before(revision).unwrap_or_default();
         let (mut visible, mut downto) = (Vec::new(), start);
         let mut looked_at = 0;
-        while visible.len() < count.max(1)
+        while events_in(&visible) < count.max(1)
             && looked_at < BLOCKS_PER_READ_MAX
             && downto > Revision(0)
         {
@@ -1013,6 +1014,11 @@ fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
         marks.extend(locks.as_ref()?.iter().map(Mark::of_lock));
     }
     Some(marks)
+}
+
+/// Counts the events in `changes`. The change of one batch request can have thousands.
+fn events_in(changes: &[Arc<Change>]) -> usize {
+    changes.iter().map(|change| change.events.len()).sum()
 }
 
 fn may_touch(marks: &Option<Vec<Mark>>, row: &Row) -> bool {

@@ -102,6 +102,23 @@ fn a_revision_with_20_000_events_is_read_back_completely() {
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }
 
+/// A page of events must not cost the decoding of all batches near it.
+#[test]
+fn a_read_ends_with_the_block_in_which_it_has_found_enough_events() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let history = open(&temp_dir.path().join("history"), UNLIMITED, SMALL);
+    let events = changes(0, 200).into_iter().flat_map(|change| change.events.clone());
+    let batch: Vec<Event> = events.filter(Event::is_visible).take(100).collect();
+    // Each batch is larger than a block, so each gets a block of its own.
+    let batches = (1..=20).map(|revision| Arc::new(Change::new(at(revision), batch.clone())));
+    history.append(Revision(0), Revision(20), &batches.collect::<Vec<_>>());
+    history.sync(0).expect("it works");
+    let (_, upto) = history.after(Revision(0), &interest(None), 150).expect("covered");
+    assert_eq!(upto, Revision(2));
+    let (_, downto) = history.before(Revision(21), &interest(None), 150).expect("covered");
+    assert_eq!(downto, Revision(18));
+}
+
 #[test]
 fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
     let temp_dir = tempfile::tempdir().expect("a folder");
