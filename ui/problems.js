@@ -9,9 +9,6 @@ const RECENT = 10 * 60_000;
 /** Maximum number of events read when a page opens. */
 const EVENTS_MAX = 5_000;
 
-/** Number of events per request. */
-const PAGE_SIZE = 500;
-
 /** An instance is unstable if it expired at least this many times in a row, each less than ten minutes apart. */
 const UNSTABLE_MIN = 3;
 
@@ -49,21 +46,20 @@ export class RecentChanges {
 
   /** Reads the instance events of the last ten minutes. Returns the revision after which a watch has to continue. */
   async read(signal) {
-    const since = Date.now() - RECENT;
+    const since = new Date(Date.now() - RECENT).toISOString();
     let events = [];
     let revision;
     let cursor;
-    // Page backwards until an event is older than ten minutes. Filtering by start time in the request would be simpler,
-    // but takes seconds on a node with a long history.
+    // A page can be short or empty although more follow, because the node searches for only a second per request.
     do {
-      const answer = await get('v1/events', { kind: 'instance', limit: PAGE_SIZE, cursor }, signal);
+      const answer = await get('v1/events', { kind: 'instance', since, limit: EVENTS_MAX - events.length, cursor }, signal);
       revision ??= revisionOf(answer);
       events = events.concat(answer.events);
       cursor = answer.next_cursor;
-    } while (cursor && events.length < EVENTS_MAX && Date.parse(events.at(-1)?.time) > since);
+    } while (cursor && events.length < EVENTS_MAX);
     this.lastEvents.clear();
     this.lost.clear();
-    this.add(events.filter((event) => Date.parse(event.time) > since).reverse());
+    this.add(events.reverse());
     return revision;
   }
 

@@ -44,11 +44,18 @@ def test_a_big_app_opens_with_few_elements_and_can_be_searched(cluster: Cluster,
     assert browser.was_never_reloaded()
 
 
-def test_large_numbers_have_separators_also_in_texts_from_the_node(cluster: Cluster, browser: Browser) -> None:
+def test_an_expiry_is_shown_although_many_events_of_shards_follow_it(cluster: Cluster, browser: Browser) -> None:
+    cluster.register("short", "short-1", ttl="1s")
+    wait_until("the instance is evicted", lambda: cluster.get(to("apps", "short", "instances"))["instances"] == [])
     cluster.register("workers", "worker-1")
     scaling = {"shards_per_worker": 1_000, "min": 1, "max": 10_000, "cooldown": "1s"}
     cluster.call("PUT", to("shard-sets", "all"), {"workers": "workers", "apps": ["big"], "scaling": scaling})
     wait_until("all shards are assigned", lambda: cluster.get(to("shard-sets", "all"))["counts"]["assigned"] == INSTANCES)
+    browser.open(cluster.base("1"), "apps")
+    assert "none up; 1 expired in the last 10 min" in browser.row("Apps", "short")
+
+
+def test_large_numbers_have_separators_also_in_texts_from_the_node(cluster: Cluster, browser: Browser) -> None:
     many = f"{INSTANCES:,}"
     browser.open(cluster.base("1"), "shards", "all")
     browser.until("all are counted", lambda: browser.figures()["Shards"] == many)
