@@ -33,6 +33,8 @@ class Rules {
      */
     private static final int PAGE_TIMEOUT_MS = 1_000;
     private static final int ATTEMPTS_MAX = 10;
+    /** Maximum number of changes that {@link #history} returns. */
+    private static final int HISTORY_MAX = 500;
 
     private final Nodes nodes;
     private final MachineClient client;
@@ -342,13 +344,23 @@ class Rules {
 
     /** Returns the latest changes of an app's documents, newest first, as events of {@code GET /v1/events}. */
     JSONArray history(String app) {
-        String path = "/v1/events?kind=document&limit=500&app=" + Nodes.encode(app);
+        String path = "/v1/events?kind=document&app=" + Nodes.encode(app);
+        JSONArray events = new JSONArray();
+        String cursor = "";
         try {
-            Nodes.Response response = nodes.send("GET", path, TIMEOUT_MS);
-            if (response.status != 200) {
-                throw new IOException(response.toString());
-            }
-            return JSON.parseObject(response.body, Feature.OrderedField).getJSONArray("events");
+            // A page can be short or empty although more follow, because a node searches for only a second per request.
+            do {
+                String page = path + "&limit=" + (HISTORY_MAX - events.size()) + cursor;
+                Nodes.Response response = nodes.send("GET", page, TIMEOUT_MS);
+                if (response.status != 200) {
+                    throw new IOException(response.toString());
+                }
+                JSONObject answer = JSON.parseObject(response.body, Feature.OrderedField);
+                events.addAll(answer.getJSONArray("events"));
+                String next = answer.getString("next_cursor");
+                cursor = next == null ? null : "&cursor=" + Nodes.encode(next);
+            } while (cursor != null && events.size() < HISTORY_MAX);
+            return events;
         } catch (IOException e) {
             throw new NotSaved("the history cannot be read now: " + e.getMessage());
         }
