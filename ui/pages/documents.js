@@ -45,7 +45,7 @@ async function openRecent({ root, signal }) {
     caption: 'Documents changed last',
     columns: [{ head: 'App', cell: ({ app }) => link(route('documents', app), name(app)) }, ...COLUMNS],
     key: (document) => `${document.app}\n${document.name}`,
-    emptyText: 'No changes of documents in the history of this node.',
+    emptyText: 'No recent changes of documents.',
   });
   const read = async () => {
     const answer = await get('v1/events', { kind: 'document', limit: EVENTS_MAX }, signal);

@@ -48,7 +48,7 @@ export async function open({ root, signal, query }) {
   const kind = choice('Kind', 'all kinds', [...all, 'shard'], query.get('kind'));
   const reason = choice('Reason', 'any reason', REASONS, query.get('reason'));
   const live = el('button', { type: 'button', 'aria-pressed': 'true' }, 'Live');
-  const table = rowTable({ caption: 'Events', columns: EVENT_COLUMNS, key: eventKey, emptyText: 'No matching events in the history of this node.' });
+  const table = rowTable({ caption: 'Events', columns: EVENT_COLUMNS, key: eventKey, emptyText: 'No matching events found.' });
   const older = button('Older', () => readOlder());
   const summary = el('p', { class: 'quiet', role: 'status' });
   let events = [];

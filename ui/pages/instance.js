@@ -24,7 +24,7 @@ export async function open({ parts: [app, id], root, signal }) {
   const recordBox = el('div');
   const shardsBox = el('div');
   const raw = el('pre', { class: 'raw', tabindex: '0', 'aria-label': 'Raw record' });
-  const history = rowTable({ caption: `History of ${id}`, columns: INSTANCE_EVENT_COLUMNS, key: eventKey, emptyText: 'No events of this instance in the history of this node.' });
+  const history = rowTable({ caption: `History of ${id}`, columns: INSTANCE_EVENT_COLUMNS, key: eventKey, emptyText: 'No recent events of this instance.' });
   const coverage = el('p', { class: 'quiet' });
   let events = [];
   let cursor = null;

@@ -119,7 +119,7 @@ function pages(texts) {
         BY,
       ],
       key: eventKey,
-      emptyText: 'No events in the history of this node.',
+      emptyText: 'No recent events.',
     });
     const show = () => {
       const { holders, waiters } = lock;

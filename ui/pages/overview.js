@@ -52,7 +52,7 @@ export async function open({ root, signal }) {
   const appsNote = el('p', { class: 'quiet', role: 'status' });
   const appTable = rowTable({ caption: 'Apps with problems', columns: APP_COLUMNS, key: (app) => app.app, emptyText: '' });
   const nodes = rowTable({ caption: 'Nodes', columns: NODE_COLUMNS, key: (node) => node.id, emptyText: 'No nodes known.' });
-  const table = rowTable({ caption: 'Last events', columns: EVENT_COLUMNS, key: eventKey, emptyText: 'No events in the history of this node.' });
+  const table = rowTable({ caption: 'Last events', columns: EVENT_COLUMNS, key: eventKey, emptyText: 'No recent events.' });
   const changes = new RecentChanges();
   let apps = [];
   let events = [];
