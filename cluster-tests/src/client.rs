@@ -335,17 +335,23 @@ impl NodeClient<'_> {
         Ok((answer.revision, list.instances))
     }
 
-    /// Lists all instances of all apps (a linearizable read).
+    /// Lists all instances of all apps (a linearizable read), page by page at one revision.
     pub async fn list_all(&self) -> Result<(u64, Vec<Listed>), CallError> {
         #[derive(Deserialize)]
         struct List {
             instances: Vec<Listed>,
             next_cursor: Option<String>,
         }
-        let answer = self.get("/v1/instances?limit=10000").await?;
-        let list: List = answer.parse();
-        assert_eq!(list.next_cursor, None, "one page should do");
-        Ok((answer.revision, list.instances))
+        let (mut listed, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let answer = self.get(&format!("/v1/instances?limit=1000{cursor}")).await?;
+            let list: List = answer.parse();
+            listed.extend(list.instances);
+            match list.next_cursor {
+                Some(next) => cursor = format!("&cursor={next}"),
+                None => return Ok((answer.revision, listed)),
+            }
+        }
     }
 
     pub async fn shards(&self, app: &str) -> Result<(u64, Vec<Shard>), CallError> {
@@ -356,6 +362,26 @@ impl NodeClient<'_> {
         let answer = self.get(&format!("/v1/shards?app={app}&limit=10000")).await?;
         let list: List = answer.parse();
         Ok((answer.revision, list.shards))
+    }
+
+    /// Reads all events that match `query`, the oldest first. A busy node can need many pages for
+    /// few events.
+    pub async fn events(&self, query: &str) -> Result<Vec<Value>, CallError> {
+        #[derive(Deserialize)]
+        struct Page {
+            events: Vec<Value>,
+            next_cursor: Option<String>,
+        }
+        let (mut events, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let path = format!("/v1/events?{query}&order=asc&limit=1000{cursor}");
+            let page: Page = self.get(&path).await?.parse();
+            events.extend(page.events);
+            match page.next_cursor {
+                Some(next) => cursor = format!("&cursor={next}"),
+                None => return Ok(events),
+            }
+        }
     }
 
     pub async fn node(&self) -> Result<NodeStatus, CallError> {

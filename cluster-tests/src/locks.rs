@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::client::{CallError, CallResult, Client, NodeClient};
@@ -98,24 +97,9 @@ pub async fn queue_events(
     query: &str,
     is_enough: impl Fn(&[QueueEvent]) -> bool,
 ) -> Vec<QueueEvent> {
-    #[derive(Deserialize)]
-    struct Page {
-        events: Vec<Value>,
-        next_cursor: Option<String>,
-    }
     until("the history has the events", SEEN_WITHIN, async || {
-        let path = format!("/v1/events?{query}&order=asc&limit=1000");
-        let mut queue_events = Vec::new();
-        let mut cursor = String::new();
-        loop {
-            let page = at.get(&format!("{path}{cursor}")).await.map_err(|e| e.to_string())?;
-            let page: Page = page.parse();
-            queue_events.extend(page.events.iter().map(QueueEvent::of));
-            match page.next_cursor {
-                Some(next) => cursor = format!("&cursor={next}"),
-                None => break,
-            }
-        }
+        let events = at.events(query).await.map_err(|e| e.to_string())?;
+        let queue_events: Vec<_> = events.iter().map(QueueEvent::of).collect();
         if is_enough(&queue_events) { Ok(queue_events) } else { Err(format!("{queue_events:?}")) }
     })
     .await

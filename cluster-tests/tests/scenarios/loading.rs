@@ -17,6 +17,9 @@ const BATCH: usize = 500;
 /// be over before the first request.
 const STARTS_MAX: usize = 10;
 
+/// Time limit for a snapshot. Nodes write it at low priority, which is very slow on a busy machine.
+const SNAPSHOT_WITHIN: Duration = Duration::from_secs(300);
+
 /// TTL of the instance and of the session whose heartbeats go to the loading node.
 const TTL: &str = "5s";
 
@@ -29,7 +32,7 @@ async fn a_loading_node_accepts_heartbeats_and_refuses_other_requests() {
     let (leader, others) = cluster.leader_and_followers().await;
     register_many(&client.at(leader)).await;
     let (at_leader, loads) = (client.at(leader), others[0]);
-    until("the node has a recent snapshot", READY_WITHIN, async || {
+    until("the node has a recent snapshot", SNAPSHOT_WITHIN, async || {
         let index = newest_snapshot(&cluster.data_dir(loads).join("snapshots"));
         let applied = at_leader.node().await.map_err(|e| e.to_string())?.applied;
         let lag = applied - index.unwrap_or_default();

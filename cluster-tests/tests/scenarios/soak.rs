@@ -34,7 +34,6 @@ use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::history::Incarnation;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
-use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until};
 
@@ -166,8 +165,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of missing instances named in a failure message.
 const MAX_REPORTED: usize = 5;
 
-/// Time limit for fetching one page of instances, even on a busy machine.
-const LISTED_WITHIN: Duration = Duration::from_secs(60);
+/// Time limit for listing all instances, even on a busy machine.
+const LISTED_WITHIN: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_leaders_evict_every_silent_instance_once_and_no_live_one() {
@@ -367,25 +366,9 @@ async fn no_self_preservation_is_left(
     }
 }
 
-/// Lists all instances at one node, page by page at one revision.
+/// Lists all instances at one node. Starts again after an error.
 async fn list_all(at: &NodeClient<'_>) -> (u64, Vec<Listed>) {
-    #[derive(Deserialize)]
-    struct Page {
-        instances: Vec<Listed>,
-        next_cursor: Option<String>,
-        revision: u64,
-    }
-    let (mut listed, mut cursor) = (Vec::new(), String::new());
-    loop {
-        let path = format!("/v1/instances?limit=10000{cursor}");
-        let page: Page =
-            until("a page is listed", LISTED_WITHIN, async || at.get(&path).await).await.parse();
-        listed.extend(page.instances);
-        match page.next_cursor {
-            Some(next) => cursor = format!("&cursor={next}"),
-            None => return (page.revision, listed),
-        }
-    }
+    until("all instances are listed", LISTED_WITHIN, async || at.list_all().await).await
 }
 
 /// Result of comparing all evictions with the heartbeats of the instances.

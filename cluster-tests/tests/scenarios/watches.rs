@@ -25,6 +25,10 @@ use tokio::time::timeout;
 /// Time limit for the next line of a stream, on a busy machine.
 const LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Time limit for a stream to reach a revision. Nodes write initial states and read their history
+/// at low priority, which is very slow on a busy machine.
+const REACHED_WITHIN: Duration = Duration::from_secs(120);
+
 /// Returns the next line; panics if none arrives.
 async fn next(stream: &mut Stream) -> Line {
     match stream.next_within(LINE_TIMEOUT).await {
@@ -52,10 +56,10 @@ async fn listen_up_to(stream: &mut Stream, listener: &mut Listener, revision: u6
         }
         true
     };
-    match timeout(LINE_TIMEOUT, listening).await {
+    match timeout(REACHED_WITHIN, listening).await {
         Ok(complete) => complete,
         Err(_) => {
-            panic!("no complete revision after {:?} within {LINE_TIMEOUT:?}", listener.upto())
+            panic!("no complete revision after {:?} within {REACHED_WITHIN:?}", listener.upto())
         }
     }
 }

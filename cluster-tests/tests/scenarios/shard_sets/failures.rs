@@ -16,7 +16,6 @@ use cluster_tests::wait::until;
 use cluster_tests::work_log::{self, Entry, ProcessLog};
 use cluster_tests::workers::{TTL, Worker, WorkerSettings};
 use roster_client::{Client as Registering, KeepAlive, Registration};
-use serde_json::Value;
 use tempfile::TempDir;
 
 use super::{PLANNED_WITHIN, are_balanced, by_id, loads};
@@ -437,10 +436,7 @@ impl Scenario {
 
     /// Returns the revisions at which shards were deleted, by app, instance and incarnation.
     async fn deletes_at(&self, node: u64) -> BTreeMap<(String, String, u64), u64> {
-        let path = "/v1/events?kind=shard&limit=1000";
-        let page = self.client.at(node).get(path).await.expect("events").json();
-        assert!(page["next_cursor"].is_null(), "one page should do");
-        let events: &Vec<Value> = page["events"].as_array().expect("events");
+        let events = self.client.at(node).events("kind=shard").await.expect("events");
         let mut deletes = BTreeMap::new();
         for event in events.iter().filter(|event| event["event"] == "delete") {
             let app = event["app"].as_str().expect("an app");

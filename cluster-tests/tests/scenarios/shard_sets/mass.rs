@@ -20,7 +20,8 @@ const BATCH: usize = 500;
 #[tokio::test]
 async fn only_the_shards_of_a_leaving_worker_move() {
     let cluster = three_nodes().start().await;
-    let client = cluster.client();
+    // Nodes write long lists at low priority, which is very slow on a busy machine.
+    let client = cluster.client().with_timeout(PLANNED_WITHIN);
     let (leader, followers) = cluster.leader_and_followers().await;
     let at = client.at(followers[0]);
     for worker in 0..WORKERS {

@@ -116,8 +116,12 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
     at.delete(&format!("/v1/sessions/{session}")).await.expect("closed");
     writes.join_all().await;
     let last = register(&client, writer, "orders", "last").await;
-    for (mut stream, mut listener) in watches {
+    // All streams are read at the same time, because a node ends a stream that stays unread.
+    let readers = watches.into_iter().map(|(mut stream, mut listener)| async move {
         assert!(listen_up_to(&mut stream, &mut listener, last).await, "the node ended the stream");
+        listener
+    });
+    for listener in readers.collect::<JoinSet<_>>().join_all().await {
         let largest = listener.run().revisions.values().map(Vec::len).max();
         assert_eq!(
             largest,
