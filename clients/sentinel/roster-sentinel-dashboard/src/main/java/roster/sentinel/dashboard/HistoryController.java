@@ -49,12 +49,11 @@ class HistoryController {
     /** Makes the rules of an earlier version the present ones. */
     @AuthAction(PrivilegeType.WRITE_RULE)
     @PostMapping(path = "/roster/restore", produces = MediaType.APPLICATION_JSON_VALUE)
-    String restore(@RequestParam String app, @RequestParam String kind, @RequestParam String revision) {
+    String restore(@RequestParam String app, @RequestParam String kind, @RequestParam long revision) {
         RuleKind of = RuleKind.of(kind);
-        for (Object item : rules.history(app)) {
+        for (Object item : rules.changesAt(app, revision)) {
             JSONObject event = (JSONObject) item;
-            if (of != null && event.getString("id").equals(kind) && event.getString("revision").equals(revision)
-                && event.getString("event").equals("put")) {
+            if (of != null && event.getString("id").equals(kind) && event.getString("event").equals("put")) {
                 rules.restore(of, app, new Rules.Document(of, event.getJSONObject("value")), RuleInterceptor.user());
                 return success(null);
             }

@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.TimeUnit;
 import java.util.function.Predicate;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
@@ -35,6 +36,8 @@ class Rules {
     private static final int ATTEMPTS_MAX = 10;
     /** Maximum number of changes that {@link #history} returns. */
     private static final int HISTORY_MAX = 500;
+    /** Time after which {@link #history} stops searching for older changes. */
+    private static final long HISTORY_SEARCH_NANOS = TimeUnit.SECONDS.toNanos(10);
 
     private final Nodes nodes;
     private final MachineClient client;
@@ -344,7 +347,17 @@ class Rules {
 
     /** Returns the latest changes of an app's documents, newest first, as events of {@code GET /v1/events}. */
     JSONArray history(String app) {
-        String path = "/v1/events?kind=document&app=" + Nodes.encode(app);
+        return changes(app, "");
+    }
+
+    /** Returns the changes of an app's documents at one revision, like {@link #history}. */
+    JSONArray changesAt(String app, long revision) {
+        return changes(app, "&since=" + (revision - 1) + "&until=" + revision);
+    }
+
+    private JSONArray changes(String app, String range) {
+        String path = "/v1/events?kind=document&app=" + Nodes.encode(app) + range;
+        long started = System.nanoTime();
         JSONArray events = new JSONArray();
         String cursor = "";
         try {
@@ -359,7 +372,8 @@ class Rules {
                 events.addAll(answer.getJSONArray("events"));
                 String next = answer.getString("next_cursor");
                 cursor = next == null ? null : "&cursor=" + Nodes.encode(next);
-            } while (cursor != null && events.size() < HISTORY_MAX);
+            } while (cursor != null && events.size() < HISTORY_MAX
+                && System.nanoTime() - started < HISTORY_SEARCH_NANOS);
             return events;
         } catch (IOException e) {
             throw new NotSaved("the history cannot be read now: " + e.getMessage());
