@@ -31,6 +31,23 @@ export async function readApps(signal) {
   return apps;
 }
 
+/** Reads the newest instance events that match `filter` (parameters of `/v1/events`), at most `limit`. Returns them
+ *  with the revision after which a watch has to continue. */
+async function readInstanceEvents(filter, limit, signal) {
+  let events = [];
+  let revision;
+  let cursor;
+  // A page can be short or empty although more follow, because the node searches for only a second per request.
+  do {
+    const parameters = { ...filter, kind: 'instance', limit: limit - events.length, cursor };
+    const answer = await get('v1/events', parameters, signal);
+    revision ??= revisionOf(answer);
+    events = events.concat(answer.events);
+    cursor = answer.next_cursor;
+  } while (cursor && events.length < limit);
+  return { events, revision };
+}
+
 /** Maximum number of apps whose last event one call of `readLastEvents` fetches. */
 const EMPTY_MAX = 20;
 
@@ -47,16 +64,7 @@ export class RecentChanges {
   /** Reads the instance events of the last ten minutes. Returns the revision after which a watch has to continue. */
   async read(signal) {
     const since = new Date(Date.now() - RECENT).toISOString();
-    let events = [];
-    let revision;
-    let cursor;
-    // A page can be short or empty although more follow, because the node searches for only a second per request.
-    do {
-      const answer = await get('v1/events', { kind: 'instance', since, limit: EVENTS_MAX - events.length, cursor }, signal);
-      revision ??= revisionOf(answer);
-      events = events.concat(answer.events);
-      cursor = answer.next_cursor;
-    } while (cursor && events.length < EVENTS_MAX);
+    const { events, revision } = await readInstanceEvents({ since }, EVENTS_MAX, signal);
     this.lastEvents.clear();
     this.lost.clear();
     this.add(events.reverse());
@@ -82,7 +90,7 @@ export class RecentChanges {
   async readLastEvents(apps, signal) {
     const unknown = apps.filter(({ app, counts }) => counts.up === 0 && !this.lastEvents.has(app));
     await Promise.all(unknown.slice(0, EMPTY_MAX).map(async ({ app }) => {
-      const { events } = await get('v1/events', { app, kind: 'instance', limit: 1 }, signal);
+      const { events } = await readInstanceEvents({ app }, 1, signal);
       this.lastEvents.set(app, events[0] ?? null);
     }));
   }
