@@ -47,7 +47,7 @@ create_python "$work" -r "$here/requirements.txt"
 # for, get almost no CPU beside a compiler or other tests.
 run_python() {
     local status=0
-    ROSTER=$roster TMPDIR=$work setsid "$python" "$@" &
+    ROSTER=$roster TMPDIR=$work setsid setpriv --pdeathsig TERM "$python" "$@" &
     child=$!
     wait "$child" || status=$?
     child=
