@@ -243,7 +243,8 @@ pub struct HistoryQuery {
     /// The highest revision to include.
     pub upto: Revision,
     pub newest_first: bool,
-    /// Approximate number of changes to read in one call.
+    /// Approximate number of changes to read in one call. A read from disk also stops at about this
+    /// many events.
     pub count: usize,
 }
 

@@ -658,9 +658,9 @@ impl History {
     }
 
     /// Returns the changes after `revision` that match `interest`, oldest first, and the revision
-    /// up to which they are complete. Returns at most `count` changes, and decodes no further block
-    /// once they hold `count` events. More changes may follow even if the result is empty. Fails if
-    /// the revisions directly after `revision` are missing.
+    /// up to which they are complete. Returns at most `count` changes, and stops after the block in
+    /// which the result reaches `count` events. More changes may follow even if the result is
+    /// empty. Fails if the revisions directly after `revision` are missing.
     pub fn after(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let (mut visible, mut upto) = (Vec::new(), revision);

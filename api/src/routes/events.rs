@@ -22,7 +22,7 @@ use crate::state::Api;
 use crate::wire::event::{HistoryView, filter_event, reason_code};
 use crate::wire::scalar::{Moment, parse_time};
 
-/// Number of changes to read from the history at a time.
+/// Size of one read of the history, see [`HistoryQuery::count`].
 const STEP: usize = 256;
 
 /// Time after which the search of the history stops and returns a partly filled page. Without this
