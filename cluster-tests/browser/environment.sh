@@ -42,12 +42,10 @@ trap 'exit 130' HUP INT TERM
 source "$here/../python.sh"
 create_python "$work" -r "$here/requirements.txt"
 
-# Runs Python in the background, so that the shell can handle signals. Python gets a session of its own, because Linux
-# shares the CPU between sessions first (autogroups). Otherwise the nodes' low-priority threads, which most pages wait
-# for, get almost no CPU beside a compiler or other tests.
+# Runs Python in the background, so that the shell can handle signals.
 run_python() {
     local status=0
-    ROSTER=$roster TMPDIR=$work setsid setpriv --pdeathsig TERM "$python" "$@" &
+    ROSTER=$roster TMPDIR=$work "$python" "$@" &
     child=$!
     wait "$child" || status=$?
     child=
