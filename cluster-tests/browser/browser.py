@@ -119,7 +119,8 @@ class Browser:
         return self.run("return document.getElementsByTagName('*').length")
 
     def allow(self, pattern: str) -> None:
-        """Allows console errors that this test causes on purpose."""
+        """Allows console errors that this test causes on purpose. The pattern also covers the stale read with which a
+        page repeats a request while there is no leader."""
         self._allowed.append(re.compile(pattern))
 
     def console(self) -> list[str]:
@@ -132,7 +133,7 @@ class Browser:
         allowed = [ALWAYS_ALLOWED, *self._allowed]
         self._allowed = []
         severe = [line for line in self.console() if line.startswith("SEVERE") or "Content Security Policy" in line]
-        return [line for line in severe if not any(pattern.search(line) for pattern in allowed)]
+        return [line for line in severe if not any(pattern.search(line.replace("?consistency=stale ", " ")) for pattern in allowed)]
 
 
 @contextlib.contextmanager

@@ -26,6 +26,9 @@ NODES = ("1", "2", "3")
 # Default time limit for a condition, in seconds.
 TIMEOUT = 60.0
 
+# An election timeout long enough that a busy machine causes no elections.
+ELECTION_TIMEOUT = "1s"
+
 # TTL of instances that have to outlive the tests without heartbeats.
 LONG = "24h"
 
@@ -85,6 +88,7 @@ class Cluster:
             self._running[node] = subprocess.Popen(
                 [
                     self._roster, "serve", "--node-id", node, *origin, "--log", "warn",
+                    "--election-timeout", ELECTION_TIMEOUT,
                     "--data-dir", str(self._folder / f"node-{node}"),
                     "--listen", f"127.0.0.1:{self.api[node]}",
                     "--peer-listen", f"127.0.0.1:{self._peers[node]}", *settings,

@@ -60,7 +60,12 @@ def test_the_overview_shows_health_nodes_counts_and_the_last_events(cluster: Clu
 
 
 def test_charts_have_a_past_when_the_page_opens(cluster: Cluster, browser: Browser) -> None:
-    wait_until("the node has three samples", lambda: len(cluster.get("/v1/cluster/samples", node="1")["samples"]) >= 3)
+    def has_three_samples() -> bool:
+        # A sample has no heartbeat rate if no leader answered at that time.
+        samples = cluster.get("/v1/cluster/samples", node="1")["samples"][-3:]
+        return sum(sample.get("heartbeats_per_second") is not None for sample in samples) == 3
+
+    wait_until("the node has three samples", has_three_samples)
     browser.open(cluster.base("1"))
     browser.until("the charts are shown", lambda: browser.run("return document.querySelectorAll('.spark path').length === 2"))
     assert browser.run("return [...document.querySelectorAll('.spark path')].every(each => each.getAttribute('d').split('L').length >= 3)")
