@@ -27,7 +27,8 @@ source "$here/../../cluster-tests/python.sh"
 create_python "$work" "$work/clients/$(basename "$here")[test]"
 
 if [[ -n $roster ]]; then
-    "$roster" dev --api-port 0 --peer-port 0 --data-dir "$work/data" --log warn >"$work/roster.log" 2>&1 &
+    # The election timeout is long enough that a busy machine causes no elections.
+    ROSTER_ELECTION_TIMEOUT=1s "$roster" dev --api-port 0 --peer-port 0 --data-dir "$work/data" --log warn >"$work/roster.log" 2>&1 &
     cluster=$!
     # `roster dev` prints the addresses when all nodes are ready, or ends.
     until grep -q 'Stop with Ctrl-C' "$work/roster.log"; do
