@@ -50,7 +50,7 @@ def test_a_node_is_drained_and_resumed_and_the_others_say_why_they_may_not_stop(
     assert column(browser, "May stop") == {STANDBY: "yes", drained: "yes", other: reason, cluster.leader(): reason}
     browser.open(cluster.base(other))
     browser.until("the overview shows it", lambda: (browser.row("Nodes", f"Node {drained}") or [])[1:2] == ["follower, drained"])
-    browser.until("the cluster is still healthy", lambda: browser.text("#health a") == "Healthy")
+    assert browser.text("#health a") == "Healthy"
 
     browser.open(cluster.base(other), "cluster")
     browser.until("the nodes are shown", lambda: browser.rows("Nodes"))
@@ -93,7 +93,7 @@ def test_a_lost_standby_does_not_count_towards_the_majority_and_is_removed(clust
     cluster.kill(standby)
     cluster.kill(lost_voter)
     browser.until("both are unreachable", lambda: list(column(browser, "Role").values()).count("unreachable") == 2)
-    browser.until("the cluster is degraded", lambda: browser.text("#health a") == "Degraded")
+    assert browser.text("#health a") == "Degraded"
     assert browser.figures()["Leader"] == f"node {leader}"
 
     press(browser, f"Actions for node {standby}", Keys.ENTER, Keys.ARROW_UP, Keys.ENTER)
