@@ -534,11 +534,6 @@ impl ApiError {
         &self.0.detail
     }
 
-    /// Returns true if a write may still take effect.
-    pub fn is_unknown(&self) -> bool {
-        self.0.unknown
-    }
-
     /// Returns true if this node cannot serve yet.
     pub fn is_not_ready(&self) -> bool {
         self.0.code == Code::NotReady.as_str()
@@ -729,7 +724,7 @@ impl From<Refusal> for ApiError {
             }
             Refusal::AppInUse { .. } => Code::AppInUse,
             Refusal::StaleToken { .. } | Refusal::StaleLockToken { .. } => Code::StaleToken,
-            Refusal::LockHeld { .. } => Code::LockHeld,
+            Refusal::LockHeld { .. } | Refusal::GracePeriod { .. } => Code::LockHeld,
             Refusal::UnknownLock { lock } => match lock.kind {
                 LockKind::Lock => Code::UnknownLock,
                 LockKind::Election => Code::UnknownElection,

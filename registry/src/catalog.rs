@@ -225,7 +225,7 @@ impl Catalog {
             Command::BreakLock(c) => self.break_lock(at, &c, events),
             Command::Batch(c) => Ok(Reply::Batch(self.batch(at, c.items, events))),
             Command::Evict(c) => Ok(self.evict(at, &c, events)),
-            Command::Tick => Ok(Reply::Done),
+            Command::Tick => Ok(self.end_grace_if_over()),
             Command::Suspect(c) => Ok(self.suspect(at, &c, events)),
             Command::SetSelfPreservation(c) => Ok(self.set_self_preservation(at, &c, events)),
             Command::PutEvictionOverride(c) => self.put_eviction_override(at, &c),
@@ -301,7 +301,8 @@ impl Catalog {
 
     /// Returns the time at which the next timer fires, in cluster time ([`Clock::cluster_ms`]).
     pub fn next_due_ms(&self) -> Option<u64> {
-        self.due.get_min().map(|(when, _)| *when)
+        let timer = self.due.get_min().map(|(when, _)| *when);
+        timer.into_iter().chain(self.clock.grace_until_ms).min()
     }
 
     /// Like [`Catalog::app`], for a name that has not been validated.

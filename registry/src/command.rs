@@ -85,8 +85,9 @@ pub enum Command {
     Batch(Batch),
     /// The leader ends sessions whose deadline has passed (invariants S4 to S6).
     Evict(Evict),
-    /// Advances the replicated clock ([`Stamp::cluster_ms`]) and does nothing else. Only log
-    /// entries move that clock, so without ticks no timer would fire while there are no writes.
+    /// Advances the replicated clock ([`Stamp::cluster_ms`]). Only log entries move that clock, so
+    /// without ticks no timer would fire while there are no writes. Also ends the grace period
+    /// after a restore, once its time is over.
     Tick,
     /// The leader marks sessions as suspect (expired but not evicted yet), or clears the mark when
     /// their heartbeats resume.
@@ -480,7 +481,8 @@ pub struct LeaveQueue {
     /// again since, nothing is withdrawn. `None` skips this check.
     pub last_request: Option<u64>,
     /// Decides what happens if the request has been granted in the meantime: true releases the
-    /// lock, false lets the owner keep it.
+    /// lock, false lets the owner keep it. With `last_request`, the owner also keeps a lock that it
+    /// has asked for more than once, see [`LockRequest::is_repeated`].
     pub if_acquired: bool,
     pub request: Option<Request>,
 }
@@ -897,6 +899,12 @@ pub enum Refusal {
     /// the first one in its queue.
     #[error("{}", lock_held(lock, holder.as_ref(), *fencing_token, *waiting))]
     LockHeld { lock: LockKey, holder: Option<LockOwner>, fencing_token: Revision, waiting: u64 },
+    #[error(
+        "{lock} is not granted for another {} s: the cluster was restored from a backup, and a \
+         holder of the earlier cluster may still be at work. Wait for the lock, or ask again then",
+        left_ms.div_ceil(1_000)
+    )]
+    GracePeriod { lock: LockKey, left_ms: u64 },
     #[error("nobody holds {lock} and nobody waits for it")]
     UnknownLock { lock: LockKey },
     /// `current` is the present fencing token, 0 if nobody holds the lock.

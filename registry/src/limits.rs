@@ -46,6 +46,10 @@ pub const TTL_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// TTL of instances and sessions that request none.
 pub const TTL_MS_DEFAULT: u64 = 15_000;
 
+/// The shortest default of the grace period after a restore. It covers holders that the backup does
+/// not know, if their TTL is at most twice the default.
+pub const GRACE_MS_MIN: u64 = 2 * TTL_MS_DEFAULT;
+
 /// Limit up to which the cluster lengthens TTLs while it gets too many heartbeats. So when the
 /// cluster shortens them again, all clients learn of it from a heartbeat within this time.
 pub const SCALED_TTL_MS_MAX: u64 = 120_000;

@@ -58,10 +58,11 @@ pub struct LockRequest {
     /// The `request_id` of the owner's latest call to acquire this lock. A call that times out
     /// removes this request only if its id is still stored here, so an owner that has retried keeps
     /// its place in the queue.
-    ///
-    /// A retry by an owner that already holds the lock sets this to 0, which matches no call. The
-    /// owner is then told that it holds the lock, so no timeout may take the lock away.
     pub last_request: u64,
+    /// True once a second call of the owner has learned of this request. Either call may then tell
+    /// the client its fencing token, so neither may give the lock back by itself (invariant S16).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_repeated: bool,
 }
 
 /// The requests for one lock or election in queue order. Holders come before all waiters.
@@ -188,9 +189,9 @@ impl LockQueue {
         }
     }
 
-    /// Checks the invariants: the holders are counted correctly and come before all waiters, and
-    /// the first waiter conflicts with a holder.
-    pub(crate) fn verify(&self) -> Result<(), String> {
+    /// Checks the invariants: the holders are counted correctly and come before all waiters. If the
+    /// cluster `grants` locks at present, the first waiter also conflicts with a holder.
+    pub(crate) fn verify(&self, grants: bool) -> Result<(), String> {
         let holders =
             self.lock_requests.values().filter(|lock_request| lock_request.fencing_token.is_some());
         let positions: Vec<_> = holders.map(|lock_request| lock_request.since).collect();
@@ -213,7 +214,7 @@ impl LockQueue {
             return Err(format!("{} hold a lock that is exclusive", self.holding));
         }
         match first_waits {
-            Some(first) if self.could_hold(first.mode) => {
+            Some(first) if grants && self.could_hold(first.mode) => {
                 Err(format!("{first:?} waits though it could hold the lock"))
             }
             Some(_) | None => Ok(()),

@@ -486,6 +486,10 @@ pub struct Clock {
     /// they have all data, and take the place of lost voters.
     #[serde(default, skip_serializing_if = "is_default")]
     pub voters: u32,
+    /// The end of the grace period after a restore, in cluster time. While it is set, no lock,
+    /// election or shard is granted (invariant S17).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub grace_until_ms: Option<u64>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

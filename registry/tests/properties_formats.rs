@@ -487,7 +487,15 @@ fn the_bytes_of_locks_and_their_hash() {
 fn the_bytes_of_events_of_locks() {
     let lock_request = |fencing_token| {
         let (mode, value, since, last_request) = (Mode::Shared, "v".into(), Revision(7), 9);
-        Arc::new(LockRequest { by: by("x"), mode, value, since, fencing_token, last_request })
+        Arc::new(LockRequest {
+            by: by("x"),
+            mode,
+            value,
+            since,
+            fencing_token,
+            last_request,
+            is_repeated: false,
+        })
     };
     let ended = |reason| Event::LockRequestEnded {
         lock: lock(LockKind::Election),

@@ -96,8 +96,12 @@ impl World {
             Action::Restore(began_after) => {
                 let backup = HashedRecords::new(self.catalog.for_backup().records().collect());
                 let session_key = SessionKey::new([0; 16]);
-                let mut restorer =
-                    Restorer::new(Restore { began_after, session_key, keeps_tokens: true });
+                let mut restorer = Restorer::new(Restore {
+                    began_after,
+                    session_key,
+                    keeps_tokens: true,
+                    grace_ms: None,
+                });
                 let restored = restorer.add_all(backup).and_then(|()| restorer.finish());
                 self.catalog = restored.map_err(|e| e.to_string())?;
                 self.at.revision = began_after;

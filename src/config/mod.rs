@@ -56,6 +56,8 @@ pub struct Config {
     /// The backup with which a new cluster begins.
     pub restore: Option<PathBuf>,
     pub restore_tokens: bool,
+    /// The grace period after a restore; `None` if the backup decides it.
+    pub restore_grace: Option<Duration>,
     pub election_timeout: Duration,
     /// Time for which a Raft voter may fail to answer before a standby (a non-voting node) takes
     /// its place.
@@ -234,6 +236,7 @@ impl Settings {
             replace_disk: *self.replace_disk.get_or_insert(false),
             restore: self.restore.clone(),
             restore_tokens: self.restore_tokens()?,
+            restore_grace: self.restore_grace.map(|grace| grace.0),
             election_timeout: self.election_timeout()?.0,
             replace_voter_after: self.replace_voter_after()?.0,
             rebalance: self.rebalance()?,

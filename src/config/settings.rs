@@ -156,10 +156,14 @@ settings! {
     /// revoked after it was made
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     restore_tokens: bool as "BOOL" = true;
+    /// With --restore, the time in which the new cluster grants no lock, election or shard, so that
+    /// the holders of the earlier cluster stop first. Without this setting: the longest TTL of a
+    /// holder in the backup, and at least 30s
+    restore_grace: Span as "DURATION";
     /// Time until a new leader is elected after the leader's process has exited. If the leader just
     /// stops answering (machine down, network failure, overload), it takes four times as long.
-    /// Writes wait meanwhile. Use the same value on every node, no less than three network round
-    /// trips
+    /// Writes wait meanwhile. Use no less than three network round trips. While the nodes have
+    /// different values, the leader goes by the smallest
     election_timeout: Span as "DURATION" = "250ms", duration_in("50ms", Some("1m"));
     /// Time after which an unreachable voting node is replaced by a standby (non-voting member), if
     /// there is one

@@ -41,6 +41,9 @@ async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
         }
         sleep(CHECK_EVERY).await;
         let version = leader.published.load();
+        if version.catalog.grace_left_ms().is_some() {
+            continue;
+        }
         let rebalance_due = version
             .catalog
             .shard_sets()

@@ -13,7 +13,6 @@ use roster_registry::lock::{LockOwner, LockQueue, LockRequest};
 use roster_registry::names::{LockKey, Revision};
 use roster_storage::version::Version;
 use tokio::runtime::Handle;
-use tokio::task::{JoinError, JoinHandle};
 use tokio::time::sleep;
 
 use crate::answer::{Answer, HandlerResult};
@@ -185,9 +184,10 @@ struct QueueEntry {
     stage: Stage,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// The lock request is being proposed; its result is not known yet.
-    Proposed(JoinHandle<Result<Outcome, ApiError>>),
+    Proposed,
     /// The owner has a place in the queue.
     Queued,
     /// `drop` has nothing to clean up: the client gets either the result or an error that makes it
@@ -215,14 +215,9 @@ enum Taken {
 impl QueueEntry {
     /// Proposes the lock request.
     async fn take(&mut self, command: AcquireLock) -> Result<Taken, ApiError> {
-        let api = self.api.clone();
-        // Runs as a task of its own, so that its result becomes known even if the client closes the
-        // connection.
-        let proposing =
-            tokio::spawn(async move { api.registry.propose(Command::AcquireLock(command)).await });
-        let outcome = self.proposed(proposing).await;
-        let outcome =
-            outcome.map_err(|_| ApiError::not_ready("this node is stopping").unknown())??;
+        self.stage = Stage::Proposed;
+        let outcome = self.api.registry.propose(Command::AcquireLock(command)).await;
+        let outcome = self.known(outcome)?;
         match decided_with_session(outcome, &self.api.registry.newest().catalog)? {
             (asked, Reply::LockRequested { fencing_token: None }) => {
                 self.stage = Stage::Queued;
@@ -234,21 +229,6 @@ impl QueueEntry {
             (at, Reply::LeftQueue(_)) => Ok(Taken::GivenUp { at }),
             (_, other) => Err(ApiError::unexpected(&other)),
         }
-    }
-
-    /// Waits for the result of the proposal. The task's handle is kept in `self.stage` meanwhile,
-    /// so that `drop` can still await the result if the client closes the connection.
-    async fn proposed(
-        &mut self,
-        proposing: JoinHandle<Result<Outcome, ApiError>>,
-    ) -> Result<Result<Outcome, ApiError>, JoinError> {
-        self.stage = Stage::Proposed(proposing);
-        let outcome = match &mut self.stage {
-            Stage::Proposed(proposing) => proposing.await,
-            Stage::Queued | Stage::Known => unreachable!("it was set just now"),
-        };
-        self.stage = Stage::Known;
-        outcome
     }
 
     async fn wait(
@@ -316,7 +296,7 @@ impl QueueEntry {
                 Err(SubscribeError::Unavailable(why)) => {
                     return Err(Interrupted::Unfollowed(why.into()));
                 }
-                Err(SubscribeError::Compacted { .. }) => match self.read_outcome().await? {
+                Err(SubscribeError::Compacted { .. }) => match self.read_outcome(asked).await? {
                     AcquireOutcome::Waits { at } => {
                         after = at;
                         continue;
@@ -341,7 +321,7 @@ impl QueueEntry {
                     }
                     // Some changes were compacted away, and one of them may have granted the lock,
                     // so read the state instead.
-                    FeedItem::Compacted { .. } => match self.read_outcome().await? {
+                    FeedItem::Compacted { .. } => match self.read_outcome(asked).await? {
                         AcquireOutcome::Waits { at } => {
                             after = at;
                             break;
@@ -361,8 +341,8 @@ impl QueueEntry {
     }
 
     /// Reads from the state whether the owner holds the lock. Used when the changes that would show
-    /// this are no longer available.
-    async fn read_outcome(&self) -> Result<AcquireOutcome, Interrupted> {
+    /// this are no longer available. `asked` is the revision at which this request was applied.
+    async fn read_outcome(&self, asked: Revision) -> Result<AcquireOutcome, Interrupted> {
         let version = self
             .api
             .registry
@@ -371,6 +351,8 @@ impl QueueEntry {
             .map_err(Interrupted::Unfollowed)?;
         let at = version.revision();
         let known = version.catalog.lock_request_of(&self.by, &self.lock);
+        // A younger place in the queue belongs to another request, which may still give it up.
+        let known = known.filter(|lock_request| lock_request.since <= asked);
         match known.map(|lock_request| lock_request.fencing_token) {
             Some(Some(fencing_token)) => Ok(AcquireOutcome::Won { fencing_token, at }),
             Some(None) => Ok(AcquireOutcome::Waits { at }),
@@ -435,7 +417,7 @@ impl QueueEntry {
 
     /// Returns the command that withdraws this lock request. The command has no effect if the owner
     /// has repeated the request since. If the owner holds the lock by then, the command releases it
-    /// only if `if_acquired` is true.
+    /// only if `if_acquired` is true and the owner has sent no other request.
     fn withdrawal(&self, if_acquired: bool) -> LeaveQueue {
         let (lock, by, last_request) = (self.lock.clone(), self.by.clone(), Some(self.request_id));
         LeaveQueue { lock, by, last_request, if_acquired, request: None }
@@ -491,32 +473,15 @@ async fn withdraw(api: &Api, withdrawal: LeaveQueue, late: bool) {
 
 impl Drop for QueueEntry {
     /// Removes the owner from the queue if the client closed the connection before the answer. If
-    /// the owner has got the lock meanwhile, the lock is released.
+    /// the owner has got the lock meanwhile, and by this request alone, the lock is released.
     fn drop(&mut self) {
-        if self.afterwards == AfterWait::Stays {
-            return;
-        }
-        let stage = std::mem::replace(&mut self.stage, Stage::Known);
-        if matches!(stage, Stage::Known) {
+        if self.afterwards == AfterWait::Stays || self.stage == Stage::Known {
             return;
         }
         let Ok(runtime) = Handle::try_current() else { return };
         let (api, withdrawal) = (self.api.clone(), self.withdrawal(true));
+        let late = self.stage == Stage::Proposed;
         runtime.spawn(async move {
-            let mut late = false;
-            if let Stage::Proposed(proposing) = stage {
-                match proposing.await {
-                    // The fencing token is older than this request, so the owner got the lock
-                    // through an earlier request and may be using it. Do not release it.
-                    Ok(Ok(Outcome {
-                        revision,
-                        result: Ok(Reply::LockRequested { fencing_token: Some(earlier) }),
-                    })) if earlier < revision => return,
-                    Ok(Ok(Outcome { result: Ok(_), .. })) => {}
-                    Ok(Err(why)) if why.is_unknown() => late = true,
-                    Ok(Ok(_) | Err(_)) | Err(_) => return,
-                }
-            }
             sleep(RESUMES_WITHIN).await;
             withdraw(&api, withdrawal, late).await;
         });

@@ -119,6 +119,7 @@ impl<'a> ClusterView<'a> {
         let view = |node: &ClusterNode| MemberView::new(node, commit, cluster.may_stop(node.id));
         let nodes = cluster.nodes.iter().map(view).collect();
         let alarms = cluster.alarms.into_iter().chain(without_workers).chain(preserved_scopes);
+        let alarms = alarms.chain(catalog.and_then(grace_period_alarm));
         Self {
             cluster_id: cluster.cluster_id,
             leader: cluster.leader.map(|id| id.to_string()),
@@ -138,6 +139,17 @@ impl<'a> ClusterView<'a> {
             },
         }
     }
+}
+
+/// Returns an alarm during the grace period after a restore.
+fn grace_period_alarm(catalog: &Catalog) -> Option<Alarm> {
+    let detail = format!(
+        "the cluster was restored from a backup, and grants no lock, election or shard for at most \
+         {} s more, so that the holders of the earlier cluster stop first. This ends by itself",
+        catalog.grace_left_ms()?.div_ceil(1_000)
+    );
+    // A cluster's revisions begin at the time of its creation in microseconds.
+    Some(Alarm::new("grace-period", catalog.clock().began_after.0 / 1_000, detail))
 }
 
 impl ClusterView<'_> {

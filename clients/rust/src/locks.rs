@@ -52,7 +52,8 @@ impl Client {
     /// already holds the lock, the call returns the same fencing token. The client relies on this
     /// to repeat the call when a connection breaks.
     ///
-    /// If you drop the future, the request soon leaves the queue.
+    /// If you drop the future, the request soon leaves the queue. A lock that is granted before that
+    /// may stay held: close the session to release it.
     ///
     /// # Errors
     /// See [`Client::send`]. `lock-held` if the lock was not free in time; `unknown-session`, also

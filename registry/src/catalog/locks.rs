@@ -56,7 +56,11 @@ impl Catalog {
     ) -> Result<Option<Revision>, Refusal> {
         self.check_session_room(Some(c.by.session), None)?;
         let lock = self.locks.get(&c.lock);
-        let free = lock.is_none_or(|lock| lock.is_free_for(c.mode));
+        let grace_left_ms = self.grace_left_ms();
+        if let Some(left_ms) = grace_left_ms.filter(|_| !c.waits) {
+            return Err(Refusal::GracePeriod { lock: c.lock.clone(), left_ms });
+        }
+        let free = grace_left_ms.is_none() && lock.is_none_or(|lock| lock.is_free_for(c.mode));
         if let Some(lock) = lock {
             if !free && !c.waits {
                 return Err(held(&c.lock, lock));
@@ -74,6 +78,7 @@ impl Catalog {
             since: at.revision,
             fencing_token,
             last_request: c.request_id,
+            is_repeated: false,
         };
         self.lock_request_changed(at, &c.lock, Arc::new(lock_request), events);
         Ok(fencing_token)
@@ -91,10 +96,12 @@ impl Catalog {
         if let Some(lock) = self.locks.get(&c.lock).filter(|_| known.mode != c.mode) {
             return Err(held(&c.lock, lock));
         }
-        let last_request = if known.fencing_token.is_some() { 0 } else { c.request_id };
-        let value = c.value.clone();
-        let lock_request =
-            Arc::new(LockRequest { last_request, value, ..LockRequest::clone(known) });
+        let lock_request = Arc::new(LockRequest {
+            last_request: c.request_id,
+            is_repeated: true,
+            value: c.value.clone(),
+            ..LockRequest::clone(known)
+        });
         if lock_request.value == known.value {
             self.insert_lock_request(&c.lock, lock_request);
         } else {
@@ -116,8 +123,15 @@ impl Catalog {
             return Ok(Reply::LeftQueue(QueueExit::NotQueued));
         };
         let asked_again = c.last_request.is_some_and(|last| last != known.last_request);
+        // A node that withdraws a call knows only that this call has not told the token.
+        let may_be_told = asked_again || (c.last_request.is_some() && known.is_repeated);
         let reason = match known.fencing_token {
-            Some(fencing_token) if asked_again || !c.if_acquired => {
+            Some(fencing_token) if !c.if_acquired => {
+                let told = LockRequest { is_repeated: true, ..LockRequest::clone(&known) };
+                self.insert_lock_request(&c.lock, Arc::new(told));
+                return Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token }));
+            }
+            Some(fencing_token) if may_be_told => {
                 return Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token }));
             }
             None if asked_again => return Ok(Reply::LeftQueue(QueueExit::Kept)),
@@ -228,6 +242,9 @@ impl Catalog {
                 self.remove_lock(&key);
                 continue;
             }
+            if self.clock.grace_until_ms.is_some() {
+                continue;
+            }
             for lock_request in LockQueue::clone(lock).grant(at.revision) {
                 self.lock_request_changed(at, &key, lock_request, events);
             }
@@ -288,6 +305,9 @@ impl Catalog {
     /// Returns the error for a lock that cannot be acquired now, with its holder and the number of
     /// waiters.
     pub fn lock_held(&self, key: &LockKey) -> Refusal {
+        if let Some(left_ms) = self.grace_left_ms() {
+            return Refusal::GracePeriod { lock: key.clone(), left_ms };
+        }
         let lock = self.locks.get(key);
         lock.map_or_else(|| held(key, &LockQueue::default()), |lock| held(key, lock))
     }
@@ -313,7 +333,7 @@ impl Catalog {
 }
 
 fn held(key: &LockKey, lock: &LockQueue) -> Refusal {
-    let first = lock.lock_requests().next();
+    let first = lock.holders().next();
     Refusal::LockHeld {
         lock: key.clone(),
         holder: first.map(|lock_request| lock_request.by.clone()),

@@ -5,6 +5,9 @@
 //! and locks may have changed hands since it was made. So a restore renumbers everything. The
 //! revisions, session ids and fencing tokens that clients remember are invalid in the new cluster,
 //! which forces clients to fetch the current state (invariant S15).
+//!
+//! A client that does not reach the new cluster relies on its locks and shards until its lease
+//! ends. So the new cluster begins with a *grace period*, in which it grants none (invariant S17).
 
 use std::sync::Arc;
 
@@ -15,6 +18,9 @@ use super::{
     Override, Record, Session, ShardSetRecord, StateHash,
 };
 use crate::access::{SessionKey, Token};
+use crate::command::Reply;
+use crate::eviction::scaled;
+use crate::limits::GRACE_MS_MIN;
 use crate::names::{Incarnation, Revision, SessionId};
 use crate::ring::Ring;
 use crate::shards::Shard;
@@ -33,6 +39,29 @@ impl Catalog {
     pub fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == Incarnation::from(self.clock.began_after)
     }
+
+    /// Returns the milliseconds that the grace period after a restore still lasts, as of the last
+    /// applied command; `None` if it has ended.
+    pub fn grace_left_ms(&self) -> Option<u64> {
+        Some(self.clock.grace_until_ms?.saturating_sub(self.clock.cluster_ms))
+    }
+
+    /// Ends the grace period if its time is over, which grants all locks that have waiters. Unlike
+    /// a timer, it needs a log entry of its own: a fencing token is the revision of one grant.
+    pub(super) fn end_grace_if_over(&mut self) -> Reply {
+        if self.grace_left_ms() == Some(0) {
+            self.clock.grace_until_ms = None;
+            self.touched.locks.extend(self.locks.keys().cloned());
+        }
+        Reply::Done
+    }
+
+    /// Returns the longest TTL among the workers of all shard sets, in milliseconds.
+    fn longest_worker_ttl_ms(&self) -> Option<u64> {
+        let apps = self.shard_sets.values().filter_map(|set| self.app(&set.record.config.workers));
+        let workers = apps.flat_map(|app| app.instances.values());
+        workers.filter_map(|worker| self.session(worker.session)).map(Session::ttl_ms).max()
+    }
 }
 
 /// The parameters of a restore. Together with the backup they determine the new cluster's state.
@@ -44,13 +73,16 @@ pub struct Restore {
     pub session_key: SessionKey,
     /// True if the new cluster keeps the access tokens of the backup.
     pub keeps_tokens: bool,
+    /// Length of the grace period in milliseconds. `None`: the longest TTL among the backup's
+    /// workers and the sessions of its locks, but at least [`GRACE_MS_MIN`].
+    pub grace_ms: Option<u64>,
 }
 
 /// Builds the state of a new cluster from the records of a backup.
 ///
-/// Instances stay until their processes register again or their TTL expires. Workers keep their
-/// shards, with new fencing tokens. The restore drops all locks and elections, sessions without
-/// instances, responses kept for idempotency keys, and active self-preservation.
+/// Instances stay until their processes register again or their TTL expires. The restore drops
+/// the assignments of all shards, all locks and elections, sessions without instances, responses
+/// kept for idempotency keys, and active self-preservation.
 ///
 /// Every node of the new cluster runs the restorer when it loads the first snapshot. So, like
 /// [`Catalog::apply`], it must produce the same state from the same records in all later versions,
@@ -65,12 +97,14 @@ pub struct Restorer {
     /// must contain the number of sessions and each session's number of instances.
     clock: Clock,
     sessions: Vec<(SessionId, Session)>,
+    /// The longest TTL so far of a session that holds a lock or waits for one, in milliseconds.
+    longest_lock_ttl_ms: u64,
 }
 
 impl Restorer {
     pub fn new(restore: Restore) -> Self {
         let (builder, backup_hash, clock, sessions) = Default::default();
-        Self { restore, builder, backup_hash, clock, sessions }
+        Self { restore, builder, backup_hash, clock, sessions, longest_lock_ttl_ms: 0 }
     }
 
     /// Adds the next records of the backup.
@@ -94,7 +128,7 @@ impl Restorer {
     /// # Errors
     /// Fails if the backup's format version (`Clock::level`) is newer than this binary supports.
     pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
-        let Restore { began_after, session_key, .. } = self.restore;
+        let Restore { began_after, session_key, grace_ms, .. } = self.restore;
         let last_session = began_after.0 + self.sessions.len() as u64;
         for (id, (_, value)) in (began_after.0 + 1..).map(SessionId).zip(self.sessions) {
             if value.attachments > 0 {
@@ -105,13 +139,27 @@ impl Restorer {
         if self.clock.level > 0 {
             self.builder.add(Record::SessionKey(session_key))?;
         }
-        Ok(self.builder.finish())
+        let mut catalog = self.builder.finish();
+        let grace_ms = grace_ms.unwrap_or_else(|| {
+            let ttl_ms = catalog.longest_worker_ttl_ms().unwrap_or(0).max(self.longest_lock_ttl_ms);
+            let earlier_grace_ms = catalog.grace_left_ms().unwrap_or(0);
+            let scaled_ms = scaled(ttl_ms, self.clock.ttl_scale.enforced_percent);
+            scaled_ms.max(earlier_grace_ms).max(GRACE_MS_MIN)
+        });
+        catalog.clock.grace_until_ms =
+            (grace_ms > 0).then(|| self.clock.cluster_ms.saturating_add(grace_ms));
+        Ok(catalog)
+    }
+
+    /// Returns the position in `sessions` of the session that had the id `former` in the backup.
+    fn position(&self, former: SessionId) -> Option<usize> {
+        self.sessions.binary_search_by_key(&former, |(id, _)| *id).ok()
     }
 
     /// Adds one to the number of instances of the session that had the id `former` in the backup.
     /// Returns the session's new id, or `None` if the backup has no such session.
     fn attach(&mut self, former: SessionId) -> Option<SessionId> {
-        let at = self.sessions.binary_search_by_key(&former, |(id, _)| *id).ok()?;
+        let at = self.position(former)?;
         let attachments = &mut self.sessions[at].1.attachments;
         *attachments = attachments.saturating_add(1);
         Some(SessionId(self.restore.began_after.0 + 1 + at as u64))
@@ -165,10 +213,15 @@ impl Restorer {
                 let value = ShardSetRecord { revision, epoch: revision, ..value };
                 Record::ShardSet { set, value }
             }
-            Record::Shard { set, shard, value } => {
-                let is_assigned = value.holder.is_some();
-                let fencing_token = if is_assigned { revision } else { Revision(0) };
-                Record::Shard { set, shard, value: Shard { fencing_token, ..value } }
+            Record::Shard { value, .. } if value.deleted => return None,
+            // The shard may have gone to another worker after the backup.
+            Record::Shard { set, shard, .. } => {
+                Record::Shard { set, shard, value: Shard::default() }
+            }
+            Record::LockRequest { value, .. } => {
+                let ttl_ms = self.sessions[self.position(value.by.session)?].1.ttl_ms();
+                self.longest_lock_ttl_ms = self.longest_lock_ttl_ms.max(ttl_ms);
+                return None;
             }
             Record::EvictionOverride { scope, value } => {
                 Record::EvictionOverride { scope, value: Override { revision, ..value } }
@@ -179,7 +232,6 @@ impl Restorer {
                 Record::Token { name, value: Arc::new(value) }
             }
             Record::LockQueue { .. }
-            | Record::LockRequest { .. }
             | Record::Kept { .. }
             | Record::HashMark { .. }
             | Record::SelfPreservation { .. }

@@ -111,6 +111,9 @@ impl Catalog {
 
     pub(super) fn rebalance(&mut self, at: At, c: &Rebalance) -> Reply {
         let mut changed = 0;
+        if self.clock.grace_until_ms.is_some() {
+            return Reply::Rebalanced { changed };
+        }
         for set in &c.sets {
             self.update_shard_table(set, |table| {
                 changed += u64::from(table.rebalance(at.revision));

@@ -170,7 +170,8 @@ impl Catalog {
         let mut lock_requests = 0;
         for (key, lock) in &self.locks {
             check(!lock.is_empty(), || format!("{key} has no holder and no waiter"))?;
-            lock.verify().map_err(|why| Inconsistent(format!("{key}: {why}")))?;
+            let grants = self.clock.grace_until_ms.is_none();
+            lock.verify(grants).map_err(|why| Inconsistent(format!("{key}: {why}")))?;
             lock_requests += lock.len();
             for lock_request in lock.lock_requests() {
                 check(self.lock_request_of(&lock_request.by, key) == Some(lock_request), || {

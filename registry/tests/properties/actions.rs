@@ -242,7 +242,8 @@ impl World {
     pub fn restored(&self, began_after: Revision) -> Self {
         let backup = self.catalog.for_backup();
         let session_key = SessionKey::new([7; 16]);
-        let mut restorer = Restorer::new(Restore { began_after, session_key, keeps_tokens: true });
+        let mut restorer =
+            Restorer::new(Restore { began_after, session_key, keeps_tokens: true, grace_ms: None });
         let added = restorer.add_all(HashedRecords::new(backup.records().collect()));
         assert_eq!(restorer.backup_hash(), backup.state_hash());
         let catalog = added.and_then(|()| restorer.finish());

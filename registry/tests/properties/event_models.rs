@@ -371,7 +371,7 @@ impl Locks {
 /// Returns a copy with `last_request` cleared for comparisons, because a repeated request changes
 /// that field without an event.
 fn without_repeats(lock_request: &LockRequest) -> LockRequest {
-    LockRequest { last_request: 0, ..lock_request.clone() }
+    LockRequest { last_request: 0, is_repeated: false, ..lock_request.clone() }
 }
 
 /// All locks with their keys.

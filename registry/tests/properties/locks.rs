@@ -93,7 +93,7 @@ impl Model {
                 return Err(No::Held);
             }
             known.value = c.value.clone();
-            known.last_request = if known.fencing_token.is_some() { 0 } else { c.request_id };
+            (known.last_request, known.is_repeated) = (c.request_id, true);
             return Ok(Reply::LockRequested { fencing_token: known.fencing_token });
         }
         queue.push(LockRequest {
@@ -103,6 +103,7 @@ impl Model {
             since: at.revision,
             fencing_token: None,
             last_request: c.request_id,
+            is_repeated: false,
         });
         grant_lock(at, queue);
         let fencing_token = queue.last().and_then(|lock_request| lock_request.fencing_token);
@@ -119,9 +120,10 @@ impl Model {
             return Ok(Reply::LeftQueue(QueueExit::NotQueued));
         };
         let asked_again = c.last_request.is_some_and(|last| last != queue[position].last_request);
-        if let Some(fencing_token) =
-            queue[position].fencing_token.filter(|_| asked_again || !c.if_acquired)
-        {
+        let is_only_call = !asked_again && !queue[position].is_repeated;
+        let gives_back = c.if_acquired && (c.last_request.is_none() || is_only_call);
+        if let Some(fencing_token) = queue[position].fencing_token.filter(|_| !gives_back) {
+            queue[position].is_repeated |= !c.if_acquired;
             return Ok(Reply::LeftQueue(QueueExit::Holds { fencing_token }));
         }
         if asked_again {

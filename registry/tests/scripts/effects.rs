@@ -191,7 +191,8 @@ fn missing(self_preservation: &SelfPreservation) -> String {
 
 /// A lock request: the owner and whether it holds the lock.
 fn lock_requested(lock_request: &LockRequest) -> String {
-    let LockRequest { by, mode, value, since, fencing_token, last_request: _ } = lock_request;
+    let LockRequest { by, mode, value, since, fencing_token, last_request: _, is_repeated: _ } =
+        lock_request;
     let holds = fencing_token.map_or("waits".into(), |token| format!("holds token={token}"));
     let value = if value.is_empty() { "".into() } else { format!(" value={value}") };
     format!("{}/{:?} {} since={since} {holds}{value}", by.session, by.owner, mode.as_str())

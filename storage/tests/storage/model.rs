@@ -73,6 +73,7 @@ fn lock_request(revision: u64) -> Event {
         since: Revision(revision),
         fencing_token: revision.is_multiple_of(4).then_some(Revision(revision)),
         last_request: revision,
+        is_repeated: false,
     });
     match revision.is_multiple_of(7) {
         true => Event::LockRequestEnded { lock, lock_request, reason: Reason::LockReleased },
