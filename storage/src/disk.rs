@@ -20,7 +20,7 @@
 //!
 //! | crash | next start |
 //! |---|---|
-//! | while entries are written | a torn tail that was never acknowledged: set aside and reported |
+//! | while entries are written | a torn tail: set aside and reported, see [`LogStore::is_in_doubt`] |
 //! | after a sync, before the response | the entry exists; the client does not know, and retries |
 //! | between creating a chunk and its first record | an empty last chunk: set aside |
 //! | while a snapshot is written | a `.tmp` file, which is removed; the old snapshot is intact |
@@ -30,10 +30,10 @@
 //!
 //! # Damage
 //!
-//! Damage that is not in the table above keeps the node from starting: a flipped byte, a missing
-//! chunk or snapshot, a log that begins after its snapshot. Starting anyway could lose acknowledged
-//! writes or votes, or serve an empty registry (invariant S8 in ARCHITECTURE.md). Refusing is safe,
-//! since the other nodes still have the data.
+//! Damage that is not in the table above keeps the disk from being opened: a flipped byte, a
+//! missing chunk or snapshot, a log that begins after its snapshot or ends before what was synced.
+//! Opening it anyway could lose acknowledged writes or votes, or serve an empty registry (invariant
+//! S8 in ARCHITECTURE.md). Refusing is safe, since the other nodes still have the data.
 //!
 //! A failed write or fsync stops the node and is never retried, since the content of the disk is
 //! then unknown.
@@ -49,6 +49,7 @@ mod repair;
 mod snapshot;
 mod snapshot_format;
 mod state_machine;
+mod synced;
 
 use std::fs::File;
 use std::io;
@@ -73,20 +74,15 @@ pub const LOG_DIR: &str = "log";
 /// The subfolder of the snapshots.
 pub const SNAPSHOTS_DIR: &str = "snapshots";
 
-/// The advice to operators in messages about damage.
-const ADVICE: &str = "Nothing was changed. Do not restore an old copy of the folder: this node \
-    could then vote twice in one term. Move the data folder away and start the node \
-    once with --replace-disk; the other nodes have the data";
-
 /// A storage error. An error while a snapshot is sent or received only fails that transfer; any
 /// other stops the node.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     #[error("cannot {doing} {}: {source}", path.display())]
     Io { doing: &'static str, path: PathBuf, source: io::Error },
-    #[error("{} is damaged at byte {offset}: {what}. {ADVICE}", path.display())]
+    #[error("{} is damaged at byte {offset}: {what}", path.display())]
     Damaged { path: PathBuf, offset: u64, what: String },
-    #[error("{} is missing: {what}. {ADVICE}", path.display())]
+    #[error("{} is missing: {what}", path.display())]
     Missing { path: PathBuf, what: String },
     #[error(
         "{} has format {found}; this binary reads {known}. Start the version of Roster that wrote it, \

@@ -25,6 +25,7 @@ use raft_log::codeq::{Decode, Encode};
 
 use super::freeing::OpenFiles;
 use super::measures::Stopwatch;
+use super::synced::Synced;
 use crate::raft_types::{EntryPayload, LogId, TypeConfig, Vote};
 use roster_registry::command::{EncodedCommand, Proposal, Stamp};
 use roster_registry::histogram::Histogram;
@@ -216,7 +217,8 @@ fn invalid(e: impl ToString) -> io::Error {
 /// A callback that the log's writer thread runs once it has finished all writes queued before the
 /// callback.
 pub(super) enum WriterCallback {
-    Answer(Ack),
+    /// Records the position up to which the log is durable now, and notifies openraft.
+    Answer(Arc<Synced>, u64, Ack),
     /// Frees the disk space of the log files that the writer has deleted. The handles in
     /// [`OpenFiles`] keep that space allocated until then.
     Free(OpenFiles),
@@ -225,7 +227,9 @@ pub(super) enum WriterCallback {
 impl raft_log::Callback for WriterCallback {
     fn send(self, result: io::Result<()>) {
         match self {
-            Self::Answer(ack) => ack.answer(result),
+            Self::Answer(synced, position, ack) => {
+                ack.answer(result.inspect(|()| synced.advance(position)));
+            }
             Self::Free(held) => drop(held.free_removed()),
         }
     }

@@ -2,13 +2,10 @@
 //! unreadable record is a torn write or damage.
 //!
 //! A power failure can tear the end of the newest chunk: the file is cut short, or has sectors that
-//! were never written and read as zeros. A torn write was never acknowledged, since its fsync never
-//! returned. Everything else is damage to acknowledged data. Cases that could be either are
-//! reported as damage: a node that refuses to start can be replaced, but an acknowledged write that
-//! was cut off is lost.
+//! were never written and read as zeros. Everything else is damage to acknowledged data.
 //!
-//! One kind of damage is mistaken for a torn write: a damaged record whose data includes a whole
-//! aligned sector of zeros.
+//! A record that is cut short was never acknowledged, since an fsync makes the file's length
+//! durable, too. Sectors of zeros prove nothing: a failing disk returns them for synced data.
 
 use std::io;
 
@@ -50,7 +47,9 @@ pub(super) struct Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// An incomplete write, which was never acknowledged.
-    Torn,
+    CutShort,
+    /// Either an incomplete write, or damage.
+    Zeroed,
     Damaged,
 }
 
@@ -76,10 +75,13 @@ fn read_record(rest: &mut &[u8]) -> io::Result<()> {
 }
 
 fn judge(bytes: &[u8], start: usize, end: usize, error: &io::Error) -> Verdict {
-    let torn = holds_unwritten_sector(bytes, start, end)
-        || begins_in_old_sector(bytes, start)
-        || (error.kind() == io::ErrorKind::UnexpectedEof && is_cut_short(&bytes[start..]));
-    if torn { Verdict::Torn } else { Verdict::Damaged }
+    if holds_unwritten_sector(bytes, start, end) || begins_in_old_sector(bytes, start) {
+        Verdict::Zeroed
+    } else if error.kind() == io::ErrorKind::UnexpectedEof && is_cut_short(&bytes[start..]) {
+        Verdict::CutShort
+    } else {
+        Verdict::Damaged
+    }
 }
 
 /// Returns whether a sector that overlaps the record is all zeros. A partial sector at the end of

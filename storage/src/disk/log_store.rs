@@ -18,12 +18,14 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::RwLock;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 use raft_log::chunked_wal::ChunkedWal;
-use raft_log::{RaftLog, RaftWalTypes, Types};
+use raft_log::codeq::Span;
+use raft_log::{RaftLog, RaftWalTypes, Segment, Types};
 
 use super::codec::{Ack, LogTypes, StoredLogId, StoredPayload, StoredVote, WriterCallback};
 use super::freeing::OpenFiles;
 use super::measures::log_times;
 use super::repair::{self, Repair};
+use super::synced::Synced;
 use super::{DiskError, ensure_dir};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use roster_registry::histogram::Histogram;
@@ -77,6 +79,7 @@ pub struct LogStore {
     log: Arc<RwLock<RaftLog<LogTypes>>>,
     /// True if the committed index has changed since the last [`Self::write_committed`].
     has_unwritten_commit: Arc<AtomicBool>,
+    synced: Arc<Synced>,
     times: Arc<Histogram>,
 }
 
@@ -93,10 +96,34 @@ impl LogStore {
         };
         let log = RaftLog::open(Arc::new(config)).map_err(|e| explain_open_error(folder, e))?;
         ensure_no_hole(folder, &log)?;
-        repair::record_newest(folder)?;
+        let synced = Arc::new(Synced::open(folder, repair::sync_newest(folder)?)?);
         let times = Arc::new(log_times());
         let (log, has_unwritten_commit) = (Arc::new(RwLock::new(log)), Arc::default());
-        Ok((Self { folder: folder.into(), log, has_unwritten_commit, times }, repairs))
+        Ok((Self { folder: folder.into(), log, has_unwritten_commit, synced, times }, repairs))
+    }
+
+    /// Returns whether the log may have lost acknowledged data: this start or an earlier one removed
+    /// a part of it that cannot be proved to be an incomplete write.
+    pub fn is_in_doubt(&self) -> bool {
+        self.folder.join(repair::IN_DOUBT).exists()
+    }
+
+    /// Records that the log lacks nothing that the node may have acknowledged before its start.
+    /// Waits for queued writes first, since they may be what it lacked.
+    pub fn end_doubt(&self) -> io::Result<()> {
+        self.wait_until_written()?;
+        std::fs::remove_file(self.folder.join(repair::IN_DOUBT))
+    }
+
+    /// Syncs the log, whose last record is `last`, and then notifies `flushed`.
+    fn sync(
+        &self,
+        log: &mut RaftLog<LogTypes>,
+        last: Segment,
+        flushed: IOFlushed<TypeConfig>,
+    ) -> io::Result<()> {
+        let ack = Ack::new(flushed, &self.times);
+        log.flush(true, Some(WriterCallback::Answer(self.synced.clone(), last.end().0, ack)))
     }
 
     /// The last entry that was purged.
@@ -246,9 +273,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let (sender, written) = TypeConfig::oneshot();
         {
             let mut log = self.log.write();
-            log.save_vote(StoredVote(*vote))?;
-            let ack = Ack::new(IOFlushed::signal(sender), &self.times);
-            log.flush(true, Some(WriterCallback::Answer(ack)))?;
+            let last = log.save_vote(StoredVote(*vote))?;
+            self.sync(&mut log, last, IOFlushed::signal(sender))?;
         }
         written.await.map_err(io::Error::other)?
     }
@@ -280,12 +306,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let ack = Ack::new(callback, &self.times);
         let records =
             entries.into_iter().map(|e| (StoredLogId(e.log_id), StoredPayload(e.payload)));
         let mut log = self.log.write();
-        log.append(records)?;
-        log.flush(true, Some(WriterCallback::Answer(ack)))
+        let last = log.append(records)?;
+        self.sync(&mut log, last, callback)
     }
 
     /// Removes the entries after `last`, and waits until that is durable. The wait is needed
@@ -298,9 +323,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             if last >= log.log_state().last().map(|id| id.0) {
                 return Ok(());
             }
-            log.truncate(last.map_or(0, |id| id.index + 1))?;
-            let ack = Ack::new(IOFlushed::signal(sender), &self.times);
-            log.flush(true, Some(WriterCallback::Answer(ack)))?;
+            let truncation = log.truncate(last.map_or(0, |id| id.index + 1))?;
+            self.sync(&mut log, truncation, IOFlushed::signal(sender))?;
         }
         written.await.map_err(io::Error::other)?
     }

@@ -8,8 +8,9 @@
 //! is written. But if the newest chunk has no complete first record, that sync may not have
 //! happened, so the chunk before it can be torn, too.
 //!
-//! The file `NEWEST` contains the name of the newest chunk at the last start, so that the loss of
-//! the last chunks is noticed.
+//! Nothing is removed that [`Synced`] knows to be durable. Zeros beyond that position may still be
+//! damage. Their removal leaves the file `IN_DOUBT`, which stays until the node has made sure that
+//! it lacks nothing.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -18,14 +19,14 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Advice, fadvise};
 
 use super::log_scan::{self, Failure, Verdict};
+use super::synced::Synced;
 use super::{DiskError, fsync_dir};
 
-/// The name of a marker file that records which log file was the newest at the last start, so that
-/// the next start notices if that log file is lost.
-const NEWEST: &str = "NEWEST";
+/// The name of an empty file that exists while the log may have lost acknowledged data.
+pub(super) const IN_DOUBT: &str = "IN_DOUBT";
 
 /// A torn tail (the incomplete last write before a crash) that was moved from the log to a separate
-/// file. None of its entries had been acknowledged.
+/// file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repair {
     pub file: PathBuf,
@@ -42,21 +43,34 @@ pub struct Repair {
 /// if it finds other damage. The folder must be locked.
 pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
     let mut chunks = chunks(folder)?;
-    let recorded = recorded_newest(folder)?;
-    ensure_newest_is_there(folder, &chunks, recorded.as_deref())?;
-    let mut repairs = Vec::new();
+    let (mut torn, mut end) = (Vec::new(), 0);
     while let Some(chunk) = chunks.pop() {
         let bytes = read_from_disk(&chunk).map_err(DiskError::io("read", &chunk))?;
-        let Some(end) = torn_tail_offset(&chunk, &bytes)? else { break };
-        if end == 0 && recorded.as_deref().is_some_and(|recorded| *file_name(&chunk) <= *recorded) {
-            return Err(DiskError::damaged(&chunk, 0, "its first record is missing"));
-        }
-        repairs.push(set_aside(folder, &chunk, &bytes, end)?);
-        if end > 0 {
+        let tail = torn_tail(&chunk, &bytes)?;
+        let whole = tail.map_or(bytes.len(), |(offset, _)| offset);
+        let begin = position_of(&chunk).unwrap_or(0);
+        torn.extend(tail.map(|tail| (chunk, bytes, tail)));
+        if whole > 0 {
+            end = begin + whole as u64;
             break;
         }
     }
-    Ok(repairs)
+    let synced = Synced::read(folder)?;
+    if end < synced {
+        let what = format!("{} bytes that were synced", synced - end);
+        return Err(match torn.last() {
+            Some((chunk, _, (offset, _))) => {
+                DiskError::damaged(chunk, *offset as u64, format!("{what} cannot be read"))
+            }
+            None => DiskError::missing(folder, format!("the last {what}")),
+        });
+    }
+    if torn.iter().any(|(.., (_, verdict))| *verdict == Verdict::Zeroed) {
+        write_synced(&folder.join(IN_DOUBT), &[], OpenOptions::new().create(true).truncate(true))?;
+    }
+    torn.iter()
+        .map(|(chunk, bytes, (offset, _))| set_aside(folder, chunk, bytes, *offset))
+        .collect()
 }
 
 /// Reads a file from the disk instead of the page cache. After a failed fsync, Linux keeps the data
@@ -70,16 +84,17 @@ fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the offset of the incomplete write at the end of a log file, or `None` if there is none.
-fn torn_tail_offset(chunk: &Path, bytes: &[u8]) -> Result<Option<usize>, DiskError> {
+/// Returns the offset and the kind of the incomplete write at the end of a log file, or `None` if
+/// there is none.
+fn torn_tail(chunk: &Path, bytes: &[u8]) -> Result<Option<(usize, Verdict)>, DiskError> {
     match log_scan::scan(bytes) {
         // No record is broken. But an empty file counts as torn: the node crashed before it wrote
         // the first record.
-        None => Ok(bytes.is_empty().then_some(0)),
-        Some(Failure { verdict: Verdict::Torn, offset, .. }) => Ok(Some(offset)),
+        None => Ok(bytes.is_empty().then_some((0, Verdict::CutShort))),
         Some(Failure { verdict: Verdict::Damaged, offset, error }) => {
             Err(DiskError::damaged(chunk, offset as u64, error))
         }
+        Some(Failure { verdict, offset, .. }) => Ok(Some((offset, verdict))),
     }
 }
 
@@ -94,20 +109,13 @@ pub(super) fn find_damage(folder: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Syncs the newest log file and stores its name in [`NEWEST`], so that the next start notices if
-/// that log file is lost. Called after the log is opened.
-pub(super) fn record_newest(folder: &Path) -> Result<(), DiskError> {
-    let Some(newest) = chunks(folder)?.pop() else { return Ok(()) };
-    File::open(&newest).and_then(|f| f.sync_all()).map_err(DiskError::io("sync", &newest))?;
-    let name = file_name(&newest);
-    if recorded_newest(folder)?.as_ref() == Some(&name) {
-        return Ok(());
-    }
-    let temp_path = folder.join(format!("{NEWEST}.tmp"));
-    write_synced(&temp_path, name.as_bytes(), OpenOptions::new().create(true).truncate(true))?;
-    std::fs::rename(&temp_path, folder.join(NEWEST))
-        .map_err(DiskError::io("rename", &temp_path))?;
-    fsync_dir(folder)
+/// Syncs the newest log file, and returns the position of its end. Called after the log is opened.
+pub(super) fn sync_newest(folder: &Path) -> Result<u64, DiskError> {
+    let Some(newest) = chunks(folder)?.pop() else { return Ok(0) };
+    let synced =
+        File::open(&newest).and_then(|file| file.sync_all().and_then(|()| file.metadata()));
+    let length = synced.map_err(DiskError::io("sync", &newest))?.len();
+    Ok(position_of(&newest).unwrap_or(0) + length)
 }
 
 /// Lists the chunks (files) of the log, oldest first. Their names sort by their position in the
@@ -117,9 +125,7 @@ pub(super) fn chunks(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
         std::fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
     };
     let mut files = list().map_err(DiskError::io("list", folder))?;
-    files.retain(|path| {
-        raft_log::chunked_wal::Config::parse_chunk_file_name(&file_name(path)).is_ok()
-    });
+    files.retain(|path| position_of(path).is_some());
     files.sort();
     Ok(files)
 }
@@ -128,28 +134,9 @@ fn file_name(path: &Path) -> String {
     path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-fn recorded_newest(folder: &Path) -> Result<Option<String>, DiskError> {
-    let path = folder.join(NEWEST);
-    match std::fs::read_to_string(&path) {
-        Ok(name) => Ok(Some(name)),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(DiskError::io("read", &path)(e)),
-    }
-}
-
-/// Checks that no chunk (file) is missing at the end of the log: the newest chunk must be at least
-/// as new as the one `recorded` at the last start.
-fn ensure_newest_is_there(
-    folder: &Path,
-    chunks: &[PathBuf],
-    recorded: Option<&str>,
-) -> Result<(), DiskError> {
-    match recorded {
-        Some(recorded) if chunks.last().is_none_or(|newest| *file_name(newest) < *recorded) => {
-            Err(DiskError::missing(&folder.join(recorded), "it was the newest file of the log"))
-        }
-        Some(_) | None => Ok(()),
-    }
+/// Returns the position in the log at which a chunk begins; `None` if the file is no chunk.
+fn position_of(chunk: &Path) -> Option<u64> {
+    raft_log::chunked_wal::Config::parse_chunk_file_name(&file_name(chunk)).ok()
 }
 
 /// Truncates the log file `chunk` at `offset`, after saving the bytes from there on durably in a

@@ -149,10 +149,14 @@ async fn assert_repaired(folder: &TempDir, cut_at: u64, tail: &[u8]) {
     assert_eq!(all, expected);
 }
 
+fn is_in_doubt(folder: &Path) -> bool {
+    open(folder, LogOptions::default()).expect("it opens").0.is_in_doubt()
+}
+
 fn assert_refused(folder: &Path) -> DiskError {
     let before = chunks(folder);
     let error = open(folder, LogOptions::default()).err().expect("it must not open");
-    assert!(error.to_string().contains("start the node once with --replace-disk"), "{error}");
+    assert!(matches!(error, DiskError::Damaged { .. } | DiskError::Missing { .. }), "{error}");
     assert_eq!(chunks(folder), before, "nothing was changed");
     error
 }
@@ -260,6 +264,7 @@ async fn a_truncated_record_is_set_aside() {
         let folder = written(10, LogOptions::default()).await;
         let at = leave(&newest(folder.path()), &record[..cut]);
         assert_repaired(&folder, at, &record[..cut]).await;
+        assert!(!is_in_doubt(folder.path()), "it is cut short, so it was never synced");
     }
 }
 
@@ -289,6 +294,42 @@ async fn a_page_of_zeros_in_the_last_batch_is_set_aside_with_the_rest() {
     assert!((10..40).contains(&last), "{last}");
     let all = log.try_get_log_entries(0..=10).await.expect("they can be read");
     assert_eq!(all.len(), 11, "what was acknowledged is there");
+}
+
+/// Returns the file with one sector of zeros, which begins at the byte `at`.
+fn with_zeroed_sector(whole: &[u8], at: usize) -> Vec<u8> {
+    let mut bytes = whole.to_vec();
+    bytes[at..whole.len().min(at + 512)].fill(0);
+    bytes
+}
+
+#[tokio::test]
+async fn zeros_or_a_cut_anywhere_in_what_was_synced_are_refused() {
+    let folder = written(20, LogOptions::default()).await;
+    let path = newest(folder.path());
+    let whole = fs::read(&path).expect("a file");
+    let zeroed = (0..whole.len()).step_by(512).map(|at| with_zeroed_sector(&whole, at));
+    for bytes in zeroed.chain((0..whole.len()).map(|length| whole[..length].to_vec())) {
+        fs::write(&path, &bytes).expect("it is written");
+        assert_refused(folder.path());
+        assert_eq!(fs::read(&path).expect("a file"), bytes, "nothing was changed");
+    }
+}
+
+/// After a power failure, the log may not know how far it was synced.
+#[tokio::test]
+async fn a_log_that_loses_zeroed_records_stays_in_doubt_until_that_is_ended() {
+    let folder = written(20, LogOptions::default()).await;
+    let path = newest(folder.path());
+    let zeroed = with_zeroed_sector(&fs::read(&path).expect("a file"), 1024);
+    fs::write(&path, zeroed).expect("it is written");
+    fs::remove_file(folder.path().join("SYNCED")).expect("it is removed");
+    assert!(is_in_doubt(folder.path()));
+    let (log, repairs) = open(folder.path(), LogOptions::default()).expect("it opens");
+    assert!(repairs.is_empty() && log.is_in_doubt(), "a restart proves nothing");
+    log.end_doubt().expect("it is recorded");
+    drop(log);
+    assert!(!is_in_doubt(folder.path()));
 }
 
 #[tokio::test]
@@ -389,7 +430,7 @@ async fn a_second_process_does_not_touch_the_log() {
     leave(&newest(folder.path()), &[0; 100]);
     let error = open(folder.path(), LogOptions::default()).err().expect("it is locked");
     assert!(matches!(error, DiskError::Io { doing: "lock", .. }), "{error}");
-    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 3, "LOCK, NEWEST, a chunk");
+    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 3, "LOCK, SYNCED, a chunk");
 }
 
 proptest! {

@@ -280,8 +280,12 @@ async fn damage_in_any_block_of_a_large_snapshot_is_refused() {
 /// this snapshot contains the restored state, and returns it.
 fn restored(backup: &Path, folder: &Path, began_after: Revision) -> SnapshotFile {
     let backup = Backup::open(backup).expect("it opens");
-    let restore =
-        Restore { began_after, session_key: SessionKey::new([7; 16]), keeps_tokens: true };
+    let restore = Restore {
+        began_after,
+        session_key: SessionKey::new([7; 16]),
+        keeps_tokens: true,
+        grace_ms: None,
+    };
     let members = [1, 2, 3].map(|id| (id, PeerNode::default())).into();
     let version = Version::of_new_cluster(backup.restore(restore).expect("a state"), members);
     Disk::create(folder, version.clone(), Some((&backup, restore))).expect("it is written");
@@ -523,7 +527,7 @@ async fn a_received_snapshot_that_cannot_be_loaded_fails_the_next_snapshot() {
     receiver.install_snapshot(&sent.meta, received).await.expect("it is durable");
     let failed = receiver.get_snapshot_builder().await.build_snapshot().await;
     let why = failed.expect_err("the state is outdated").to_string();
-    assert!(why.contains("it ends too early") && why.contains("--replace-disk"), "{why}");
+    assert!(why.contains("is damaged") && why.contains("it ends too early"), "{why}");
     assert!(receiver.snapshots().newest().expect("the received one").is_damaged());
 }
 

@@ -1,0 +1,60 @@
+//! The file `SYNCED` beside the log: the position up to which the log is known to be durable. A log
+//! that ends before this position has lost acknowledged data.
+//!
+//! The position is written after each fsync of the log, but is not synced itself, which would double
+//! the cost of a write. So it is exact after a crash of the process, and may be too low after a
+//! power failure. It is never too high.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::{DiskError, fsync_dir};
+
+const FILE: &str = "SYNCED";
+
+/// The open file. Positions count the bytes of all chunks (files) that the log has ever had.
+#[derive(Debug)]
+pub(super) struct Synced(File);
+
+impl Synced {
+    /// Returns the position that the file in `folder` has; 0 if it is missing or damaged.
+    pub fn read(folder: &Path) -> Result<u64, DiskError> {
+        let path = folder.join(FILE);
+        match std::fs::read(&path) {
+            Ok(bytes) => Ok(decode(&bytes).unwrap_or(0)),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(0),
+            Err(e) => Err(DiskError::io("read", &path)(e)),
+        }
+    }
+
+    /// Opens or creates the file, and stores `position` durably.
+    pub fn open(folder: &Path, position: u64) -> Result<Self, DiskError> {
+        let path = folder.join(FILE);
+        let open = || {
+            let file = File::options().write(true).create(true).truncate(false).open(&path)?;
+            file.write_all_at(encode(position).as_flattened(), 0)?;
+            file.sync_all().map(|()| file)
+        };
+        let file = open().map_err(DiskError::io("write", &path))?;
+        fsync_dir(folder)?;
+        Ok(Self(file))
+    }
+
+    /// Records that the log is durable up to `position`. A failure leaves the earlier position,
+    /// which is still true.
+    pub fn advance(&self, position: u64) {
+        drop(self.0.write_all_at(encode(position).as_flattened(), 0));
+    }
+}
+
+/// Returns the position and its complement, by which damage is noticed.
+fn encode(position: u64) -> [[u8; 8]; 2] {
+    [position, !position].map(u64::to_be_bytes)
+}
+
+fn decode(bytes: &[u8]) -> Option<u64> {
+    let position = u64::from_be_bytes(*bytes.first_chunk()?);
+    (bytes == encode(position).as_flattened()).then_some(position)
+}
