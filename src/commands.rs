@@ -13,6 +13,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use roster::config::variables::{own_names, unknown_variables};
 use roster::config::{Config, ConfigError, Settings};
 use roster::node::runtimes::{RuntimeHandles, Threads};
+use roster::node::start::Ended;
 use roster::node::start_error::StartError;
 use roster::node::{process, start};
 use roster_cli::completion::{Completion, Manual};
@@ -136,7 +137,11 @@ async fn run_node(config: Config, runtimes: RuntimeHandles) -> ExitCode {
         Err(e) => return fail(FAILED, &format!("cannot listen for signals: {e}")),
     };
     match start::run(config, runtimes, stop).await {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(Ended::Stopped) => ExitCode::SUCCESS,
+        Ok(Ended::ToReturnAsNewDisk) => {
+            let e = process::restart();
+            fail(FAILED, &format!("cannot restart this process: {e}; start the node again"))
+        }
         // A restart would fail again, so `deploy/roster.service` does not restart the node after
         // this exit code.
         Err(e @ (StartError::Config(_) | StartError::Removed(_))) => fail(USAGE, &e),

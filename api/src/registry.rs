@@ -601,10 +601,12 @@ pub struct ClusterStatus {
 
 impl ClusterStatus {
     /// Returns whether the cluster keeps its majority if node `id` stops. Only the other voters
-    /// that respond and are not drained count towards the majority.
+    /// that keep up with the leader and are not drained count towards the majority.
     pub fn may_stop(&self, id: NodeId) -> bool {
         let voters = || self.nodes.iter().filter(|node| node.votes);
-        let is_up = |node: &ClusterNode| node.answer.as_ref().is_some_and(|a| !a.is_drained);
+        let is_up = |node: &ClusterNode| {
+            node.keeps_up && node.answer.as_ref().is_some_and(|answer| !answer.is_drained)
+        };
         let up = voters().filter(|node| node.id != id && is_up(node)).count();
         up * 2 > voters().count()
     }
@@ -618,6 +620,8 @@ pub struct ClusterNode {
     pub peer: String,
     /// True for a Raft voter; false for a standby (a Raft learner).
     pub votes: bool,
+    /// True if the leader knows that the node stores its entries, and the node applies them.
+    pub keeps_up: bool,
     pub answer: Option<ClusterNodeAnswer>,
 }
 

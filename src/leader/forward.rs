@@ -1,9 +1,10 @@
 //! Forwards requests to the leader in batches; the leader may be this node itself. A request is
 //! sent a second time only if the first attempt certainly had no effect, or if the request is
-//! harmless to repeat (reads, heartbeats).
+//! harmless to repeat (reads, heartbeats). A write is sent only while its client still waits for it
+//! (invariant S19).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -113,10 +114,22 @@ pub fn into_batch_answer(
     }
 }
 
+/// A command on its way to the leader.
+struct Write {
+    command: EncodedCommand,
+    /// Can be upgraded until the caller gives up.
+    caller: Weak<()>,
+    /// Time after which the command goes back to its caller instead of to the leader.
+    stale_at: Instant,
+}
+
+/// The result of a [`Write`]; `None` if it became stale, and was not appended.
+type Written = Option<Result<Outcome, Unavailable>>;
+
 /// Forwards requests to the leader.
 pub struct Forward {
     router: Arc<LeaderRouter>,
-    writes: Batcher<EncodedCommand, Result<Outcome, Unavailable>>,
+    writes: Batcher<Write, Written>,
     heartbeats: Batcher<ForwardedHeartbeats, ForwardedOutcome>,
     read_indexes: Batcher<(), Result<u64, Unavailable>>,
     heartbeat_calls: CallCounter,
@@ -164,9 +177,9 @@ impl Forward {
         };
         Self {
             router,
-            writes: Batcher::start(WRITES, move |commands, deadline| {
+            writes: Batcher::start(WRITES, move |writes, deadline| {
                 let router = for_writes.clone();
-                async move { router.write(commands, deadline).await }
+                async move { router.write(writes, deadline).await }
             }),
             heartbeats,
             read_indexes: Batcher::start(READS, move |asked: Vec<()>, deadline| {
@@ -177,9 +190,22 @@ impl Forward {
         }
     }
 
+    /// Proposes a command. Dropping the future gives it up, unless it was sent already.
     pub async fn propose(&self, command: EncodedCommand) -> Result<Outcome, Unavailable> {
-        let (bytes, deadline) = (command.len(), self.router.deadline());
-        self.writes.ask(command, bytes, deadline).await?
+        let (deadline, waiting) = (self.router.deadline(), Arc::new(()));
+        let mut patience = self.router.leader.timing.late_after();
+        loop {
+            let (caller, stale_at) = (Arc::downgrade(&waiting), Instant::now() + patience);
+            let write = Write { command: command.clone(), caller, stale_at };
+            if let Some(result) = self.writes.ask(write, command.len(), deadline).await? {
+                return result;
+            }
+            // This whole process may have stood still. During the pause, the HTTP server looks at
+            // its connections, and drops this future if the client has gone.
+            sleep(RETRY).await;
+            // Or the queue is just slow, and the command must get through it in the end.
+            patience *= 2;
+        }
     }
 
     /// Returns the index that this node must have applied before a linearizable read.
@@ -189,9 +215,9 @@ impl Forward {
 
     /// Checks that a leader answers and has a majority, by sending it an empty batch of heartbeats.
     /// This is cheaper than a read index: the leader contacts the other nodes only if its leader
-    /// lease is not fresh.
-    pub async fn check_leader(&self) -> Result<(), Unavailable> {
-        self.router.renew(&[], self.router.deadline()).await.map(drop)
+    /// lease is not fresh. Returns the leader's revision.
+    pub async fn check_leader(&self) -> Result<Revision, Unavailable> {
+        self.router.renew(&[], self.router.deadline()).await.map(|(revision, _)| revision)
     }
 
     /// Forwards heartbeats to the leader, together with those of other calls.
@@ -399,19 +425,20 @@ impl LeaderRouter {
         answer
     }
 
-    async fn write(
-        &self,
-        commands: Vec<EncodedCommand>,
-        deadline: Instant,
-    ) -> Vec<Result<Outcome, Unavailable>> {
-        let mut answers: Vec<Option<Result<Outcome, Unavailable>>> = vec![None; commands.len()];
+    async fn write(&self, writes: Vec<Write>, deadline: Instant) -> Vec<Written> {
+        let mut answers: Vec<Written> = vec![None; writes.len()];
         // Indexes of the commands that are certainly not appended yet.
-        let mut open: Vec<usize> = (0..commands.len()).collect();
+        let mut open: Vec<usize> = (0..writes.len()).collect();
         let mut attempts = self.attempts(deadline);
         while !open.is_empty()
             && let Some((leader, left)) = attempts.next().await
         {
-            let batch = open.iter().map(|&at| commands[at].clone()).collect();
+            let now = Instant::now();
+            open.retain(|&at| writes[at].caller.strong_count() > 0 && now < writes[at].stale_at);
+            if open.is_empty() {
+                break;
+            }
+            let batch = open.iter().map(|&at| writes[at].command.clone()).collect();
             match self.propose_at(leader, batch, left).await {
                 Ok(proposed) => {
                     for (at, proposed) in std::mem::take(&mut open).into_iter().zip(proposed) {
@@ -428,7 +455,8 @@ impl LeaderRouter {
             }
         }
         let no_leader = attempts.into_error();
-        answers.into_iter().map(|a| a.unwrap_or_else(|| Err(no_leader.clone()))).collect()
+        open.into_iter().for_each(|at| answers[at] = Some(Err(no_leader.clone())));
+        answers
     }
 
     /// Proposes commands to the leader. An error means that nothing was appended.

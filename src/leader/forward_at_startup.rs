@@ -176,6 +176,9 @@ mod tests {
             wall_ms: 0,
             level: 1,
             restores: false,
+            log_end: None,
+            acked_ago: None,
+            called_by: None,
         }
     }
 

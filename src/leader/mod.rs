@@ -25,14 +25,14 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::metrics::{RaftDataMetrics, RaftServerMetrics};
-use openraft::raft::ReadPolicy;
 use openraft::raft::linearizable_read::{Linearizer, LinearizerOption};
+use openraft::raft::{ReadPolicy, VoteRequest};
 use parking_lot::Mutex;
 use renew::Renewer;
 use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
-use roster_storage::raft_types::{LogId, TypeConfig, alias};
+use roster_storage::raft_types::{LogId, TypeConfig, Vote, alias};
 use roster_storage::version::{Published, Version};
 use tokio::sync::watch;
 use tokio::task::yield_now;
@@ -43,8 +43,10 @@ use crate::leases::Leases;
 use crate::node::disk_space::DiskGuard;
 use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
+use crate::raft::peer_timing::PeerTiming;
 use crate::raft::rpc::{
-    ForwardedAnswer, ForwardedHeartbeats, ForwardedResults, NotAppended, NotLeader, Proposed,
+    ForwardedAnswer, ForwardedHeartbeats, ForwardedResults, LogEnd, NotAppended, NotLeader,
+    Proposed,
 };
 use crate::wall_ms;
 
@@ -100,10 +102,9 @@ pub struct Leader {
     disk: Arc<DiskGuard>,
     cluster_clock: ClusterClock,
     read_batches: Batcher<(), Result<LogId, String>>,
-    /// Time for which an acknowledgement by a majority proves that this node still leads, without
-    /// asking the other nodes again. Zero with `--lease-reads false`: then Raft asks a majority
-    /// each time.
-    confirm_within: Duration,
+    timing: Arc<PeerTiming>,
+    /// False with `--lease-reads false`.
+    lease_reads: bool,
     /// Raft's latest metrics of this node's role and term, and of the members.
     server: alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     /// Raft's latest metrics of the log, and of the acknowledgements by other nodes.
@@ -127,9 +128,10 @@ impl Leader {
         leases: Arc<Leases>,
         disk: Arc<DiskGuard>,
         reported_commit: ReportedCommit,
-        lease: Duration,
+        timing: Arc<PeerTiming>,
         lease_reads: bool,
     ) -> Self {
+        let lease = timing.own_lease();
         let reader = raft.clone();
         let read_batches = Batcher::start(READS, move |asked: Vec<()>, _| {
             let reader = reader.clone();
@@ -155,7 +157,8 @@ impl Leader {
             disk,
             cluster_clock: ClusterClock::default(),
             read_batches,
-            confirm_within: if lease_reads { lease / 2 } else { Duration::ZERO },
+            timing,
+            lease_reads,
             lease,
         }
     }
@@ -325,11 +328,18 @@ impl Leader {
         read.map_err(|why| Unavailable::from(why).to_string()).flatten()
     }
 
+    /// Returns the time for which an acknowledgement by a majority proves that this node still
+    /// leads, without asking the other nodes again. Zero with `--lease-reads false`: then Raft asks
+    /// a majority each time.
+    fn confirm_within(&self) -> Duration {
+        if self.lease_reads { self.timing.shortest_lease() / 2 } else { Duration::ZERO }
+    }
+
     /// Confirms that this node leads *now*, and in which term. Requests received before this call
     /// may be acknowledged once it returns.
     pub async fn confirm(&self) -> Result<Confirmed, String> {
         let option =
-            LinearizerOption::new(Some(self.confirm_within), true).with_wait_timeout(self.lease);
+            LinearizerOption::new(Some(self.confirm_within()), true).with_wait_timeout(self.lease);
         let linearizer = self.raft.get_read_linearizer(option).await;
         let linearizer = linearizer.map_err(|e| not_confirmed(&self.raft, e, self.lease))?;
         let read = linearizer.read_log_id();
@@ -438,7 +448,7 @@ impl Leader {
     /// revisions that this node reported to them as committed. `reported_commit` includes those,
     /// and this node's own heartbeat answers that were ahead of its applied revision.
     fn try_renewer_now(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
-        let term = self.lease_status().confirmed_within(self.confirm_within)?;
+        let term = self.lease_status().confirmed_within(self.confirm_within())?;
         let table = self.leases.table().filter(|table| table.term() == term)?;
         let version = self.published.load();
         let revision = self.reported_commit.highest().max(version.revision());
@@ -459,8 +469,14 @@ impl Leader {
     /// Transfers the leadership to another node. From then on, this node's leader lease no longer
     /// proves that it leads, because the new leader takes over without waiting for the lease to
     /// end.
-    pub async fn transfer_to(&self, target: NodeId) {
+    ///
+    /// Raft would wait for `target` for ever, and refuse all writes meanwhile. So this node ends its
+    /// term if it still leads after `limit`, and stands for election again.
+    pub async fn transfer_to(&self, target: NodeId, limit: Duration) {
+        let Some(term) = self.term() else { return };
         self.transfers.fetch_add(1, Ordering::AcqRel);
+        // A task of its own, since the caller may be dropped.
+        tokio::spawn(end_term_after(limit, self.raft.clone(), term, target));
         if let Err(fatal) = self.raft.trigger().transfer_leader(target).await {
             tracing::error!("Raft stopped because of an error, and this node exits: {fatal}");
         }
@@ -484,6 +500,23 @@ impl Leader {
             })
         };
         Ok(sessions.iter().map(heard).collect())
+    }
+}
+
+/// Ends a leadership that `target` has not taken over within `limit`. openraft has no call for that,
+/// so this node gives `target` the vote that it would have asked for, and so becomes a follower.
+async fn end_term_after(limit: Duration, raft: Raft, term: u64, target: NodeId) {
+    tokio::time::sleep(limit).await;
+    let LogEnd { vote, last } = LogEnd::of(&raft);
+    if vote.leader_id.term != term {
+        return;
+    }
+    tracing::warn!(term, "node {target} has not taken over the leadership, so an election follows");
+    let mut request = VoteRequest::new(Vote::new(term + 1, target), last);
+    request.leadership_transfer = true;
+    // An error means that Raft has stopped, which ends the node.
+    if raft.vote(request).await.is_ok_and(|answer| answer.vote_granted) {
+        drop(raft.trigger().elect(true).await);
     }
 }
 
@@ -789,7 +822,8 @@ mod tests {
         leader_becomes(&raft, |leader| leader == Some(1)).await.expect("it runs");
         let guard = Arc::new(DiskGuard::new(1, folder.to_owned(), 0));
         let leases = held.leases.clone();
-        let leader = Leader::new(raft, published.clone(), leases, guard, commit, lease, true);
+        let timing = Arc::new(PeerTiming::new(lease));
+        let leader = Leader::new(raft, published.clone(), leases, guard, commit, timing, true);
         drop(leader.first_read_index().await.expect("it leads"));
         let term = leader.term().expect("it leads");
         held.leases.begin_table(term, &published, 0).0.finish_filling();

@@ -22,6 +22,7 @@ use crate::node::start_error::StartError;
 pub fn read(config: &Config) -> Result<Option<Backup>, ConfigError> {
     let identity = Identity::read_unlocked(&config.data_dir);
     let has_begun = identity.as_ref().is_some_and(|identity| identity.log_begun);
+    let returns = identity.as_ref().is_some_and(|identity| identity.returns_to.is_some());
     let cluster = identity.and_then(|identity| identity.cluster);
     let folder = config.data_dir.display();
     match (&config.restore, cluster) {
@@ -35,6 +36,7 @@ pub fn read(config: &Config) -> Result<Option<Backup>, ConfigError> {
         },
         (Some(_), _) if config.cluster.lowest() != Some(config.node_id) => Ok(None),
         // This node joins an existing cluster, so `--restore` is left over from an earlier restore.
+        (Some(_), _) if returns => Ok(None),
         (Some(_), None) if config.replace_disk || !config.join.is_empty() => Ok(None),
         (Some(file), Some(cluster)) if cluster.restore.as_ref() != Some(file) => {
             Err(refused(format!(
@@ -71,7 +73,7 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, StartError> {
     }
     make_files_private();
     let _locked = DataDir::open(folder)?;
-    Ok(disk::read_stopped_node(folder)?)
+    disk::read_stopped_node(folder).map_err(StartError::Disk)
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.
@@ -81,6 +83,13 @@ pub fn restore_catalog(backup: &Backup, restore: Restore) -> Result<Catalog, Con
         .map_err(|e| refused(format!("{e}, after emptying the data folders of all nodes")))?;
     let (apps, instances) = (catalog.app_count(), catalog.instance_count());
     tracing::info!(apps, instances, "restored the backup");
+    if let Some(grace_ms) = catalog.grace_left_ms() {
+        tracing::info!(
+            "no lock, election or shard is granted for {} s, so that the holders of the earlier \
+             cluster stop first (--restore-grace)",
+            grace_ms.div_ceil(1_000)
+        );
+    }
     let tokens: Vec<_> = catalog.access().tokens.keys().map(ToString::to_string).collect();
     if !tokens.is_empty() {
         tracing::warn!(
@@ -108,6 +117,7 @@ mod tests {
         let mut identity = data.identity(1).expect("is made");
         identity.cluster = Some(ClusterIdentity {
             id: "c".into(),
+            member: Default::default(),
             made_from: "1=a:1".parse().expect("a list"),
             restore: restore.map(PathBuf::from),
             made_here: true,

@@ -316,6 +316,9 @@ async fn refuse(mut stream: TcpStream, answer: Vec<u8>) {
 /// First bytes of an HTTP/2 connection. No HTTP/1 method begins with them.
 const HTTP2: &[u8; 4] = b"PRI ";
 
+/// First bytes of an HTTP/1 request that changes nothing.
+const GET: &[u8; 4] = b"GET ";
+
 /// Delay before [`detect`] peeks again when only part of the [`HTTP2`] prefix has arrived.
 const PEEK_PAUSE: Duration = Duration::from_millis(5);
 
@@ -329,17 +332,37 @@ enum Protocol {
 
 /// Detects the protocol without consuming bytes. This replaces hyper's own detection, which would
 /// cost each HTTP/1 connection a second read buffer.
+///
+/// Fails if the client has closed the connection already, unless it only reads: it has given up on
+/// its write while this node stood still (invariant S19). hyper would notice that too late, since
+/// tokio reads a new connection without waiting for its events.
 async fn detect(stream: &TcpStream) -> std::io::Result<Protocol> {
     let mut begin = [0; HTTP2.len()];
     loop {
         match stream.peek(&mut begin).await? {
             0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
+            _ if begin != *GET && is_closed_by_peer(stream) => {
+                return Err(std::io::ErrorKind::ConnectionAborted.into());
+            }
             _ if begin[0] == tls::FIRST_BYTE => return Ok(Protocol::Tls),
             length if begin[..length] != HTTP2[..length] => return Ok(Protocol::Http1),
             length if length == HTTP2.len() => return Ok(Protocol::Http2),
             _ => sleep(PEEK_PAUSE).await,
         }
     }
+}
+
+/// Returns whether the other end has closed a connection that may still have unread data.
+#[cfg(target_os = "linux")]
+fn is_closed_by_peer(stream: &TcpStream) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    poll(&mut [PollFd::new(stream, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
+}
+
+/// Other systems tell that only once the data has been read.
+#[cfg(not(target_os = "linux"))]
+fn is_closed_by_peer(_: &TcpStream) -> bool {
+    false
 }
 
 async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpService>>) {

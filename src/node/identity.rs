@@ -9,6 +9,8 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use roster_registry::names::NodeId;
+use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
+use roster_storage::raft_types::PeerNode;
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterList;
@@ -16,6 +18,12 @@ use crate::config::ClusterList;
 const FILE: &str = "identity.json";
 const LOCK: &str = "lock";
 const FORMAT: u32 = 1;
+
+/// Name of the folder for the event history, within the data folder.
+pub const HISTORY_DIR: &str = "history";
+
+/// Name of the folder for the files of the last unfit disk, within the data folder.
+const SET_ASIDE_DIR: &str = "set-aside";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
@@ -29,11 +37,29 @@ pub struct Identity {
     /// Set once the first file of the Raft log is durable, before it holds a vote or an entry. From
     /// then on, a folder without a log counts as damaged, not as new.
     pub log_begun: bool,
+    /// The longest leader lease that this node may have granted lately, in milliseconds. After a
+    /// start, the node does not vote for that long.
+    pub lease_ms: u64,
+    /// The reason why this disk must not be used any more, see [`super::healing`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfit: Option<String>,
+    /// Set if this disk replaces an unfit one, whose files the node has set aside.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub returns_to: Option<FormerCluster>,
+}
+
+/// The cluster to which a node returns with a new disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerCluster {
+    pub id: String,
+    pub members: ClusterList,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
     pub id: String,
+    /// This node as the Raft membership has it. The addresses of a disk never change.
+    pub member: PeerNode,
     /// Nodes of the cluster when this node created or joined it: the `--cluster` list, or with
     /// `--join` the members that a running node reported.
     pub made_from: ClusterList,
@@ -52,6 +78,19 @@ pub struct ClusterIdentity {
 }
 
 impl Identity {
+    fn of_new_disk(node_id: NodeId) -> io::Result<Self> {
+        Ok(Self {
+            format: FORMAT,
+            node_id,
+            disk_id: random_id()?,
+            cluster: None,
+            log_begun: false,
+            lease_ms: 0,
+            unfit: None,
+            returns_to: None,
+        })
+    }
+
     /// Reads the identity of a folder that another process may be using. `None` if it is missing or
     /// unreadable.
     pub fn read_unlocked(folder: &Path) -> Option<Self> {
@@ -168,16 +207,33 @@ impl DataDir {
         if others.iter().any(|name| !known.iter().any(|k| name == k.as_str())) {
             return Err(IdentityError::Missing { path: path.clone() });
         }
-        let identity = Identity {
-            format: FORMAT,
-            node_id,
-            disk_id: random_id().map_err(unusable)?,
-            cluster: None,
-            log_begun: false,
-        };
+        let identity = Identity::of_new_disk(node_id).map_err(unusable)?;
         self.save(&identity).map_err(unusable)?;
         self.restrict_to_owner();
         Ok(identity)
+    }
+
+    /// Moves the data of the disk `unfit` to a folder of its own, which is returned, and makes this
+    /// folder a new disk that returns to the cluster `former`. Deletes what was set aside of earlier
+    /// disks. Can be repeated after a crash, if [`Identity::unfit`] was saved before.
+    pub fn set_aside(&self, unfit: &Identity, former: FormerCluster) -> io::Result<PathBuf> {
+        let all = self.path.join(SET_ASIDE_DIR);
+        let aside = all.join(&unfit.disk_id);
+        if all.exists() && !aside.exists() {
+            fs::remove_dir_all(&all)?;
+        }
+        fs::create_dir_all(&aside)?;
+        fs::copy(self.path.join(FILE), aside.join(FILE))?;
+        for name in [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR] {
+            if self.path.join(name).exists() {
+                fs::rename(self.path.join(name), aside.join(name))?;
+            }
+        }
+        // The old log must be gone for good before the folder gets its new identity.
+        File::open(&aside)?.sync_all()?;
+        File::open(&self.path)?.sync_all()?;
+        self.save(&Identity { returns_to: Some(former), ..Identity::of_new_disk(unfit.node_id)? })?;
+        Ok(aside)
     }
 
     pub fn save(&self, identity: &Identity) -> io::Result<()> {

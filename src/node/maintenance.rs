@@ -1,5 +1,5 @@
 //! Periodic maintenance of a node: checks the free disk space, transfers leadership when the disk
-//! is full, triggers snapshots, and checks that a leader answers.
+//! is full or the node is drained, triggers snapshots, and checks that a leader answers.
 
 use std::sync::Arc;
 
@@ -45,6 +45,13 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
             problem.report(format!("cannot write to the Raft log: {e}"));
         }
         let writable = running.disk.writable().is_ok();
+        // Such a node leads only as a last resort, until another one has caught up.
+        if (running.candidacy.is_drained() || !running.candidacy.is_voter())
+            && running.leader.has_newest_state()
+            && let Err(why) = running.hand_over(None).await
+        {
+            problem.report(format!("cannot hand over the leadership: {why}"));
+        }
         let done = if writable {
             snapshot_if_due(&running, &mut growth, &mut problem).await
         } else {
@@ -216,7 +223,10 @@ pub async fn check_leader(running: Arc<RaftNode>) {
         let (answered, full_majority, ()) =
             tokio::join!(answer, running.find_full_majority(), running.take_sample());
         let answered = match answered {
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok(revision)) => {
+                running.leader_status.record_revision(revision);
+                Ok(())
+            }
             Ok(Err(Unavailable::NoLeader(why))) => Err(why),
             Ok(Err(why)) => Err(why.to_string()),
             Err(_) => Err(format!("no answer from a leader with a majority within {limit:?}")),

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::raft_node::RaftNode;
 use crate::leader::named;
 use crate::logging::repeated_problem::RepeatedProblem;
+use crate::raft::candidacy::SILENT_TIMEOUTS;
 use crate::raft::link::Protocol;
 use crate::raft::peers::Purpose;
 use crate::raft::rpc::{AddMember, ChangeNode, NotLeader, Probe, ProbeAnswer, StatusAnswer, path};
@@ -118,6 +119,19 @@ impl RaftNode {
             is_joint: membership.get_joint_config().len() > 1,
             is_committed: metrics.membership_config == metrics.committed_membership_config,
         }
+    }
+
+    /// Returns the members that acknowledge this leader and have nearly all its entries, itself
+    /// included. Empty if this node is not the leader.
+    pub(super) fn followers_up(&self) -> BTreeSet<NodeId> {
+        if !self.leader_status.is_self() {
+            return BTreeSet::new();
+        }
+        // As long as a follower may miss its leader, so that a late answer changes nothing.
+        let lease = self.config.election_timeout * SILENT_TIMEOUTS;
+        let limits = VoterLimits { lease, ..self.voter_limits() };
+        let members = self.see_members(Duration::MAX).members;
+        members.all.keys().copied().filter(|id| members.is_up(*id, limits)).collect()
     }
 
     /// Changes the membership, but only if `entry` is still the latest membership entry in the log.
@@ -400,13 +414,15 @@ impl RaftNode {
         let Some(link) = self.peers.link(&self.raft, id, Purpose::Status) else {
             return Ok(Err(NodeRefusal::UnknownNode(id)));
         };
+        // The answer has the node's clock, by which the next call is dated.
+        self.ask_status(id).await;
         let answer = link.call(path::DRAIN, &is_drained, self.config.request_timeout).await;
         answer.map_err(|e| Unavailable::NotReady(e.to_string()))
     }
 
-    /// Drains this node, or ends its drain. A drained node hands its leadership over, does not
-    /// stand for election and is not ready; it still votes and stores all data. Lasts until the
-    /// node restarts.
+    /// Drains this node, or ends its drain. A drained node hands its leadership over, stands
+    /// for election only as a last resort and is not ready; it still votes and stores all data.
+    /// Lasts until the node restarts.
     pub async fn set_drained(&self, is_drained: bool) -> Result<(), NodeRefusal> {
         self.candidacy.set_drained(is_drained);
         let (term, applied) = (self.term(), self.applied());
@@ -454,7 +470,7 @@ impl RaftNode {
             }
             let (term, applied) = (self.term(), self.applied());
             tracing::info!(to = target, term, revision = applied, "transferring leadership");
-            self.leader.transfer_to(target).await;
+            self.leader.transfer_to(target, TAKES_OVER_WITHIN + self.config.election_timeout).await;
             let another = leader_becomes(&self.raft, |leader| leader.is_some_and(|id| id != own));
             if timeout(TAKES_OVER_WITHIN, another).await.is_ok() {
                 return Ok(());

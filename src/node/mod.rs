@@ -6,6 +6,7 @@ mod admin_socket;
 pub(crate) mod background;
 pub mod backup;
 pub(crate) mod disk_space;
+mod healing;
 pub(crate) mod http_server;
 pub(crate) mod identity;
 pub(crate) mod maintenance;
@@ -24,6 +25,7 @@ mod stored_access;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_api::traffic::Traffic;
@@ -43,11 +45,12 @@ use crate::node::identity::{ClusterIdentity, DataDir, Identity};
 use crate::node::raft_node::RaftNode;
 use crate::node::startup_progress::StartupProgress;
 use crate::raft::dns::Lookups;
-use crate::raft::known_leader;
 use crate::raft::link::LinkContext;
+use crate::raft::peer_timing::PeerTiming;
 use crate::raft::refusals::Refusals;
 use crate::raft::removal::Removal;
-use crate::raft::rpc::{FormCluster, Probe, ProbeAnswer};
+use crate::raft::rpc::{CalledBy, FormCluster, LogEnd, Probe, ProbeAnswer};
+use crate::raft::{Raft, known_leader};
 use crate::tls::Encryption;
 use crate::wall_ms;
 
@@ -58,6 +61,8 @@ pub struct Node {
     identity: watch::Sender<Identity>,
     /// Held while the identity is read, changed and written to disk.
     changing_identity: Mutex<()>,
+    /// Set once the Raft log is open. Raft may take part in the cluster only once `running` is set.
+    opened: OnceLock<Raft>,
     running: OnceLock<Arc<RaftNode>>,
     /// Reason why Raft does not run yet, or why there are no members yet.
     waiting: Mutex<String>,
@@ -70,6 +75,9 @@ pub struct Node {
     other_list: Mutex<Option<Probe>>,
     /// The members of the cluster that this node joins, once another node has reported them.
     learned_list: Mutex<Option<ClusterList>>,
+    /// The first member of a cluster that called this node and expected an earlier disk.
+    called_by: OnceLock<CalledBy>,
+    pub timing: Arc<PeerTiming>,
     pub refusals: Arc<Refusals>,
     pub removal: Arc<Removal>,
     pub encryption: Encryption,
@@ -99,16 +107,19 @@ impl Node {
         Self {
             background: BackgroundPool::new(background, count, config.request_timeout),
             stored_access: stored_access::load(&data),
+            timing: Arc::new(PeerTiming::new(config.election_timeout)),
             config,
             data,
             identity: watch::Sender::new(identity),
             changing_identity: Mutex::default(),
+            opened: OnceLock::new(),
             running: OnceLock::new(),
             waiting: Mutex::new("the node is starting".into()),
             loading: Arc::default(),
             startup_forwarding: OnceLock::new(),
             other_list: Mutex::default(),
             learned_list: Mutex::default(),
+            called_by: OnceLock::new(),
             refusals: Arc::default(),
             removal: Arc::default(),
             encryption,
@@ -131,6 +142,7 @@ impl Node {
             self.refusals.clone(),
             self.removal.clone(),
             self.lookups.clone(),
+            self.timing.clone(),
         )
     }
 
@@ -143,7 +155,8 @@ impl Node {
                 self.identity.borrow().cluster.as_ref().map(|cluster| cluster.made_from.clone())
             }
         };
-        let known = joined.or_else(|| self.learned_list.lock().clone());
+        let former = self.identity.borrow().returns_to.clone().map(|former| former.members);
+        let known = joined.or_else(|| self.learned_list.lock().clone()).or(former);
         known.unwrap_or_else(|| self.config.cluster.clone())
     }
 
@@ -174,10 +187,49 @@ impl Node {
         }
     }
 
+    /// Checks that this node was started with the addresses that the membership has for its disk.
+    /// Otherwise the disk may be a copy, whose node must not take the original's place.
+    pub fn check_addresses(&self) -> Result<(), String> {
+        let Some(ClusterIdentity { member: known, .. }) = self.identity().cluster else {
+            return Ok(());
+        };
+        let Config { node_id, advertise_peer, advertise_api, .. } = &self.config;
+        let addresses = [
+            ("--advertise-peer", advertise_peer, known.peer),
+            ("--advertise-api", advertise_api, known.api),
+        ];
+        match addresses.iter().find(|(_, given, known)| *given != known) {
+            None => Ok(()),
+            Some((setting, given, known)) => Err(format!(
+                "{setting} of node {node_id} is {given}, but the cluster knows the node as {known}, so \
+                 it calls no other node and serves nothing. Start it with {known}. To move the node, \
+                 start it with an empty data folder and --replace-disk; to make a copy of the \
+                 cluster, restore a backup"
+            )),
+        }
+    }
+
+    /// Returns whether this node is to replace an earlier disk of its own in an existing cluster.
+    pub fn replaces_disk(&self) -> bool {
+        self.config.replace_disk || self.identity.borrow().returns_to.is_some()
+    }
+
+    pub fn record_called_by(&self, caller: CalledBy) {
+        self.called_by.get_or_init(|| caller);
+    }
+
+    pub fn called_by(&self) -> Option<&CalledBy> {
+        self.called_by.get()
+    }
+
     /// Returns the Raft node, or the reason why Raft does not run yet.
     pub fn running(&self) -> Result<&Arc<RaftNode>, String> {
         let waits_for = || self.loading.message().unwrap_or_else(|| self.waiting.lock().clone());
         self.running.get().ok_or_else(waits_for)
+    }
+
+    pub fn set_opened(&self, raft: &Raft) {
+        self.opened.get_or_init(|| raft.clone());
     }
 
     pub fn set_running(&self, running: Arc<RaftNode>) {
@@ -207,7 +259,7 @@ impl Node {
     /// Builds the record for `identity.json` of the cluster that this node is creating or joining.
     pub fn new_cluster(&self, id: String, made_here: bool) -> ClusterIdentity {
         let (made_from, restore) = (self.cluster_list(), self.config.restore.clone());
-        ClusterIdentity { id, made_from, restore, made_here, joined_at: 0 }
+        ClusterIdentity { id, member: self.member(), made_from, restore, made_here, joined_at: 0 }
     }
 
     /// Permanently stores the cluster that this disk belongs to. Fails if the disk belongs to
@@ -234,6 +286,22 @@ impl Node {
         })
     }
 
+    /// Records on disk the longest leader lease that this node may have granted lately.
+    pub fn record_lease(&self, lease: Duration) -> std::io::Result<()> {
+        self.change_identity(|identity| {
+            identity.lease_ms = lease.as_millis() as u64;
+            Ok(())
+        })
+    }
+
+    /// Records on disk that this disk must not be used any more, and why.
+    pub fn record_unfit(&self, problem: &str) -> std::io::Result<()> {
+        self.change_identity(|identity| {
+            identity.unfit = Some(problem.into());
+            Ok(())
+        })
+    }
+
     fn change_identity(
         &self,
         change: impl FnOnce(&mut Identity) -> std::io::Result<()>,
@@ -253,11 +321,14 @@ impl Node {
     /// yet and their `--cluster` lists differ, both must stop with an error: the caller sees the
     /// difference in the answer, and this node stores the probe for its bootstrap loop.
     pub fn answer_probe(&self, question: Probe) -> ProbeAnswer {
-        let both_are_new = self.identity.borrow().cluster.is_none() && !question.member;
+        let both_are_new = self.identity.borrow().cluster.is_none()
+            && self.identity.borrow().returns_to.is_none()
+            && !question.member;
         if both_are_new && question.list != self.config.cluster {
             *self.other_list.lock() = Some(question);
         }
         let membership = self.running.get().map(|running| running.membership()).unwrap_or_default();
+        let leader = self.running.get().map(|it| &it.leader).filter(|it| it.has_newest_state());
         ProbeAnswer {
             node: self.config.node_id,
             member: self.member(),
@@ -270,6 +341,9 @@ impl Node {
             wall_ms: wall_ms(),
             level: LEVEL,
             restores: self.config.restore.is_some(),
+            log_end: self.opened.get().map(LogEnd::of),
+            acked_ago: leader.and_then(|leader| leader.acked_ago()),
+            called_by: self.called_by().cloned(),
         }
     }
 
@@ -281,15 +355,24 @@ impl Node {
     /// not list this node's current disk id, as when the disk was replaced after it was probed.
     pub fn join_new_cluster(&self, form: FormCluster) -> Result<(), String> {
         let me = form.members.get(&self.config.node_id);
-        if me.is_none_or(|member| member.disk_id != self.identity.borrow().disk_id) {
+        let Some(me) = me.filter(|member| member.disk_id == self.identity.borrow().disk_id) else {
             return Err("this node's disk changed while the cluster was being created".into());
-        }
-        self.store_joined_cluster(form.cluster_id, 0).map_err(|e| e.to_string())
+        };
+        self.store_joined_cluster(form.cluster_id, me, 0).map_err(|e| e.to_string())
     }
 
     /// Records on disk that this node joined a cluster created by another node. `joined_at` is a
     /// log index, see [`ClusterIdentity::joined_at`].
-    pub fn store_joined_cluster(&self, id: String, joined_at: u64) -> std::io::Result<()> {
-        self.store_cluster(ClusterIdentity { joined_at, ..self.new_cluster(id, false) })
+    pub fn store_joined_cluster(
+        &self,
+        id: String,
+        member: &PeerNode,
+        joined_at: u64,
+    ) -> std::io::Result<()> {
+        self.store_cluster(ClusterIdentity {
+            member: member.clone(),
+            joined_at,
+            ..self.new_cluster(id, false)
+        })
     }
 }

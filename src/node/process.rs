@@ -1,6 +1,8 @@
 //! This process in the kernel: its resource usage, its limit of open files and its umask.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 use rustix::fs::Mode;
 
@@ -96,6 +98,19 @@ pub fn raise_file_limit() {
     limit.current = limit.maximum;
     if let Err(e) = setrlimit(Resource::Nofile, limit) {
         tracing::debug!("cannot raise the limit of open files: {e}");
+    }
+}
+
+/// Replaces this process by a new run of its program, with the same process id, arguments and
+/// environment. Returns only if that fails.
+pub fn restart() -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(program) => {
+            let name = arguments.next().unwrap_or_default();
+            Command::new(program).arg0(name).args(arguments).exec()
+        }
+        Err(e) => e,
     }
 }
 

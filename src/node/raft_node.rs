@@ -19,7 +19,6 @@ use tokio::time::{Instant, timeout};
 
 use super::disk_space::{DiskGuard, Full, FullDisks};
 use super::identity::Identity;
-use super::process;
 use super::round_trips::RoundTrips;
 use super::samples::Samples;
 use crate::config::Config;
@@ -104,6 +103,8 @@ impl RaftNode {
                 && self.commit().saturating_sub(self.applied()) <= CAUGHT_UP_WITHIN
                 && !self.candidacy.is_drained()
                 && !self.stopping.load(Ordering::Relaxed),
+            is_caught_up: disk_full.is_none() && self.caught_up().is_ok(),
+            followers_up: self.followers_up(),
             disk_full,
             majority_full,
             heartbeats_per_second: self
@@ -118,10 +119,6 @@ impl RaftNode {
     /// Returns the problems that only this node knows of. A full disk is reported separately.
     fn own_alarms(&self) -> Vec<Alarm> {
         let mut alarms = Vec::from_iter(self.round_trips.alarm());
-        if let Err(why) = self.check_addresses() {
-            let started_ms = process::started_at_seconds().unwrap_or_default() * 1000.0;
-            alarms.push(Alarm::new("wrong-address", started_ms as u64, why));
-        }
         for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
             alarms.push(Alarm::new("shared-id", since_ms, detail));
         }
@@ -290,28 +287,18 @@ impl RaftNode {
         ))
     }
 
-    /// Checks that this node was started with the addresses that the membership has for it, since
-    /// peers and clients use those.
-    pub fn check_addresses(&self) -> Result<(), String> {
-        let members = self.members();
-        let known = members.get(&self.config.node_id);
-        let Some(known) = known.filter(|known| known.disk_id == self.identity.disk_id) else {
-            return Ok(());
-        };
-        let id = self.config.node_id;
-        let differs = |setting, known: &str, given: &str| {
-            Err(format!(
-                "{setting} of node {id} is {given}, but the cluster knows the node as {known}. Start \
-                 it with {known}; to change the address, start with an empty data folder and \
-                 --replace-disk"
-            ))
-        };
-        if known.peer != self.config.advertise_peer {
-            return differs("--advertise-peer", &known.peer, &self.config.advertise_peer);
+    /// Checks that this node has nearly all that is committed, by its own and the leader's account.
+    pub fn caught_up(&self) -> Result<(), String> {
+        match (self.applied(), self.commit()) {
+            (0, 1..) => Err("the leader has not sent the state yet".into()),
+            (applied, commit) if commit.saturating_sub(applied) > CAUGHT_UP_WITHIN => {
+                Err(format!("{} committed entries are not yet applied", commit - applied))
+            }
+            // The error's details are dropped, since the `disk` check already reports them.
+            (_, commit) if self.can_apply(commit).is_err() => {
+                Err(format!("full disks keep this node from applying revision {commit}"))
+            }
+            _ => self.leader_status.keeps_up(self.config.request_timeout),
         }
-        if known.api != self.config.advertise_api {
-            return differs("--advertise-api", &known.api, &self.config.advertise_api);
-        }
-        Ok(())
     }
 }

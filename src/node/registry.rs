@@ -18,9 +18,10 @@ use roster_registry::events::EventFilter;
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
 use roster_storage::raft_types::PeerNode;
 use roster_storage::version::Version;
+use tokio::task::yield_now;
 
 use super::identity::random_bytes;
-use super::raft_node::{CAUGHT_UP_WITHIN, RaftNode};
+use super::raft_node::RaftNode;
 use super::round_trips::SLOW_NETWORK;
 use super::{Node, process};
 use crate::VERSION;
@@ -38,12 +39,20 @@ impl Node {
         self.running().map_err(Unavailable::NotReady)
     }
 
+    /// Like [`Self::serving`], for a write. First gives the HTTP server a turn, in which it drops
+    /// the request if the client has closed the connection. A node that has stood still reads such
+    /// requests long after their clients have given up (invariant S19).
+    async fn serving_write(&self) -> Result<&Arc<RaftNode>, Unavailable> {
+        yield_now().await;
+        self.serving()
+    }
+
     async fn take_proposal(
         &self,
         command: &Command,
         author: Option<Author>,
     ) -> Result<Outcome, Unavailable> {
-        let running = self.serving()?;
+        let running = self.serving_write().await?;
         running.disk.writable().map_err(Unavailable::ReadOnly)?;
         // The cluster's level is the newest command version that all nodes can read. The level
         // never falls, so a stale copy on this node can only make the check too strict.
@@ -78,19 +87,7 @@ impl Node {
             // That makes this node unready only if no leader answers it. Otherwise the cluster
             // accepts this node, and the other side is at fault.
             Some(refused) if leader.is_err() => Err(refused),
-            Some(_) | None => running.check_addresses(),
-        };
-        let caught_up = match (running.applied(), running.commit()) {
-            (0, 1..) => Err("the leader has not sent the state yet".into()),
-            (applied, commit) if commit.saturating_sub(applied) <= CAUGHT_UP_WITHIN => {
-                // The error's details are dropped, since the `disk` check already reports them.
-                running.can_apply(commit).map_err(|_| {
-                    format!("full disks keep this node from applying revision {commit}")
-                })
-            }
-            (applied, commit) => {
-                Err(format!("{} committed entries are not yet applied", commit - applied))
-            }
+            Some(_) | None => Ok(()),
         };
         let id = self.config.node_id;
         let in_service = match running.candidacy.is_drained() {
@@ -100,7 +97,7 @@ impl Node {
         vec![
             Check { name: "cluster", result: cluster },
             Check { name: "leader", result: leader },
-            Check { name: "caught_up", result: caught_up },
+            Check { name: "caught_up", result: running.caught_up() },
             Check { name: "disk", result: running.disk.committable() },
             Check { name: "in_service", result: in_service },
         ]
@@ -148,7 +145,7 @@ impl Registry for Node {
         node: NodeId,
         change: NodeChange,
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
-        self.serving()?.change_node(node, change).await
+        self.serving_write().await?.change_node(node, change).await
     }
 
     async fn drain(
@@ -156,7 +153,7 @@ impl Registry for Node {
         node: NodeId,
         is_drained: bool,
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
-        self.serving()?.drain(node, is_drained).await
+        self.serving_write().await?.drain(node, is_drained).await
     }
 
     async fn read(
@@ -374,6 +371,10 @@ impl roster_api::registry::Node for Node {
             };
         };
         let answers = running.ask_all().await;
+        let is_up = |id| {
+            let mut answers = answers.iter().filter_map(|(.., answer)| answer.as_ref());
+            answers.any(|leader| leader.followers_up.contains(id))
+        };
         let nodes: Vec<_> = answers
             .iter()
             .map(|(id, PeerNode { api, peer, .. }, answer)| ClusterNode {
@@ -381,6 +382,7 @@ impl roster_api::registry::Node for Node {
                 api: api.clone(),
                 peer: peer.clone(),
                 votes: running.votes(*id),
+                keeps_up: is_up(id) && answer.as_ref().is_some_and(|answer| answer.is_caught_up),
                 answer: answer.as_ref().map(|answer| answer.node.clone()),
             })
             .collect();

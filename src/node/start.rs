@@ -18,7 +18,7 @@ use roster_storage::disk::{Backup, Disk, FirstState, LOG_DIR, LogOptions};
 use roster_storage::version::{LoadProgress, Observer, Version};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tokio_util::task::TaskTracker;
@@ -32,7 +32,7 @@ use crate::logging::eviction_log::EvictionLog;
 use crate::node::admin_socket::AdminSocket;
 use crate::node::disk_space::DiskGuard;
 use crate::node::http_server::{Callers, ConnectionLimit, bind, serve};
-use crate::node::identity::{DataDir, random_bytes};
+use crate::node::identity::{DataDir, HISTORY_DIR, random_bytes};
 use crate::node::maintenance::{check_leader, run_maintenance};
 use crate::node::members::adjust_voters;
 use crate::node::process::make_files_private;
@@ -43,21 +43,19 @@ use crate::node::samples::Samples;
 use crate::node::start_error::StartError;
 use crate::node::startup_progress::StartupProgress;
 use crate::node::stored_access;
-use crate::node::{Node, backup, slow_disk};
+use crate::node::{Node, backup, healing, slow_disk};
 use crate::raft::bootstrap::{BootstrapError, NewCluster, find_cluster, form_cluster};
 use crate::raft::candidacy::Candidacy;
 use crate::raft::fast_election::watch_leader;
 use crate::raft::leader_status::LeaderStatus;
 use crate::raft::network::{Network, ReportedCommit};
 use crate::raft::peers::{Peers, Purpose};
+use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{Probe, ProbeAnswer, path};
 use crate::raft::timing::{raft_config, send_heartbeats};
 use crate::raft::{Raft, routes};
 use crate::tls::{Certificates, Encryption};
 use crate::watch::{Watches, close_watchers, dispatch};
-
-/// Name of the folder for the event history, within the data folder.
-const HISTORY_DIR: &str = "history";
 
 /// Time to wait for Raft to report a fatal error after one of the node's long-running tasks has
 /// ended unexpectedly. Raft's error is then reported as the cause.
@@ -73,13 +71,23 @@ const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a stopping leader polls another node to see if it knows the new leader yet.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Runs a node until `stop` is cancelled or an error ends it. Call it on the `core` tokio runtime,
-/// the one that runs Raft.
+/// The way in which a node has ended without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ended {
+    Stopped,
+    /// The node has set the files of a damaged or outdated disk aside. It must be started again, in
+    /// a new process: threads of this one may still use the old files.
+    ToReturnAsNewDisk,
+}
+
+/// Runs a node until `asked_to_stop` is cancelled or an error ends it. Call it on the `core` tokio
+/// runtime, the one that runs Raft.
 pub async fn run(
     config: Config,
     runtimes: RuntimeHandles,
-    stop: CancellationToken,
-) -> Result<(), StartError> {
+    asked_to_stop: CancellationToken,
+) -> Result<Ended, StartError> {
+    let stop = asked_to_stop.child_token();
     let encryption = encryption(&config.security)?;
     make_files_private();
     let read = move || backup::read(&config).map(|backup| (config, backup));
@@ -150,7 +158,7 @@ pub async fn run(
         certificates.map(|certs| AbortOnDropHandle::new(tokio::spawn(certs.reload_on_change())));
     let ended = tokio::select! {
         ended = join_cluster(&node, backup, &runtimes, &stop) => ended.map(drop),
-        why = node.removal.reported() => Err(StartError::Removed(why)),
+        why = node.removal.reported() => Err(dismissed(&node, why)),
         () = stop.cancelled() => Ok(()),
     };
     stop.cancel();
@@ -159,6 +167,9 @@ pub async fn run(
         let (term, applied) = (running.term(), running.applied());
         match &ended {
             Ok(()) => tracing::info!(term, revision = applied, "stopping"),
+            Err(StartError::Unfit(problem)) => {
+                tracing::error!(term, revision = applied, "stopping: {problem}");
+            }
             Err(why) => {
                 tracing::error!(term, revision = applied, "stopping because of an error: {why}");
             }
@@ -189,7 +200,23 @@ pub async fn run(
     }
     let applied = running.map(|running| running.applied());
     tracing::info!(revision = applied, "stopped");
-    ended
+    let Err(StartError::Unfit(problem)) = ended else { return ended.map(|()| Ended::Stopped) };
+    match asked_to_stop.run_until_cancelled(healing::heal(&node, problem)).await {
+        Some(healed) => healed.map(|()| Ended::ToReturnAsNewDisk),
+        None => Ok(Ended::Stopped),
+    }
+}
+
+/// Returns the error with which a dismissed node ends. Records an outdated disk as unfit, since the
+/// next leader may not know what the node has lost.
+fn dismissed(node: &Node, why: Dismissal) -> StartError {
+    match why {
+        Dismissal::Removed(why) => StartError::Removed(why),
+        Dismissal::Outdated(problem) => match node.record_unfit(&problem) {
+            Ok(()) => StartError::Unfit(problem),
+            Err(e) => e.into(),
+        },
+    }
 }
 
 /// Loads the certificates if there are any.
@@ -237,11 +264,25 @@ async fn join_cluster(
     stop: &CancellationToken,
 ) -> Result<std::convert::Infallible, StartError> {
     find_cluster(node).await?;
+    if let Err(why) = node.check_addresses() {
+        node.report_refused(why);
+        return std::future::pending().await;
+    }
+    if let Some(problem) = node.identity().unfit {
+        return Err(StartError::Unfit(problem));
+    }
     let first = create_state_if_new(node, backup).await?;
     let is_creator = first.is_some();
     node.forward_heartbeats_at_startup();
     let opened = open_disk(node, runtimes, stop, first).await?;
-    let running = start_raft(node, runtimes, opened).await?;
+    let earlier_lease = Duration::from_millis(node.identity().lease_ms);
+    let abstains_until = node.timing.started() + earlier_lease;
+    node.record_lease(earlier_lease.max(node.config.election_timeout))?;
+    let running = start_raft(node, runtimes, opened, abstains_until).await?;
+    node.set_opened(&running.raft);
+    if running.log.is_in_doubt() {
+        healing::resolve_doubt(node, &running).await?;
+    }
     // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
     // task before it has closed the watchers.
     runtimes.clients.spawn(close_watchers(running.watches.clone()));
@@ -251,13 +292,13 @@ async fn join_cluster(
         revision = running.applied(),
         "state loaded, Raft started"
     );
-    warn_of_changed_settings(&running);
+    warn_of_changed_list(&running);
     let RaftNode { config, leader, log, peers, raft, .. } = &*running;
     let election_min = Duration::from_millis(raft.config().election_timeout_min);
     // Dropping the set at shutdown ends its tasks.
     let mut tasks = JoinSet::new();
     tasks.spawn_on(dispatch(running.watches.clone()), &runtimes.clients);
-    tasks.spawn(send_heartbeats(leader.clone(), raft.clone(), config.election_timeout));
+    tasks.spawn(send_heartbeats(leader.clone(), raft.clone(), node.timing.clone()));
     tasks.spawn(expiry_loop::run(leader.clone(), config.self_preservation));
     let (limits, asks) = (TtlScalingLimits::new(config), running.clone());
     let calls_of_all = move || asks.clone().heartbeat_calls();
@@ -271,6 +312,7 @@ async fn join_cluster(
     tasks.spawn(stored_access::keep(running.clone(), node.data.clone()));
     tasks.spawn(adjust_voters(running.clone()));
     tasks.spawn(check_leader(running.clone()));
+    tasks.spawn(healing::watch_disk(node.clone(), running.clone()));
     tasks.spawn(running.leader_status.clone().follow());
     tasks.spawn(slow_disk::report(log.clone(), config.data_dir.clone(), election_min));
     if is_creator {
@@ -279,6 +321,7 @@ async fn join_cluster(
         running.raft.trigger().elect(false).await.map_err(|e| StartError::Raft(e.to_string()))?;
     }
     tokio::select! {
+        Err(e) = forget_earlier_lease(node, abstains_until) => Err(e.into()),
         why = wait_for_raft_error(&running) => Err(StartError::Raft(why)),
         ended = tasks.join_next() => {
             // The tasks run as long as Raft does, so Raft's own error is probably the cause.
@@ -286,6 +329,13 @@ async fn join_cluster(
             Err(StartError::Raft(why.unwrap_or_else(|_| format!("a task ended: {ended:?}"))))
         }
     }
+}
+
+/// Once the leader lease of this node's last process has ended, records that only the present
+/// election timeout counts for the next start.
+async fn forget_earlier_lease(node: &Node, ends_at: Instant) -> std::io::Result<()> {
+    sleep_until(ends_at).await;
+    node.record_lease(node.config.election_timeout)
 }
 
 /// Writes the cluster's first state to disk and returns it, if this node is creating the cluster.
@@ -303,7 +353,9 @@ async fn create_state_if_new(
     let NewCluster { members, began_after, level } = form_cluster(node, summary).await?;
     let session_key = SessionKey::new(random_bytes()?);
     let node = node.clone();
-    let restore = Restore { began_after, session_key, keeps_tokens: node.config.restore_tokens };
+    let keeps_tokens = node.config.restore_tokens;
+    let grace_ms = node.config.restore_grace.map(|grace| grace.as_millis() as u64);
+    let restore = Restore { began_after, session_key, keeps_tokens, grace_ms };
     let create = move || {
         let catalog = match &backup {
             None => Catalog::of_new_cluster(began_after, level, session_key),
@@ -320,12 +372,9 @@ async fn create_state_if_new(
     created.await.map_err(|e| StartError::Raft(e.to_string()))?.map(Some)
 }
 
-/// Warns if this node's addresses or its `--cluster` list have changed. Such a change has no
-/// effect, because the members are stored in the Raft log once the cluster is created.
-fn warn_of_changed_settings(running: &RaftNode) {
-    if let Err(why) = running.check_addresses() {
-        tracing::error!("{why}");
-    }
+/// Warns if this node's `--cluster` list has changed. Such a change has no effect, because the
+/// members are stored in the Raft log once the cluster is created.
+fn warn_of_changed_list(running: &RaftNode) {
     let ours = &running.config.cluster;
     let known = running.identity.cluster.as_ref().filter(|_| running.config.join.is_empty());
     let members = running.members().into_iter().map(|(id, member)| (id, member.peer));
@@ -401,7 +450,10 @@ async fn open_disk(
     let folder = node.data.path().to_owned();
     let log_dir = folder.join(LOG_DIR);
     if node.identity().log_begun && is_empty(&log_dir) {
-        return Err(StartError::LogGone(log_dir.display().to_string()));
+        return Err(StartError::Unfit(format!(
+            "{} is missing: it had the Raft log",
+            log_dir.display()
+        )));
     }
     let leases = Arc::new(Leases::new());
     let eviction_log = Arc::new(EvictionLog::default());
@@ -430,7 +482,7 @@ async fn open_disk(
             at = repair.offset,
             bytes = repair.bytes,
             saved_as = %repair.saved_as.display(),
-            "moved away an incomplete write at the end of the Raft log; it was never acknowledged"
+            "moved away an unreadable end of the Raft log, as a power failure leaves it"
         );
     }
     let state = disk.state_machine.published().load();
@@ -460,6 +512,7 @@ async fn start_raft(
     node: &Arc<Node>,
     runtimes: &RuntimeHandles,
     opened: OpenedDisk,
+    abstains_until: Instant,
 ) -> Result<Arc<RaftNode>, StartError> {
     let config = node.config.clone();
     let OpenedDisk { disk, leases, watches } = opened;
@@ -482,7 +535,6 @@ async fn start_raft(
     {
         return Err(BootstrapError::LogLost(cluster.id).into());
     }
-    let lease = config.election_timeout;
     let (folder, reserve) = (config.data_dir.clone(), config.disk_reserve_bytes);
     let guard = Arc::new(DiskGuard::new(config.node_id, folder, reserve));
     let leader = Arc::new(Leader::new(
@@ -491,7 +543,7 @@ async fn start_raft(
         leases.clone(),
         guard.clone(),
         reported_commit,
-        lease,
+        node.timing.clone(),
         config.lease_reads,
     ));
     let forward = Forward::new(
@@ -505,7 +557,7 @@ async fn start_raft(
     let identity = node.identity();
     let disk_id = identity.disk_id.clone();
     Ok(Arc::new(RaftNode {
-        candidacy: Arc::new(Candidacy::new(raft.clone(), disk_id)),
+        candidacy: Arc::new(Candidacy::new(raft.clone(), disk_id, abstains_until)),
         round_trips: RoundTrips::new(config.node_id, config.election_timeout),
         traffic: node.traffic.clone(),
         samples: Samples::default(),

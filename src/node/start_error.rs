@@ -21,12 +21,15 @@ pub enum StartError {
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
     #[error(transparent)]
-    Disk(#[from] DiskError),
+    Disk(DiskError),
+    /// The disk is damaged or outdated. [`super::start::run`] returns this only if the node could not
+    /// heal itself. A restart helps once the other nodes have a leader.
     #[error(
-        "{0}: the Raft log of this node is missing. Restore it, or move the data folder away and \
-         start with an empty one and --replace-disk: the other nodes have the data"
+        "{0}. The node takes no part with this disk, and its data was left as it is. Start the other \
+         nodes, then this one again: it heals itself once they have a leader. If too few of them \
+         are left for that, move the data folder away and restore a backup (docs/operations.md)"
     )]
-    LogGone(String),
+    Unfit(String),
     /// The node was removed from the cluster, and can return only as a new node.
     #[error(
         "{0}. To add this node again, move its data folder away and start it with an empty one and \
@@ -35,6 +38,17 @@ pub enum StartError {
     Removed(String),
     #[error("cannot write to the data folder: {0}")]
     Io(#[from] std::io::Error),
-    #[error("Raft stopped this node: {0}")]
+    #[error(
+        "Raft stopped this node: {0}. Start it again; if a file is damaged, it then heals itself"
+    )]
     Raft(String),
+}
+
+impl From<DiskError> for StartError {
+    fn from(error: DiskError) -> Self {
+        match error {
+            DiskError::Damaged { .. } | DiskError::Missing { .. } => Self::Unfit(error.to_string()),
+            other => Self::Disk(other),
+        }
+    }
 }

@@ -33,7 +33,11 @@ impl StartupProgress {
         }
     }
 
-    /// Describes the progress; `None` before loading begins.
+    pub fn end(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// Describes the progress; `None` before loading begins, and after its end.
     pub fn message(&self) -> Option<String> {
         self.0.lock().map(|stage| stage.to_string())
     }

@@ -7,12 +7,14 @@
 //!   cluster. It writes a new cluster id to its own identity, sends it to the others, which write
 //!   it too, and then writes the state with which the cluster begins. The others get this state
 //!   from Raft, as a snapshot. If the creating node crashes in between, it continues with the same
-//!   cluster id.
+//!   cluster id. No cluster is created if a node that is not on the list calls one of them as a
+//!   member: their disks were emptied, but their cluster lives on.
 //! - Some belong to a cluster that has this node with this disk as a member: it joins.
 //! - Some belong to a cluster that has this node id with *another* disk: this disk was emptied. The
 //!   node does not join, since it may have lost a vote (invariant S14), and says so until an
 //!   operator confirms with `--replace-disk` that the old disk is gone for good. Then it asks the
-//!   leader to remove the old member and to add this one, first as a non-voter.
+//!   leader to remove the old member and to add this one, first as a non-voter. A node that has
+//!   set an unfit disk aside by itself needs no confirmation.
 //!
 //! A node that is started with `--join` never creates a cluster. It asks the nodes at these
 //! addresses for the members of their cluster, and then asks the leader to add it.
@@ -29,7 +31,7 @@ use roster_storage::raft_types::PeerNode;
 use tokio::time::sleep;
 
 use super::link::{Link, Protocol};
-use super::rpc::{AddMember, FormCluster, Probe, ProbeAnswer, path};
+use super::rpc::{AddMember, CalledBy, FormCluster, Probe, ProbeAnswer, path};
 use crate::config::{ClusterList, Config};
 use crate::node::Node;
 use crate::node::identity::random_id;
@@ -37,6 +39,10 @@ use crate::wall_ms;
 
 /// Interval at which a new node probes the other nodes, asking which cluster they belong to.
 const ASK_EVERY: Duration = Duration::from_millis(100);
+
+/// Time from its start in which a node creates no cluster, so that the members of an existing one
+/// can call it first. They do so several times a second while they have no leader.
+pub const LISTENS_FOR: Duration = Duration::from_secs(1);
 
 /// Time limit for the answer to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -95,7 +101,7 @@ pub async fn find_cluster(node: &Arc<Node>) -> Result<(), BootstrapError> {
         }
         let answers = ask_all(node).await?;
         ensure_lists_agree(node)?;
-        match existing_cluster(&answers) {
+        match existing_cluster(node, &answers) {
             Some((cluster_id, _)) if is_restoring(node) => node.report_refused(format!(
                 "--restore begins a new cluster, but other nodes have the data of cluster {cluster_id}. \
                  Stop them, move their data folders away and start them again. To join that cluster \
@@ -112,8 +118,8 @@ pub async fn find_cluster(node: &Arc<Node>) -> Result<(), BootstrapError> {
                     ),
                 });
             }
-            None if node.config.replace_disk => node.report_waiting(
-                "waiting for a node that belongs to a cluster: with --replace-disk, this node does not \
+            None if node.replaces_disk() => node.report_waiting(
+                "waiting for a node that belongs to a cluster: a node that replaces its disk does not \
                  create one. If the nodes of --cluster are gone, name others with --join"
                     .into(),
             ),
@@ -130,8 +136,11 @@ fn is_joining(node: &Node) -> bool {
 
 /// Returns whether this node is to create a cluster from a backup.
 fn is_restoring(node: &Node) -> bool {
-    let Config { restore, replace_disk, cluster, node_id, .. } = &node.config;
-    restore.is_some() && !replace_disk && !is_joining(node) && cluster.lowest() == Some(*node_id)
+    let Config { restore, cluster, node_id, .. } = &node.config;
+    restore.is_some()
+        && !node.replaces_disk()
+        && !is_joining(node)
+        && cluster.lowest() == Some(*node_id)
 }
 
 /// Asks the nodes at the addresses of `--join` for the members of their cluster.
@@ -150,23 +159,32 @@ async fn learn_members(node: &Arc<Node>) {
 }
 
 fn probe(node: &Node) -> Probe {
+    let identity = node.identity();
     Probe {
-        node: node.config.node_id,
-        disk_id: node.identity().disk_id,
+        node: identity.node_id,
+        disk_id: identity.disk_id,
         list: node.cluster_list(),
         // A node started with `--join` presents itself as a member, so that other nodes do not
         // compare its `--cluster` list with theirs. The lists need not match in an existing
         // cluster, whose members may have changed.
-        member: is_joining(node),
+        member: is_joining(node) || identity.cluster.is_some() || identity.returns_to.is_some(),
     }
+}
+
+/// Probes a member of this node's cluster; `None` if it does not answer.
+pub async fn probe_member(node: &Arc<Node>, id: NodeId, member: &PeerNode) -> Option<ProbeAnswer> {
+    let link = Link::new(id, member.clone(), Arc::new(node.link_context()), Protocol::Http2);
+    link.call(path::PROBE, &probe(node), PROBE_TIMEOUT).await.ok()
 }
 
 /// Returns the cluster id and the answer of a node that belongs to a cluster, if there is one.
 /// Prefers answers that list the members, then answers that name a leader.
-fn existing_cluster(answers: &Answers) -> Option<(&str, &ProbeAnswer)> {
+fn existing_cluster<'a>(node: &Node, answers: &'a Answers) -> Option<(&'a str, &'a ProbeAnswer)> {
+    let former = node.identity().returns_to;
     answers
         .values()
         .filter_map(|answer| Some((answer.cluster_id.as_deref()?, answer)))
+        .filter(|(id, _)| former.as_ref().is_none_or(|former| former.id == *id))
         .max_by_key(|(_, answer)| (!answer.members.is_empty(), answer.leader.is_some()))
 }
 
@@ -238,11 +256,24 @@ fn check_answer(
 /// Creates the cluster if all nodes are new and have answered, and this one has the lowest id.
 async fn create_cluster(node: &Arc<Node>, answers: &Answers) -> Result<(), BootstrapError> {
     let config = &node.config;
+    let mut callers = answers.values().filter_map(|answer| answer.called_by.as_ref());
+    if let Some(CalledBy { node: caller, cluster_id }) = node.called_by().or(callers.next()) {
+        node.report_refused(format!(
+            "the nodes of --cluster have empty disks, but node {caller} calls them as members of \
+             cluster {cluster_id}, so they create no new one. If that cluster has a leader, start \
+             them with --replace-disk and --join. If not, stop all its nodes, back up node {caller} \
+             with `roster backup --data-dir`, and start these nodes again with --restore"
+        ));
+        return Ok(());
+    }
     if !all_answered(node, answers) {
         return Ok(());
     }
     if config.cluster.lowest() != Some(config.node_id) {
         node.report_waiting("waiting for the node with the lowest id to create the cluster".into());
+        return Ok(());
+    }
+    if node.timing.started().elapsed() < LISTENS_FOR {
         return Ok(());
     }
     let restoring = answers.iter().find(|(_, answer)| answer.restores);
@@ -355,10 +386,10 @@ async fn join(
     let disk_id = node.identity().disk_id;
     match answer.members.get(&config.node_id) {
         Some(member) if member.disk_id == disk_id => {
-            node.store_joined_cluster(cluster_id.into(), answer.members_at)?;
+            node.store_joined_cluster(cluster_id.into(), member, answer.members_at)?;
         }
         None if answer.members.is_empty() => wait_for_members(node, cluster_id, answers),
-        Some(_) | None if config.replace_disk => {
+        Some(_) | None if node.replaces_disk() => {
             request_membership(node, cluster_id, answers).await;
         }
         None if is_joining(node) => request_membership(node, cluster_id, answers).await,

@@ -1,15 +1,17 @@
-//! Decides whether and when this node may stand for election as Raft leader.
+//! Decides whether and when this node may stand for election as Raft leader, and when it may vote.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::async_runtime::{Instant, WatchReceiver};
+use openraft::async_runtime::{Instant as _, WatchReceiver};
+use openraft::raft::VoteRequest;
 use roster_registry::names::NodeId;
-use roster_storage::raft_types::StoredMembership;
-use tokio::time::sleep;
+use roster_storage::raft_types::{LogId, StoredMembership, TypeConfig};
+use tokio::time::{Instant, sleep};
 
+use super::rpc::LogEnd;
 use super::{Raft, known_leader};
 
 /// Number of election timeouts for which a leader may be silent before this node enables openraft's
@@ -23,8 +25,9 @@ pub const SILENT_TIMEOUTS: u32 = 4;
 const DOUBLINGS_MAX: u64 = 4;
 
 /// Decides whether this node may stand for election: only if the membership lists it as a voter
-/// with its current disk id (the random id of its data folder), and an operator has not drained it
-/// for maintenance.
+/// with its current disk id (the random id of its data folder), and it may vote for itself. A node
+/// that an operator has drained stands only as a last resort: it may be the only one whose log can
+/// win.
 ///
 /// A node with a new disk may have the id of an earlier node. It first receives old log entries,
 /// and some of these may have memberships in which this id votes, perhaps alone. Without this
@@ -32,6 +35,10 @@ const DOUBLINGS_MAX: u64 = 4;
 pub struct Candidacy {
     raft: Raft,
     disk_id: String,
+    /// The end of the leader lease that this node may have granted before its start.
+    abstains_until: Instant,
+    /// The last entry of a log that stands in for this node's own, see [`Self::require_log`].
+    required_log: OnceLock<Option<LogId>>,
     is_drained: AtomicBool,
     /// True while the election timer must stay off because this node leads, has recently heard from
     /// a leader, or waits after a failed election. Set by [`Self::control_election_timer`].
@@ -39,18 +46,48 @@ pub struct Candidacy {
 }
 
 impl Candidacy {
-    pub fn new(raft: Raft, disk_id: String) -> Self {
-        let (is_drained, is_timer_paused) = Default::default();
-        Self { raft, disk_id, is_drained, is_timer_paused }
+    pub fn new(raft: Raft, disk_id: String, abstains_until: Instant) -> Self {
+        let (required_log, is_drained, is_timer_paused) = Default::default();
+        Self { raft, disk_id, abstains_until, required_log, is_drained, is_timer_paused }
     }
 
     pub fn is_allowed(&self) -> bool {
-        let metrics = self.raft.server_metrics();
+        self.is_voter() && Instant::now() >= self.abstains_until && self.has_required_log()
+    }
+
+    /// Returns whether this node votes, or did until a change that may not be committed. Such a
+    /// former voter may be the only one with that change, and must then lead to complete it.
+    pub fn is_voter(&self) -> bool {
+        let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let (id, members) = (self.raft.node_id(), metrics.membership_config.membership());
-        !self.is_drained()
-            && members.voter_ids().any(|voter| voter == *id)
-            && members.get_node(id).is_some_and(|member| member.disk_id == self.disk_id)
+        let id = self.raft.node_id();
+        [&metrics.membership_config, &metrics.committed_membership_config].iter().any(|config| {
+            let members = config.membership();
+            members.voter_ids().any(|voter| voter == *id)
+                && members.get_node(id).is_some_and(|member| member.disk_id == self.disk_id)
+        })
+    }
+
+    /// Checks what Raft cannot know about a request for a vote, because this node has forgotten it:
+    /// a leader lease from before its start (invariant S2), and lost log entries (invariant S18).
+    pub fn may_vote(&self, request: &VoteRequest<TypeConfig>) -> Result<(), String> {
+        if Instant::now() < self.abstains_until && !request.leadership_transfer {
+            return Err("it has just started, and may still owe the last leader its lease".into());
+        }
+        if self.required_log.get().is_some_and(|required| request.last_log_id < *required) {
+            return Err("it has lost entries, and the candidate's log may lack them, too".into());
+        }
+        Ok(())
+    }
+
+    /// Makes this node vote as if its log ended with `last`. Can be called once.
+    pub fn require_log(&self, last: Option<LogId>) {
+        self.required_log.get_or_init(|| last);
+    }
+
+    /// Returns false while this node's log is behind the one of [`Self::require_log`].
+    pub fn has_required_log(&self) -> bool {
+        self.required_log.get().is_none_or(|required| LogEnd::of(&self.raft).last >= *required)
     }
 
     pub fn is_drained(&self) -> bool {
@@ -59,7 +96,6 @@ impl Candidacy {
 
     pub fn set_drained(&self, is_drained: bool) {
         self.is_drained.store(is_drained, Ordering::Relaxed);
-        self.update_timer();
     }
 
     /// Returns the number of members with a lower id. Nodes stagger elections and periodic work by
@@ -111,6 +147,8 @@ impl Candidacy {
                 0 => 0,
                 failed => 1 << failed.min(DOUBLINGS_MAX),
             };
+            // A drained node leaves the others time to win first.
+            let timeouts = timeouts + if self.is_drained() { SILENT_TIMEOUTS } else { 0 };
             // The delay is staggered by node, since nodes that wait equally long would split the
             // vote.
             let delay = election_timeout * timeouts + election_timeout * self.position() / 4;

@@ -64,7 +64,11 @@ pub async fn watch_leader(
         let leader = known_leader(&raft).filter(|leader| leader != raft.node_id());
         match leader.and_then(|leader| peers.link(&raft, leader, Purpose::Status)) {
             Some(link) if !is_lost(&raft, &link, &mut round_trip).await => {}
-            Some(link) if begun.elapsed() > startup_grace && candidacy.is_allowed() => {
+            Some(link)
+                if begun.elapsed() > startup_grace
+                    && candidacy.is_allowed()
+                    && !candidacy.is_drained() =>
+            {
                 elect_if_down(&raft, &link, candidacy.position(), round_trip).await;
             }
             Some(_) => sleep(RECONNECT).await,

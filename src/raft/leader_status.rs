@@ -13,7 +13,8 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
 use roster_api::registry::{Alarm, Role};
-use roster_registry::names::NodeId;
+use roster_registry::names::{NodeId, Revision};
+use tokio::time::Instant;
 
 use super::{Raft, known_leader};
 use crate::leader::Leader;
@@ -30,6 +31,15 @@ pub struct LeaderStatus {
     own: Arc<Leader>,
     changes: AtomicU64,
     service: RwLock<Service>,
+    catch_up: RwLock<Option<CatchUp>>,
+}
+
+/// A revision that the leader has reported, and that this node has to reach.
+#[derive(Clone, Copy, Debug)]
+struct CatchUp {
+    revision: Revision,
+    /// The time of the report; `None` for the first report after this node's start.
+    since: Option<Instant>,
 }
 
 /// Result of the last availability check, which periodically tests that a leader answers.
@@ -47,7 +57,7 @@ impl LeaderStatus {
     pub fn new(raft: Raft, own: Arc<Leader>) -> Self {
         let answered = Err("no leader has answered yet".into());
         let service = RwLock::new(Service { answered, since_ms: wall_ms(), is_logged: false });
-        Self { raft, own, changes: AtomicU64::new(0), service }
+        Self { raft, own, changes: AtomicU64::new(0), service, catch_up: RwLock::default() }
     }
 
     /// Returns the number of leader changes since the start, including the first leader.
@@ -58,6 +68,27 @@ impl LeaderStatus {
     /// Returns `Ok` if a leader with a majority answered the last check, else the reason.
     pub fn answered(&self) -> Result<(), String> {
         self.service.read().answered.clone()
+    }
+
+    /// Records the leader's revision. This node has to reach it next, unless it has not reached an
+    /// earlier one yet.
+    pub fn record_revision(&self, revision: Revision) {
+        let mut catch_up = self.catch_up.write();
+        if catch_up.is_none_or(|earlier| self.own.applied() >= earlier.revision.0) {
+            *catch_up = Some(CatchUp { revision, since: catch_up.map(|_| Instant::now()) });
+        }
+    }
+
+    /// Checks that this node has caught up with the leader since its start, and has not taken longer
+    /// than `limit` to reach a revision of the leader. Its own commit index cannot tell that: it
+    /// stands still, too, if the leader's entries do not arrive.
+    pub fn keeps_up(&self, limit: Duration) -> Result<(), String> {
+        let Some(CatchUp { revision, since }) = *self.catch_up.read() else { return Ok(()) };
+        let applied = self.own.applied();
+        if applied >= revision.0 || since.is_some_and(|since| since.elapsed() < limit) {
+            return Ok(());
+        }
+        Err(format!("this node is at revision {applied}, and the leader has reached {revision}"))
     }
 
     /// Stores the result of the periodic check that a leader answers. Logs when a leader becomes

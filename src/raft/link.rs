@@ -22,8 +22,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::connection::Connection;
 pub use super::connection::{Body, Protocol};
 use super::dns::Lookups;
+use super::peer_timing::PeerTiming;
 use super::refusals::Refusals;
-use super::removal::Removal;
+use super::removal::{Dismissal, Removal};
 use super::rpc::header;
 use crate::node::identity::Identity;
 use crate::tls::Encryption;
@@ -59,6 +60,7 @@ pub struct LinkContext {
     refusals: Arc<Refusals>,
     removal: Arc<Removal>,
     lookups: Arc<Lookups>,
+    timing: Arc<PeerTiming>,
 }
 
 impl LinkContext {
@@ -68,8 +70,9 @@ impl LinkContext {
         refusals: Arc<Refusals>,
         removal: Arc<Removal>,
         lookups: Arc<Lookups>,
+        timing: Arc<PeerTiming>,
     ) -> Self {
-        Self { identity, encryption, refusals, removal, lookups }
+        Self { identity, encryption, refusals, removal, lookups, timing }
     }
 
     /// Creates the context of a node that has an empty data folder and no cluster yet.
@@ -79,7 +82,8 @@ impl LinkContext {
         let data = crate::node::identity::DataDir::open(folder.path()).expect("opens");
         let identity = data.identity(1).expect("is made");
         let identity = watch::Sender::new(identity).subscribe();
-        Self::new(identity, Encryption::Off, refusals, Arc::default(), Arc::default())
+        let timing = Arc::new(PeerTiming::new(Duration::from_secs(1)));
+        Self::new(identity, Encryption::Off, refusals, Arc::default(), Arc::default(), timing)
     }
 
     fn add_identity(
@@ -189,17 +193,19 @@ impl Link {
 
     /// Sends a body and returns the bytes of the response.
     pub async fn send(&self, path: &str, body: Body, limit: Duration) -> Result<Bytes, CallError> {
-        let request = self
+        let mut request = self
             .link_context
             .add_identity(self.post(path), &self.node.disk_id)
             .body(body)
             .map_err(|e| CallError::NotSent(format!("{self}: {e}")))?;
+        self.link_context.timing.date(self.target, request.headers_mut());
         let mut connection = timeout(limit.min(CONNECT_TIMEOUT), self.take())
             .await
             .map_err(|_| CallError::NotSent(self.to_string()))??;
         let answer = timeout(limit, async {
             let response = connection.send(request).await;
             let response = response.map_err(|e| self.call_error(&e))?;
+            self.link_context.timing.record(self.target, response.headers());
             let status = response.status();
             let body = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
             let bytes = body.collect().await.map_err(|e| self.connection_lost(&*e))?;
@@ -251,7 +257,9 @@ impl Link {
             StatusCode::FORBIDDEN => {
                 self.link_context.refusals.record(format!("{self} refuses this node: {why}"));
             }
-            StatusCode::GONE => self.link_context.removal.report(why.clone().into_owned()),
+            StatusCode::GONE => {
+                self.link_context.removal.report(Dismissal::Removed(why.to_string()))
+            }
             _ => {}
         }
         match is_refusal(status) {

@@ -1,7 +1,7 @@
 //! Raft between nodes: outgoing calls ([`link`], [`connection`], [`network`]) and DNS ([`dns`]),
 //! incoming calls ([`routes`]) and refused ones ([`refusals`]), the creation of a cluster
 //! ([`bootstrap`]), elections ([`candidacy`], [`fast_election`]), and the choice of voters
-//! ([`voters`]).
+//! ([`voters`]). [`peer_timing`] has what nodes tell each other about time.
 
 pub mod bootstrap;
 pub mod candidacy;
@@ -11,6 +11,7 @@ pub mod fast_election;
 pub mod leader_status;
 pub mod link;
 pub mod network;
+pub mod peer_timing;
 pub mod peers;
 pub mod refusals;
 pub mod removal;

@@ -3,6 +3,7 @@
 //! a heartbeat. Pre-vote and vote requests to a peer share one further connection. The pre-vote
 //! opens it, so that the vote takes only one round trip.
 
+use std::collections::BTreeMap;
 use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,9 +22,10 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::SnapshotFile;
-use roster_storage::raft_types::{PeerNode, TypeConfig, Vote, alias};
+use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
@@ -31,7 +33,7 @@ use tokio::time::timeout;
 
 use super::link::{CallError, Link, Protocol};
 use super::peers::{Peers, Purpose};
-use super::rpc::{SnapshotHead, path};
+use super::rpc::{Append, SnapshotHead, path};
 use crate::logging::repeated_problem::RepeatedProblem;
 
 /// Minimum time limit for a peer to append a batch of entries. openraft suggests its much shorter
@@ -75,18 +77,38 @@ impl ReportedCommit {
     }
 }
 
+/// The last entry that each disk has acknowledged, by disk id, with the leader's vote at that time.
+/// An acknowledgement counts only within its term: a later leader may replace the entry. Clones
+/// share it.
+#[derive(Clone, Debug, Default)]
+struct Acknowledged(Arc<Mutex<BTreeMap<String, (Vote, Option<LogId>)>>>);
+
+impl Acknowledged {
+    fn by(&self, node: &PeerNode, vote: Vote) -> Option<LogId> {
+        self.0.lock().get(&node.disk_id).filter(|(at, _)| *at == vote)?.1
+    }
+
+    fn record(&self, node: &PeerNode, vote: Vote, entry: Option<LogId>) {
+        if entry > self.by(node, vote) {
+            self.0.lock().insert(node.disk_id.clone(), (vote, entry));
+        }
+    }
+}
+
 /// Creates openraft's network clients.
 #[derive(Clone, Debug)]
 pub struct Network {
     peers: Arc<Peers>,
     reported: ReportedCommit,
+    acknowledged: Acknowledged,
     /// Allows one snapshot to be sent at a time.
     sending: Arc<Semaphore>,
 }
 
 impl Network {
     pub fn new(peers: Arc<Peers>, reported: ReportedCommit) -> Self {
-        Self { peers, reported, sending: Arc::new(Semaphore::new(1)) }
+        let (acknowledged, sending) = (Acknowledged::default(), Arc::new(Semaphore::new(1)));
+        Self { peers, reported, acknowledged, sending }
     }
 
     fn client(&self, target: NodeId, node: &PeerNode, lane: Lane) -> Client {
@@ -94,6 +116,7 @@ impl Network {
             link: self.peers.own_link(target, node.clone(), lane.protocol()),
             elections: self.peers.link_to(target, node.clone(), Purpose::Elections),
             reported: self.reported.clone(),
+            acknowledged: self.acknowledged.clone(),
             sending: self.sending.clone(),
             lane,
             problem: RepeatedProblem::default(),
@@ -145,6 +168,7 @@ pub struct Client {
     /// creates a new client for each vote and transfer.
     elections: Arc<Link>,
     reported: ReportedCommit,
+    acknowledged: Acknowledged,
     sending: Arc<Semaphore>,
     lane: Lane,
     /// Reason why the last snapshot was not sent.
@@ -185,7 +209,15 @@ impl RaftNetworkV2<TypeConfig> for Client {
             Lane::Heartbeat | Lane::Snapshot => option.soft_ttl(),
         };
         self.reported.record(Revision(rpc.leader_commit.map_or(0, |id| id.index)));
-        Self::call(&self.link, RPCTypes::AppendEntries, path::APPEND, &rpc, limit).await
+        let (vote, last) = (rpc.vote, rpc.entries.last().map(|it| it.log_id).or(rpc.prev_log_id));
+        let append =
+            Append { request: rpc, acknowledged: self.acknowledged.by(self.link.node(), vote) };
+        let answer =
+            Self::call(&self.link, RPCTypes::AppendEntries, path::APPEND, &append, limit).await?;
+        if matches!(answer, AppendEntriesResponse::Success) {
+            self.acknowledged.record(self.link.node(), vote, last);
+        }
+        Ok(answer)
     }
 
     async fn vote(
@@ -285,7 +317,12 @@ impl Client {
                 }),
             }
         })?;
-        rmp_serde::from_slice(&answer).map_err(|e| StreamingError::Network(NetworkError::new(&e)))
+        let answer: SnapshotResponse<_> = rmp_serde::from_slice(&answer)
+            .map_err(|e| StreamingError::Network(NetworkError::new(&e)))?;
+        if answer.vote == vote {
+            self.acknowledged.record(self.link.node(), vote, head.meta.last_log_id);
+        }
+        Ok(answer)
     }
 }
 
@@ -338,8 +375,6 @@ mod tests {
     use axum::Router;
     use axum::http::StatusCode;
     use axum::routing::post;
-    use parking_lot::Mutex;
-    use roster_storage::raft_types::LogId;
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 
@@ -388,7 +423,7 @@ mod tests {
         let (heard, known) = (Arc::new(Mutex::new(Vec::new())), reported.clone());
         let hears = heard.clone();
         let append = post(async move |body: Bytes| {
-            let rpc: AppendEntriesRequest<TypeConfig> = rmp_serde::from_slice(&body).expect("one");
+            let Append { request: rpc, .. } = rmp_serde::from_slice(&body).expect("one");
             hears.lock().push((rpc.leader_commit.map_or(0, |id| id.index), known.highest().0));
             StatusCode::SERVICE_UNAVAILABLE
         });

@@ -1,22 +1,31 @@
-//! Detection of a node's removal from its cluster. The other nodes send nothing to a removed node.
-//! So the node learns of its removal when they refuse its own calls.
+//! The news that this node cannot go on as a member. It comes with a call from another node, or with
+//! the answer to a call, and ends the node.
 
 use tokio::sync::watch;
 
-/// Holds the message with which another node has told this one that it was removed, if any.
+/// The reason why this node cannot go on as a member, with a text for the operator.
+#[derive(Clone, Debug)]
+pub enum Dismissal {
+    /// The node was removed from the cluster. The other nodes send nothing to a removed node, so it
+    /// learns this when they refuse its own calls.
+    Removed(String),
+    /// The node's disk has gone back to an earlier state.
+    Outdated(String),
+}
+
+/// Holds the reason why this node cannot go on as a member, if it has learned of one.
 #[derive(Debug, Default)]
 pub struct Removal {
-    why: watch::Sender<Option<String>>,
+    why: watch::Sender<Option<Dismissal>>,
 }
 
 impl Removal {
-    /// Records that a peer refused a call because this node was removed from the cluster.
-    pub fn report(&self, why: String) {
+    pub fn report(&self, why: Dismissal) {
         self.why.send_replace(Some(why));
     }
 
-    /// Waits until this node learns that it was removed, and returns the other node's message.
-    pub async fn reported(&self) -> String {
+    /// Waits until this node learns that it cannot go on, and returns the reason.
+    pub async fn reported(&self) -> Dismissal {
         let mut why = self.why.subscribe();
         match why.wait_for(Option::is_some).await.map(|why| why.clone()) {
             Ok(Some(why)) => why,

@@ -20,12 +20,14 @@ use openraft::storage::Snapshot;
 use roster_api::DynHandler;
 use roster_registry::names::NodeId;
 use roster_storage::disk::{Incoming, SNAPSHOTS_DIR};
+use roster_storage::raft_types::{LogId, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::rpc::{SnapshotHead, header, path};
+use super::removal::Dismissal;
+use super::rpc::{Append, CalledBy, LogEnd, SnapshotHead, header, path};
 use crate::config::Config;
 use crate::node::Node;
 use crate::node::maintenance::VOTES_BYTES;
@@ -70,6 +72,7 @@ pub fn router(node: Arc<Node>) -> Router {
         .route(path::ADD, post(DynHandler::new(add)))
         .layer(middleware::from_fn_with_state(peer.clone(), no_browsers))
         .merge(members)
+        .layer(middleware::from_fn_with_state(peer.clone(), notice_former_cluster))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .with_state(peer)
 }
@@ -103,6 +106,29 @@ impl Peer {
     fn running(&self) -> Result<&Arc<RaftNode>, Refused> {
         self.node.running().map_err(not_serving)
     }
+
+    /// Refuses a write that was held up between the caller and this node (invariant S19).
+    fn ensure_in_time(&self, headers: &HeaderMap, body: &[u8]) -> Result<(), Refused> {
+        if self.node.timing.is_in_time(headers, body.len()) {
+            return Ok(());
+        }
+        Err(not_serving("the call took too long to arrive, so nothing was done".into()))
+    }
+}
+
+/// Records that a member of a cluster expects an earlier disk of this node. A node that learns this
+/// creates no cluster (invariant S14).
+async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next: Next) -> Response {
+    let caller = Caller::of(request.headers());
+    if peer.running().is_err()
+        && !caller.cluster.is_empty()
+        && !caller.to_disk.is_empty()
+        && caller.to_disk != peer.node.identity().disk_id
+        && let Ok(node) = caller.node()
+    {
+        peer.node.record_called_by(CalledBy { node, cluster_id: caller.cluster.into() });
+    }
+    next.run(request).await
 }
 
 /// Refuses requests from web pages, to which browsers always add an `Origin` header. Otherwise any
@@ -134,7 +160,11 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
         }
     });
     match checked {
-        Ok(()) => next.run(request).await,
+        Ok(()) => {
+            let mut response = next.run(request).await;
+            peer.node.timing.report(response.headers_mut());
+            response
+        }
         Err(refused) => {
             // The rest of the request is read first: closing a socket with unread data resets the
             // connection, and the caller might lose the reason.
@@ -207,11 +237,14 @@ impl<'a> Caller<'a> {
         let from = self.node()?;
         let metrics = running.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        match metrics.membership_config.membership().get_node(&from) {
+        let members = &metrics.membership_config;
+        match members.membership().get_node(&from) {
+            // A membership from before the caller joined says nothing about it. A node that catches
+            // up has such memberships, and may find an earlier disk of its leader in them.
+            _ if self.joined_after(*members.log_id()) => Ok(CallerStatus::Member),
             Some(member) if member.disk_id != self.from_disk => Err(format!(
                 "node {from} is a member with disk {}, the caller has disk {}: its disk was \
-                 replaced. Restore the newer data folder, or start with an empty one and \
-                 --replace-disk",
+                 replaced. Start it with an empty data folder and --replace-disk",
                 member.disk_id, self.from_disk
             )),
             None if self.was_removed(running, from) => Ok(CallerStatus::Removed),
@@ -219,6 +252,10 @@ impl<'a> Caller<'a> {
             // this node has not heard of yet.
             Some(_) | None => Ok(CallerStatus::Member),
         }
+    }
+
+    fn joined_after(&self, entry: Option<LogId>) -> bool {
+        self.joined_at.parse().is_ok_and(|joined_at| entry.is_none_or(|id| id.index < joined_at))
     }
 
     /// Returns whether the caller was removed: the committed membership does not include it, and is
@@ -242,19 +279,52 @@ impl<'a> Caller<'a> {
 
 async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
     let running = peer.running()?;
-    let rpc: openraft::raft::AppendEntriesRequest<_> = parse(&body)?;
+    let Append { request: rpc, acknowledged } = parse(&body)?;
+    if let Some(problem) = lost_entries(running, rpc.vote, acknowledged).await? {
+        peer.node.removal.report(Dismissal::Outdated(problem.clone()));
+        return Err(not_serving(problem));
+    }
     if !rpc.entries.is_empty() {
         running.disk.writable().map_err(|why| Refused(StatusCode::INSUFFICIENT_STORAGE, why))?;
     }
     render(&running.raft.append_entries(rpc).await.map_err(fatal)?)
 }
 
+/// Returns a description if this node's log ends before an entry that it has acknowledged to the
+/// leader with this `vote` (invariant S18).
+async fn lost_entries(
+    running: &RaftNode,
+    vote: Vote,
+    acknowledged: Option<LogId>,
+) -> Result<Option<String>, Refused> {
+    let Some(entry) = acknowledged.filter(|_| LogEnd::of(&running.raft).last < acknowledged) else {
+        return Ok(None);
+    };
+    // The metrics may be old, so Raft's core decides.
+    let state =
+        running.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
+    let (own_vote, last) = state.await.map_err(fatal)?;
+    // A later leader may have removed the entry.
+    Ok((last < acknowledged && own_vote.leader_id.term <= vote.leader_id.term).then(|| {
+        format!(
+            "this node's disk is outdated: its log ends at revision {}, but it has acknowledged \
+             revision {} to the leader",
+            last.map_or(0, |id| id.index),
+            entry.index
+        )
+    }))
+}
+
 async fn vote(State(peer): State<Peer>, body: Bytes) -> Answer {
-    render(&peer.running()?.raft.vote(parse(&body)?).await.map_err(fatal)?)
+    let (running, request) = (peer.running()?, parse(&body)?);
+    running.candidacy.may_vote(&request).map_err(not_serving)?;
+    render(&running.raft.vote(request).await.map_err(fatal)?)
 }
 
 async fn pre_vote(State(peer): State<Peer>, body: Bytes) -> Answer {
-    render(&peer.running()?.raft.pre_vote(parse(&body)?).await.map_err(fatal)?)
+    let (running, request) = (peer.running()?, parse(&body)?);
+    running.candidacy.may_vote(&request).map_err(not_serving)?;
+    render(&running.raft.pre_vote(request).await.map_err(fatal)?)
 }
 
 async fn transfer(State(peer): State<Peer>, body: Bytes) -> Answer {
@@ -370,7 +440,8 @@ async fn status(State(peer): State<Peer>) -> Answer {
     render(&peer.running()?.status_answer())
 }
 
-async fn propose(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
+    peer.ensure_in_time(&headers, &body)?;
     let question: super::rpc::Propose = parse(&body)?;
     render(&peer.running()?.leader.propose(question.commands).await)
 }
@@ -386,11 +457,13 @@ async fn heartbeats(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -
     rmp_serde::to_vec(&answer).map(Bytes::from).map_err(fatal)
 }
 
-async fn change_node(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn change_node(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
+    peer.ensure_in_time(&headers, &body)?;
     render(&peer.running()?.change_node_as_leader(&parse(&body)?).await)
 }
 
-async fn drain(State(peer): State<Peer>, body: Bytes) -> Answer {
+async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
+    peer.ensure_in_time(&headers, &body)?;
     render(&peer.running()?.set_drained(parse(&body)?).await)
 }
 

@@ -6,17 +6,21 @@
 //! take part (invariant S14). Only the calls that create or join a cluster (`PROBE`, `FORM`, `ADD`)
 //! skip this check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
 use roster_api::heartbeat_batch::{BodyAnswer, HeartbeatBatchBody};
 use roster_api::registry::{
     Alarm, ClusterNodeAnswer, Heartbeat, HeartbeatError, NodeChange, Renewed,
 };
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
-use roster_storage::raft_types::{PeerNode, SnapshotMeta, Vote};
+use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
 use serde::{Deserialize, Serialize};
 
+use super::Raft;
 use crate::config::ClusterList;
 use crate::leader::heartbeat_calls::HeartbeatCalls;
 use crate::node::disk_space::Full;
@@ -56,6 +60,11 @@ pub mod header {
     /// caller, this index tells it why: the caller was removed if the called node's membership is
     /// newer, and was just added otherwise.
     pub const JOINED_AT: HeaderName = HeaderName::from_static("roster-joined-at");
+    /// In an answer: the election timeout of the called node, in milliseconds.
+    pub const LEASE_MS: HeaderName = HeaderName::from_static("roster-lease-ms");
+    /// The time at which a call or an answer was sent, in milliseconds on the monotonic clock of the
+    /// called node. See [`crate::raft::peer_timing`].
+    pub const CLOCK_MS: HeaderName = HeaderName::from_static("roster-clock-ms");
 }
 
 /// Asks a node for its identity, cluster and leader. Any node may send it, and it is answered even
@@ -95,6 +104,43 @@ pub struct ProbeAnswer {
     /// True if the answering node was started with `--restore`.
     #[serde(default)]
     pub restores: bool,
+    /// The end of the answering node's Raft log; `None` until the node has opened it.
+    pub log_end: Option<LogEnd>,
+    /// Time since a majority last acknowledged the answering node; `None` if it does not lead.
+    pub acked_ago: Option<Duration>,
+    /// Set if the answering node has an empty disk, but was called as a member of a cluster.
+    pub called_by: Option<CalledBy>,
+}
+
+/// The vote and the last entry of a node's Raft log.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct LogEnd {
+    pub vote: Vote,
+    pub last: Option<LogId>,
+}
+
+impl LogEnd {
+    /// Reads Raft's latest metrics, which may be slightly old.
+    pub fn of(raft: &Raft) -> Self {
+        let vote = raft.server_metrics().borrow_watched().vote;
+        Self { vote, last: raft.data_metrics().borrow_watched().last_log }
+    }
+}
+
+/// A member that has called a node with an empty disk, and expected an earlier disk there.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CalledBy {
+    pub node: NodeId,
+    pub cluster_id: String,
+}
+
+/// Log entries or a heartbeat from the leader.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Append {
+    pub request: AppendEntriesRequest<TypeConfig>,
+    /// The last entry that the called node has acknowledged to this leader in this term. A node
+    /// whose log ends before it has an outdated disk.
+    pub acknowledged: Option<LogId>,
 }
 
 /// Asks a node to join a new cluster. Sent by the node with the lowest id.
@@ -179,6 +225,11 @@ pub struct StatusAnswer {
     /// True if this node can become leader: its disk has space, it has caught up, and it is neither
     /// drained nor stopping.
     pub can_lead: bool,
+    /// True if this node keeps up with the leader, as far as it knows itself.
+    pub is_caught_up: bool,
+    /// The members that acknowledge this leader and have nearly all its entries; empty if this node
+    /// is not the leader.
+    pub followers_up: BTreeSet<NodeId>,
     /// Set while the disk of this node is full.
     pub disk_full: Option<Full>,
     /// Set while no majority of the nodes has free disk space, as far as this node knows.

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config as RaftConfig, SnapshotPolicy};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 
 use super::Raft;
 use super::candidacy::SILENT_TIMEOUTS;
+use super::peer_timing::PeerTiming;
 use crate::config::{Config, ConfigError};
 use crate::leader::Leader;
 
@@ -58,17 +59,15 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         .map_err(|e| ConfigError { setting: "--election-timeout".into(), problem: e.to_string() })
 }
 
-/// Sends heartbeats to the other nodes whenever this one leads.
-pub async fn send_heartbeats(leader: Arc<Leader>, raft: Raft, election_timeout: Duration) {
-    let every = election_timeout / HEARTBEATS_PER_ELECTION_TIMEOUT;
+/// Sends heartbeats to the other nodes whenever this one leads, often enough for the node with the
+/// shortest election timeout.
+pub async fn send_heartbeats(leader: Arc<Leader>, raft: Raft, timing: Arc<PeerTiming>) {
     let lead = |term| {
-        let (leader, raft) = (&leader, &raft);
+        let (leader, raft, timing) = (&leader, &raft, &timing);
         async move {
-            let mut ticks = interval(every);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             // An error means that Raft has stopped.
             while leader.term() == Some(term) && raft.trigger().heartbeat().await.is_ok() {
-                ticks.tick().await;
+                sleep(timing.shortest_lease() / HEARTBEATS_PER_ELECTION_TIMEOUT).await;
             }
         }
     };

@@ -41,7 +41,8 @@ impl Members {
         self.all.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect()
     }
 
-    fn is_up(&self, id: NodeId, limits: VoterLimits) -> bool {
+    /// Returns true if a member runs and has caught up.
+    pub fn is_up(&self, id: NodeId, limits: VoterLimits) -> bool {
         let member = self.all.get(&id);
         member.is_some_and(|member| member.silent_for < limits.lease && member.lag < LAG_MAX)
     }

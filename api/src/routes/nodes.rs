@@ -67,9 +67,9 @@ pub(super) async fn lead(api: Api, NodeNumber(node): NodeNumber, params: Params)
     changed(&api, node, "chosen as leader")
 }
 
-/// Prepares a node for maintenance: it hands its leadership over, does not stand for election, and
-/// reports that it is not ready, so that load balancers send it no requests. It still votes and
-/// stores all data. Restarting the node ends the maintenance.
+/// Prepares a node for maintenance: it hands its leadership over, stands for election only if no
+/// other node can win, and reports that it is not ready, so that load balancers send it no requests.
+/// It still votes and stores all data. Restarting the node ends the maintenance.
 #[utoipa::path(
     post,
     path = "/v1/cluster/nodes/{node}/drain",

@@ -487,7 +487,8 @@ impl Node for SingleNode {
             is_drained: false,
             backup_served_at_ms: Some(STARTED_MS),
         };
-        let node = |id, answer| ClusterNode {
+        let node = |id, answer: Option<_>| ClusterNode {
+            keeps_up: answer.is_some(),
             id,
             api: format!("127.0.0.1:740{id}"),
             peer: format!("127.0.0.1:750{id}"),

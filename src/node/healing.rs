@@ -1,0 +1,191 @@
+//! A node whose disk may lack something that the node has acknowledged (invariant S18).
+//!
+//! - The disk is **unfit** if it certainly does: a file is damaged, or the cluster knows a later
+//!   state of the disk. The node takes no part with it. If the others have a leader, the node sets
+//!   its files aside and returns as a new disk, which has no vote until it has caught up. Otherwise
+//!   it stops.
+//! - The log is **in doubt** if it lost an end that may be an incomplete write or damage, see
+//!   [`roster_storage::disk::LogStore::is_in_doubt`]. A power failure can do that to all nodes at
+//!   once. So the node only waits until it knows a log that has all committed entries: that of a
+//!   leader, or the best one of all voters. It then votes as if that log were its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::raft::VoteRequest;
+use roster_registry::names::NodeId;
+use roster_storage::raft_types::{PeerNode, Vote};
+use tokio::time::{Instant, sleep};
+
+use super::Node;
+use super::identity::FormerCluster;
+use super::raft_node::RaftNode;
+use super::start_error::StartError;
+use crate::config::ClusterList;
+use crate::leader::named;
+use crate::raft::bootstrap::probe_member;
+use crate::raft::removal::Dismissal;
+use crate::raft::rpc::{LogEnd, ProbeAnswer};
+
+/// Interval at which a node without a leader probes the other members. It must be well below
+/// [`crate::raft::bootstrap::LISTENS_FOR`].
+const PROBE_EVERY: Duration = Duration::from_millis(250);
+
+/// Time for which a node with an unfit disk waits for a leader, which the others may have to elect
+/// first: this long, plus [`ELECTION_TIMEOUTS`] election timeouts.
+const WAITS_FOR_LEADER: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUTS: u32 = 12;
+
+type Members = BTreeMap<NodeId, PeerNode>;
+
+/// The answers of this cluster's members to one round of probes.
+struct Answers {
+    asked: Instant,
+    all: BTreeMap<NodeId, ProbeAnswer>,
+}
+
+impl Answers {
+    /// Returns the answer of a leader that has a majority without this node: one that has
+    /// acknowledged the leader after `silent_since`, when this node had stopped doing so.
+    fn leader(&self, silent_since: Instant) -> Option<&ProbeAnswer> {
+        let silent_for = self.asked.saturating_duration_since(silent_since);
+        self.all.values().find(|answer| answer.acked_ago.is_some_and(|ago| ago < silent_for))
+    }
+}
+
+/// Sets the files of an unfit disk aside, so that the node's next start is that of a new disk which
+/// replaces the old one. `problem` says what is wrong with the disk. Raft must not run.
+///
+/// # Errors
+/// [`StartError::Unfit`] if no leader has a majority without this node. The files are then left
+/// where they are.
+pub async fn heal(node: &Arc<Node>, problem: String) -> Result<(), StartError> {
+    let config = &node.config;
+    let mut members = listed_members(node);
+    let silent_since = Instant::now();
+    let deadline = silent_since + WAITS_FOR_LEADER + config.election_timeout * ELECTION_TIMEOUTS;
+    while members.keys().any(|id| *id != config.node_id) && Instant::now() < deadline {
+        let answers = probe_all(node, &members).await;
+        if let Some(leader) = answers.leader(silent_since).filter(|it| knows_address(it, node)) {
+            let list = leader.members.iter().map(|(id, member)| (*id, member.peer.clone()));
+            let id = node.identity().cluster_id().to_owned();
+            let former = FormerCluster { id, members: ClusterList(list.collect()) };
+            node.record_unfit(&problem)?;
+            let folder = node.data.set_aside(&node.identity(), former)?;
+            tracing::warn!(
+                "{problem}. This node heals itself: it has moved its files to {}, and returns as a \
+                 new disk, which gets the data from the others and votes once it has caught up. \
+                 Check the disk; the files can then be deleted",
+                folder.display()
+            );
+            return Ok(());
+        }
+        members.extend(answers.all.into_values().flat_map(|answer| answer.members));
+        sleep(PROBE_EVERY).await;
+    }
+    Err(StartError::Unfit(problem))
+}
+
+/// Returns the nodes that this node knows, whether or not it could load its state.
+fn listed_members(node: &Node) -> Members {
+    let at_first = node.identity().cluster.into_iter().flat_map(|cluster| cluster.made_from.0);
+    let listed = at_first.chain(node.cluster_list().0);
+    let listed = listed.map(|(id, peer)| (id, PeerNode { peer, ..PeerNode::default() }));
+    listed.chain(node.running().into_iter().flat_map(|running| running.members())).collect()
+}
+
+/// Probes the other members, and returns the answers of those that belong to this node's cluster.
+async fn probe_all(node: &Arc<Node>, members: &Members) -> Answers {
+    let (identity, asked) = (node.identity(), Instant::now());
+    let others = members.iter().filter(|(id, _)| **id != identity.node_id);
+    let answers = join_all(others.map(|(id, member)| probe_member(node, *id, member))).await;
+    let is_member =
+        |answer: &ProbeAnswer| answer.cluster_id.as_deref() == Some(identity.cluster_id());
+    let all = answers.into_iter().flatten().filter(is_member).map(|answer| (answer.node, answer));
+    Answers { asked, all: all.collect() }
+}
+
+/// Returns whether the leader has this node as a member, and at its present address.
+fn knows_address(leader: &ProbeAnswer, node: &Node) -> bool {
+    let known = leader.members.get(&node.config.node_id);
+    known.is_some_and(|known| known.peer == node.config.advertise_peer)
+}
+
+/// Waits until a node whose log is in doubt knows what it may have lost, and restricts its votes
+/// accordingly. Until this returns, the node must answer no call of Raft.
+pub async fn resolve_doubt(node: &Arc<Node>, running: &RaftNode) -> Result<(), StartError> {
+    node.loading.end();
+    let own = node.config.node_id;
+    let membership = running.membership();
+    let own_index = membership.log_id().map_or(0, |id| id.index);
+    let mut members = listed_members(node);
+    members.extend(running.members());
+    let mut needed = BTreeSet::from_iter(running.other_voters());
+    let known = loop {
+        let answers = probe_all(node, &members).await;
+        let leader = answers.leader(node.timing.started());
+        if let Some(end) = leader.and_then(|leader| leader.log_end) {
+            break end;
+        }
+        // The lost part of the log may have had new voters.
+        for newer in answers.all.values().filter(|answer| answer.members_at > own_index) {
+            needed.extend(newer.members.keys().filter(|id| **id != own));
+            members.extend(newer.members.clone());
+        }
+        let end_of = |id: &NodeId| answers.all.get(id)?.log_end;
+        if let Some(ends) = needed.iter().map(end_of).collect::<Option<Vec<_>>>() {
+            let ends = || ends.iter().copied().chain([LogEnd::of(&running.raft)]);
+            // A vote for itself in a new term stands in for any vote that this node has forgotten.
+            let term = ends().map(|end| end.vote.leader_id.term).max().unwrap_or(0) + 1;
+            let last = ends().filter_map(|end| end.last).max();
+            break LogEnd { vote: Vote::new(term, own), last };
+        }
+        node.report_refused(format!(
+            "the end of this node's Raft log was lost, and may have had acknowledged writes. So the \
+             node does not vote until the others have a leader, or until it has heard from {}. Start \
+             them. If their disks are lost, see \"Two of three nodes are lost\" in docs/operations.md",
+            named(&needed.iter().copied().filter(|id| end_of(id).is_none()).collect())
+        ));
+        sleep(PROBE_EVERY).await;
+    };
+    running.candidacy.require_log(known.last);
+    // Takes that vote, unless this node has a later one, so that no earlier leader is accepted.
+    let request = VoteRequest::new(known.vote, known.last.max(LogEnd::of(&running.raft).last));
+    running.raft.vote(request).await.map_err(|e| StartError::Raft(e.to_string()))?;
+    Ok(())
+}
+
+/// Ends the doubt about this node's log once the log has caught up. And while the node has no
+/// leader, probes the other members: that shows whether its disk was replaced meanwhile, and keeps
+/// members with emptied disks from creating a new cluster. Runs until the node stops.
+pub async fn watch_disk(node: Arc<Node>, running: Arc<RaftNode>) {
+    let mut is_in_doubt = running.log.is_in_doubt();
+    loop {
+        if is_in_doubt && running.candidacy.has_required_log() {
+            let log = running.log.clone();
+            // After a failure, the doubt stays, and the next turn tries again.
+            let ended = tokio::task::spawn_blocking(move || log.end_doubt()).await;
+            is_in_doubt = !matches!(ended, Ok(Ok(())));
+        }
+        if running.leader_status.leader().is_none() {
+            let answers = probe_all(&node, &running.members()).await;
+            if let Some(problem) = replacement(&node, &answers) {
+                node.removal.report(Dismissal::Outdated(problem));
+            }
+        }
+        sleep(PROBE_EVERY).await;
+    }
+}
+
+/// Returns a description if the leader knows a later disk at this node's address.
+fn replacement(node: &Node, answers: &Answers) -> Option<String> {
+    let leader = answers.leader(node.timing.started()).filter(|it| knows_address(it, node))?;
+    let identity = node.identity();
+    let known = &leader.members.get(&identity.node_id)?.disk_id;
+    let is_later = leader.members_at > identity.cluster?.joined_at;
+    (is_later && *known != identity.disk_id).then(|| {
+        format!("this node's disk {} is outdated: disk {known} has replaced it", identity.disk_id)
+    })
+}

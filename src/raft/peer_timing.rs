@@ -1,0 +1,171 @@
+//! What nodes tell each other about time. Every answer to a member has two headers:
+//!
+//! - The node's election timeout. It votes for nobody else for that long after it has acknowledged
+//!   a leader, so a leader may rely only on the shortest one.
+//! - The node's monotonic clock. The caller dates its next calls by that clock, so the node can
+//!   refuse a write that was held up on the way, and whose client has given up on it long ago.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName};
+use parking_lot::Mutex;
+use roster_registry::names::NodeId;
+use tokio::time::Instant;
+
+use super::rpc::header;
+
+/// Time after which a write counts as held up, unless the election timeout is longer.
+const LATE_AFTER: Duration = Duration::from_millis(500);
+
+/// Slowest transfer at which a large call is still in time, in bytes per millisecond.
+const BYTES_PER_MS_MIN: usize = 1_000;
+
+/// The election timeouts and clocks of this node and of the members that it has called.
+#[derive(Debug)]
+pub struct PeerTiming {
+    own_lease: Duration,
+    /// The zero of this node's clock.
+    started: Instant,
+    reports: Mutex<BTreeMap<NodeId, Report>>,
+    /// Derived from `own_lease` and `reports`, so that heartbeats need no lock.
+    shortest_lease_ms: AtomicU64,
+}
+
+/// The headers of a member's last answer.
+#[derive(Clone, Copy, Debug)]
+struct Report {
+    lease_ms: u64,
+    clock_ms: u64,
+    received: Instant,
+}
+
+impl PeerTiming {
+    pub fn new(election_timeout: Duration) -> Self {
+        Self {
+            own_lease: election_timeout,
+            started: Instant::now(),
+            reports: Mutex::default(),
+            shortest_lease_ms: AtomicU64::new(millis(election_timeout)),
+        }
+    }
+
+    /// Returns the time at which this process started the node.
+    pub fn started(&self) -> Instant {
+        self.started
+    }
+
+    pub fn own_lease(&self) -> Duration {
+        self.own_lease
+    }
+
+    /// Returns the shortest election timeout of this node and of all members that have answered it.
+    pub fn shortest_lease(&self) -> Duration {
+        Duration::from_millis(self.shortest_lease_ms.load(Ordering::Acquire))
+    }
+
+    /// Returns the time after which a write counts as held up.
+    pub fn late_after(&self) -> Duration {
+        LATE_AFTER.max(self.own_lease)
+    }
+
+    /// Adds this node's election timeout and clock to an answer.
+    pub fn report(&self, answer: &mut HeaderMap) {
+        answer.insert(header::LEASE_MS, millis(self.own_lease).into());
+        answer.insert(header::CLOCK_MS, millis(self.started.elapsed()).into());
+    }
+
+    /// Records the headers of a member's answer. Must be called before Raft gets the answer, which
+    /// may renew the leader lease.
+    pub fn record(&self, member: NodeId, answer: &HeaderMap) {
+        let lease_ms = number(answer, &header::LEASE_MS);
+        let Some((lease_ms, clock_ms)) = lease_ms.zip(number(answer, &header::CLOCK_MS)) else {
+            return;
+        };
+        let mut reports = self.reports.lock();
+        reports.insert(member, Report { lease_ms, clock_ms, received: Instant::now() });
+        let leases = reports.values().map(|report| report.lease_ms);
+        let shortest = leases.fold(millis(self.own_lease), u64::min);
+        self.shortest_lease_ms.store(shortest, Ordering::Release);
+    }
+
+    /// Dates a call by the clock of the called member. The date is early by the time that the
+    /// member's last answer took to arrive. A call has none until the member has answered once.
+    pub fn date(&self, member: NodeId, call: &mut HeaderMap) {
+        if let Some(Report { clock_ms, received, .. }) = self.reports.lock().get(&member) {
+            call.insert(
+                header::CLOCK_MS,
+                clock_ms.saturating_add(millis(received.elapsed())).into(),
+            );
+        }
+    }
+
+    /// Returns whether a call with a body of `bytes` is dated a moment ago. If not, the refusal has
+    /// this node's clock, so a caller that still wants the write can send it again at once.
+    pub fn is_in_time(&self, call: &HeaderMap, bytes: usize) -> bool {
+        let limit_ms = millis(self.late_after()) + (bytes / BYTES_PER_MS_MIN) as u64;
+        let now_ms = millis(self.started.elapsed());
+        // A date in the future is by the clock of an earlier process of this node.
+        number(call, &header::CLOCK_MS).is_some_and(|sent_ms| now_ms.abs_diff(sent_ms) <= limit_ms)
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis() as u64
+}
+
+fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    fn node(election_timeout_ms: u64) -> PeerTiming {
+        PeerTiming::new(Duration::from_millis(election_timeout_ms))
+    }
+
+    fn answer_of(node: &PeerTiming) -> HeaderMap {
+        let mut answer = HeaderMap::new();
+        node.report(&mut answer);
+        answer
+    }
+
+    fn call_of(node: &PeerTiming, to: NodeId) -> HeaderMap {
+        let mut call = HeaderMap::new();
+        node.date(to, &mut call);
+        call
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_relies_on_the_shortest_election_timeout_that_a_member_has_now() {
+        let leader = node(5_000);
+        leader.record(2, &answer_of(&node(250)));
+        leader.record(3, &answer_of(&node(8_000)));
+        assert_eq!(leader.shortest_lease(), Duration::from_millis(250));
+        leader.record(2, &answer_of(&node(8_000)));
+        assert_eq!(leader.shortest_lease(), Duration::from_secs(5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_is_in_time_only_just_after_it_was_sent_to_this_process() {
+        let leader = node(250);
+        advance(Duration::from_secs(100)).await;
+        let follower = node(250);
+        assert!(!leader.is_in_time(&call_of(&follower, 1), 0), "it has no date");
+
+        follower.record(1, &answer_of(&leader));
+        advance(Duration::from_secs(60)).await;
+        let call = call_of(&follower, 1);
+        advance(LATE_AFTER).await;
+        assert!(leader.is_in_time(&call, 0));
+        assert!(!node(250).is_in_time(&call, 0), "the leader has restarted");
+        advance(LATE_AFTER).await;
+        assert!(!leader.is_in_time(&call, 0));
+        assert!(leader.is_in_time(&call, 1 << 20), "a large call takes longer");
+    }
+}
