@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use rustls::RootCertStore;
 use serde_json::json;
 use tempfile::TempDir;
@@ -188,6 +188,12 @@ impl Cluster {
     pub fn client(&self) -> Client {
         let endpoints = self.nodes.iter().map(|node| (node.id, node.api)).collect();
         Client::with(endpoints, self.credentials.clone())
+    }
+
+    /// Returns a client whose requests pass the [`Network`], as those of [`network::CLIENTS`].
+    pub fn client_through_network(&self) -> Client {
+        let proxy = |node: &Node| (node.id, self.network().connect(node.id, node.api));
+        Client::with(self.nodes.iter().map(proxy).collect(), self.credentials.clone())
     }
 
     /// Makes the clients of this cluster use TLS and a token.
@@ -403,10 +409,21 @@ impl Cluster {
         .await
     }
 
-    /// Waits until every running node is ready.
+    /// Waits until every running node is ready, and has answered a linearizable read.
     pub async fn ready(&mut self) {
         if let Err(lost) = self.wait_ready().await {
             panic!("port in use: {lost}");
+        }
+        let client = self.client();
+        for id in self.ids().into_iter().filter(|id| self.runs(*id)) {
+            until(&format!("node {id} answers a read"), READY_WITHIN, async || {
+                match client.at(id).get("/v1/apps?limit=1").await {
+                    // A secured cluster may have no token yet.
+                    Err(refused) if refused.code() == "unauthenticated" => Ok(()),
+                    read => read.map(drop),
+                }
+            })
+            .await;
         }
     }
 
@@ -469,9 +486,11 @@ impl Cluster {
         assert!(status.success(), "node {id} ended with {status}:\n{log}");
     }
 
-    /// Pauses a node (SIGSTOP).
+    /// Pauses a node (SIGSTOP), and waits until all its threads stand still.
     pub fn pause(&self, id: u64) {
         self.signal(id, Signal::STOP);
+        let pid = Pid::from_child(self.node(id).process.as_ref().expect("it runs"));
+        waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT).expect("it stops");
     }
 
     /// Resumes a paused node (SIGCONT).

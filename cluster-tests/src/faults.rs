@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
+const SECTOR_BYTES: usize = 512;
+
 /// Returns the files in a folder, sorted by name.
 pub fn files_in(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
@@ -22,6 +24,34 @@ pub fn flip_a_bit(file: &Path, offset: usize) {
     let mut bytes = fs::read(file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
     bytes[offset] ^= 0x10;
     fs::write(file, bytes).expect("it is written");
+}
+
+/// Returns the newest file of the Raft log in a data folder.
+pub fn newest_log_file(data: &Path) -> PathBuf {
+    let is_chunk = |file: &PathBuf| file.extension().is_some_and(|it| it == "wal");
+    files_in(&data.join("log")).into_iter().rfind(is_chunk).expect("a file of the log")
+}
+
+/// Overwrites the sector in the middle of a file with zeros.
+pub fn zero_a_sector(file: &Path) {
+    let mut bytes = fs::read(file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
+    let at = bytes.len() / 2 / SECTOR_BYTES * SECTOR_BYTES;
+    bytes[at..at + SECTOR_BYTES].fill(0);
+    fs::write(file, bytes).expect("it is written");
+}
+
+/// Copies the files of a folder and its subfolders to a new folder, as a snapshot of the machine
+/// would.
+pub fn copy_folder(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap_or_else(|e| panic!("{}: {e}", to.display()));
+    for path in files_in(from) {
+        let copy = to.join(path.file_name().expect("a name"));
+        if path.is_dir() {
+            copy_folder(&path, &copy);
+        } else if path.is_file() {
+            fs::copy(&path, copy).expect("it is copied");
+        }
+    }
 }
 
 /// Returns environment variables that add the delay `by` to each `fsync` and `fdatasync` call.

@@ -1,7 +1,7 @@
 //! Runs and checks whole clusters: real processes, real sockets, real disks.
 //!
 //! - [`cluster`] starts, stops, pauses and kills nodes; [`faults`] damages files and fills disks;
-//!   [`network`] delays and cuts the connections between nodes; [`ports`] finds free addresses;
+//!   [`network`] delays, cuts and resets the connections between nodes; [`ports`] finds free addresses;
 //!   [`balancer`] puts one address in front of several nodes.
 //! - [`client`] sends single requests to one node; [`load`], [`churn`] and [`fleet`] generate
 //!   continuous traffic; [`locks`] and [`sets`] cover locks, elections and shard sets.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
+use cluster_tests::balancer::{Balancer, Silent};
 use cluster_tests::client::{Client, Credentials, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::{files_in, flip_a_bit};
@@ -17,7 +18,9 @@ use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Stream};
 use reqwest::Method;
-use roster_client::{Client as RosterClient, LockSettings, Registration, SessionSettings, Status};
+use roster_client::{
+    Client as RosterClient, LockSettings, Options, Registration, SessionSettings, Status,
+};
 use roster_storage::disk::{Backup, SNAPSHOTS_DIR};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -181,7 +184,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
 
 #[tokio::test]
 async fn clients_go_on_with_a_restored_cluster() {
-    let mut cluster = three_nodes().start().await;
+    let mut cluster = three_nodes().set("--restore-grace", "5s").start().await;
     let folder = TempDir::new().expect("a folder");
     let app_client = RosterClient::new(&cluster.endpoints(0)).expect("a client");
     let registration =
@@ -191,7 +194,7 @@ async fn clients_go_on_with_a_restored_cluster() {
     let mut replaced =
         app_client.keep_alive("pay", "b", registration("192.0.2.2")).await.expect("alive");
     let lock = SessionSettings { name: "holder".into(), ttl: Some(TTL) };
-    let lock = LockSettings { session: lock, ..LockSettings::default() };
+    let lock = LockSettings { session: lock, wait: RECOVERS_WITHIN, ..LockSettings::default() };
     let mut held = app_client.lock("db", &lock).await.expect("it is free");
     let backup = back_up(&cluster, folder.path()).await;
     // A second process takes over the instance `b` after the backup was made. So the backup has the
@@ -222,6 +225,30 @@ async fn clients_go_on_with_a_restored_cluster() {
     let next = app_client.lock("db", &lock).await.expect("it is free");
     assert!(next.fencing_token() > held.fencing_token());
     hashes_are_equal(&cluster).await;
+}
+
+/// The holder is unknown to the backup, and does not reach the restored cluster (invariant S17).
+#[tokio::test]
+async fn a_restored_cluster_grants_a_lock_only_after_its_earlier_holder_has_stopped() {
+    let mut cluster = three_nodes().start().await;
+    let folder = TempDir::new().expect("a folder");
+    let backup = back_up(&cluster, folder.path()).await;
+    let balancer = Balancer::start(vec![cluster.api(1)], READY_WITHIN, Silent::Closed).await;
+    let only_this_address = Options { retry_timeout: Duration::ZERO, ..Options::default() };
+    let cut_off = RosterClient::with(&balancer.address.to_string(), only_this_address);
+    let lock = LockSettings { wait: READY_WITHIN, ..LockSettings::default() };
+    let held = cut_off.expect("a client").lock("db", &lock).await.expect("it is free");
+    drop(balancer);
+
+    restore(&mut cluster, &backup).await;
+    let client = cluster.client();
+    let alarms =
+        async || client.at(1).get("/v1/cluster").await.expect("read").json()["alarms"].take();
+    let at_first = alarms().await;
+    let other = RosterClient::new(&cluster.endpoints(0)).expect("a client");
+    let _next = other.lock("db", &lock).await.expect("it is granted in the end");
+    assert!(!held.lease().is_safe(), "two clients rely on the lock");
+    assert_eq!((&at_first[0]["code"], alarms().await), (&json!("grace-period"), json!([])));
 }
 
 #[tokio::test]

@@ -3,4 +3,5 @@
 
 mod elections;
 mod fencing;
+mod impatient;
 mod queue;

@@ -2,13 +2,16 @@
 //! of its own, so tests run in parallel. A failed test prints the last lines of its nodes' logs.
 
 mod backups;
+mod damaged_disks;
 mod distance;
 mod documents;
 mod evictions;
 mod first_start;
 mod full_disks;
 mod heartbeats;
+mod late_requests;
 mod leader_death;
+mod leader_leases;
 mod loading;
 mod locks;
 mod logs;
@@ -43,6 +46,7 @@ use cluster_tests::client::Client;
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::faults::files_in;
 use cluster_tests::wait::until;
+use reqwest::Method;
 use serde_json::Value;
 
 /// Returns the configuration of a three-node cluster with default settings.
@@ -67,6 +71,28 @@ async fn role(client: &Client, asked: u64, of: u64) -> Option<String> {
     let nodes: &Vec<Value> = cluster["nodes"].as_array()?;
     let node = nodes.iter().find(|node| node["id"] == of.to_string().as_str())?;
     node["role"].as_str().map(str::to_owned)
+}
+
+/// Waits until the reason why a node is not ready contains all of these phrases.
+async fn wait_for_reason(client: &Client, node: u64, phrases: &[&str]) {
+    until("the node reports why it is not ready", READY_WITHIN, async || {
+        match client.at(node).ready().await {
+            Ok(()) => Err("it is ready".to_owned()),
+            Err(e) if e.status().is_none() => Err(e.to_string()),
+            Err(e) => {
+                let detail = &e.problem().detail;
+                let missing = phrases.iter().find(|phrase| !detail.contains(**phrase));
+                missing.map_or(Ok(()), |phrase| Err(format!("{phrase:?} is not in: {detail}")))
+            }
+        }
+    })
+    .await;
+}
+
+/// Asks the cluster to `drain`, `resume` or `lead` a node, until it does.
+async fn operate(client: &Client, node: u64, action: &str) {
+    let (at, path) = (client.at(node), format!("/v1/cluster/nodes/{node}/{action}"));
+    until(&path, READY_WITHIN, async || at.send(at.request(Method::POST, &path)).await).await;
 }
 
 /// Returns the log index of the newest complete snapshot.

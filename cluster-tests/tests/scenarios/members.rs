@@ -5,13 +5,13 @@ mod failures;
 use std::time::Duration;
 
 use cluster_tests::client::{CallError, Client};
-use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::until;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::{role, three_nodes};
+use crate::{operate, role, three_nodes};
 
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
 
@@ -53,7 +53,16 @@ fn refusal(refused: Result<(), CallError>) -> String {
 
 #[tokio::test]
 async fn a_cluster_grows_from_one_node_to_three_and_outlives_the_first() {
-    let mut cluster = three_nodes().nodes(1).snapshot_every(50, 10).start().await;
+    grows_and_outlives_the_first_node(three_nodes()).await;
+}
+
+#[tokio::test]
+async fn a_cluster_with_frequent_snapshots_grows_and_outlives_its_first_node() {
+    grows_and_outlives_the_first_node(three_nodes().snapshot_every(50, 10)).await;
+}
+
+async fn grows_and_outlives_the_first_node(plan: Plan) {
+    let mut cluster = plan.nodes(1).start().await;
     let history = History::new();
     for id in 0..100 {
         register(&cluster.client(), 1, &history, &format!("i{id}")).await;
@@ -251,6 +260,66 @@ async fn a_drained_node_does_not_lead_until_it_is_resumed() {
     })
     .await;
     assert_eq!(cluster.leader().await, leader);
+}
+
+#[tokio::test]
+async fn a_drained_node_that_alone_can_win_leads_and_then_hands_over() {
+    let mut cluster = three_nodes().apart(Duration::ZERO).start().await;
+    let (client, history) = (cluster.client(), History::new());
+    operate(&client, 3, "drain").await;
+    let leader = cluster.leader().await;
+    let behind = 3 - leader;
+    cluster.network().cut([(leader, behind)]);
+    register(&client, leader, &history, "only-on-two-nodes").await;
+    cluster.kill(leader);
+    cluster.network().reset(leader, behind);
+
+    until("the node that is not drained leads", READY_WITHIN, async || {
+        let seen = role(&client, behind, behind).await;
+        if seen.as_deref() == Some("leader") { Ok(()) } else { Err(format!("{seen:?}")) }
+    })
+    .await;
+    let (_, listed) = client.at(behind).list("pay").await.expect("listed");
+    assert!(history.missing(&listed).is_empty());
+}
+
+#[tokio::test]
+async fn a_leader_leads_on_if_the_node_that_should_take_over_dies() {
+    let plan = three_nodes().apart(Duration::ZERO).set("--election-timeout", "2s");
+    let mut cluster = plan.start().await;
+    let client = cluster.client();
+    operate(&client, 3, "drain").await;
+    let leader = cluster.leader().await;
+    let dying = 3 - leader;
+    let mut transfer = cluster.network().hold_request(leader, dying, "from_leader");
+    let lead = format!("/v1/cluster/nodes/{dying}/lead");
+    tokio::select! {
+        answer = change(&client, leader, Method::POST, &lead) => panic!("no transfer: {answer:?}"),
+        () = transfer.caught() => cluster.kill(dying),
+    }
+    until("writes go on", READY_WITHIN, async || {
+        client.at(leader).register("pay", "a", "10m").await
+    })
+    .await;
+    let log = cluster.last_log(3);
+    assert!(!log.contains("this node is now the leader"), "the drained node was needed:\n{log}");
+}
+
+/// With the default settings, a newcomer gets the cluster's first snapshot, whose membership has the
+/// leader's earlier disk.
+#[tokio::test]
+async fn nodes_join_and_are_replaced_while_a_node_with_a_replaced_disk_leads() {
+    let mut cluster = three_nodes().set("--election-timeout", "1s").start().await;
+    cluster.kill(2);
+    cluster.replace_disk(2, 1);
+    cluster.ready().await;
+    operate(&cluster.client(), 2, "lead").await;
+    cluster.join(1);
+    cluster.ready().await;
+    cluster.kill(3);
+    cluster.replace_disk(3, 1);
+    cluster.ready().await;
+    assert_eq!(cluster.leader().await, 2);
 }
 
 /// If the target of a leadership transfer does not respond, Raft accepts no writes until the next

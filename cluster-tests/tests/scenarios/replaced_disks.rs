@@ -101,7 +101,16 @@ async fn the_disk_of_the_node_that_created_the_cluster_can_be_replaced() {
 
 #[tokio::test]
 async fn a_node_with_a_new_disk_catches_up_from_a_snapshot_and_votes_again() {
-    let mut cluster = few_entries_kept().start().await;
+    catches_up_and_votes_again(few_entries_kept()).await;
+}
+
+#[tokio::test]
+async fn a_node_with_a_new_disk_catches_up_from_the_whole_log_and_votes_again() {
+    catches_up_and_votes_again(three_nodes()).await;
+}
+
+async fn catches_up_and_votes_again(plan: Plan) {
+    let mut cluster = plan.start().await;
     let client = cluster.client();
     let history = History::new();
     fill(&cluster.ids(), &client, &history, "pay").await;

@@ -134,7 +134,7 @@ impl Soak {
 }
 
 /// A duration that is parsed from text such as `10m`.
-struct Span(Duration);
+pub struct Span(pub Duration);
 
 impl FromStr for Span {
     type Err = humantime::DurationError;
@@ -144,7 +144,7 @@ impl FromStr for Span {
     }
 }
 
-fn given<T: FromStr>(variable: &str, usual: T) -> T {
+pub fn given<T: FromStr>(variable: &str, usual: T) -> T {
     match std::env::var(variable) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable}: invalid value {text:?}")),
         Err(_) => usual,

@@ -3,26 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
-use cluster_tests::client::Client;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::faults::{copy_folder, files_in};
 use cluster_tests::wait::{holds_throughout, until};
 
-use crate::{three_nodes, wait_until_voter};
-
-/// Waits until the reason why a node is not ready contains all of these phrases.
-async fn wait_for_reason(client: &Client, node: u64, phrases: &[&str]) {
-    until("the node reports why it is not ready", READY_WITHIN, async || {
-        match client.at(node).ready().await {
-            Ok(()) => Err("it is ready".to_owned()),
-            Err(e) => {
-                let detail = &e.problem().detail;
-                let missing = phrases.iter().find(|phrase| !detail.contains(**phrase));
-                missing.map_or(Ok(()), |phrase| Err(format!("{phrase:?} is not in: {detail}")))
-            }
-        }
-    })
-    .await;
-}
+use crate::{three_nodes, wait_for_reason, wait_until_voter};
 
 /// Checks that the node `wrong` does not vote. One voter is killed, so that there would be a
 /// majority only with the vote of `wrong`.
@@ -75,33 +60,6 @@ async fn a_node_with_the_data_of_another_cluster_does_not_vote_and_reports_why()
     }
     assert!(warnings(&cluster, 2, "refuses node 1") <= 1);
     assert!(warnings(&cluster, 2, "refuses node") >= 1);
-}
-
-#[tokio::test]
-async fn a_node_with_its_old_replaced_disk_does_not_vote_and_reports_why() {
-    let mut cluster = three_nodes().start().await;
-    let client = cluster.client();
-    cluster.kill(2);
-    let old = cluster.data_dir(2).with_extension("old");
-    fs::rename(cluster.data_dir(2), &old).expect("it is moved");
-    cluster.start(2, &["--replace-disk"]);
-    cluster.ready().await;
-    wait_until_voter(&client, 1, 2).await;
-    cluster.kill(2);
-    let newer = cluster.data_dir(2).with_extension("newer");
-    fs::rename(cluster.data_dir(2), &newer).expect("it is moved");
-    fs::rename(&old, cluster.data_dir(2)).expect("it is moved back");
-    cluster.start(2, &[]);
-    wait_for_reason(&client, 2, &["cluster: ", "its disk was replaced", "--replace-disk"]).await;
-    does_not_vote(&mut cluster, 2).await;
-    wait_for_reason(&client, 2, &["cluster: "]).await;
-    assert!(warnings(&cluster, 2, "refuse") >= 1);
-
-    cluster.kill(2);
-    cluster.wipe(2);
-    fs::rename(&newer, cluster.data_dir(2)).expect("it is moved back");
-    cluster.start(2, &[]);
-    cluster.ready().await;
 }
 
 /// A healthy cluster must not lose a voter because another node has a wrong `--cluster` list.
@@ -167,4 +125,64 @@ async fn a_node_reports_a_changed_address_as_an_error() {
     cluster.stop(2).await;
     cluster.start(2, &[]);
     cluster.ready().await;
+}
+
+#[tokio::test]
+async fn copies_of_the_disks_at_other_addresses_do_not_touch_the_original_cluster() {
+    let mut cluster = three_nodes().start().await;
+    cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
+    let mut copies = three_nodes().prepare();
+    cluster.kill_all();
+    for id in cluster.ids() {
+        copy_folder(cluster.data_dir(id), copies.data_dir(id));
+    }
+    cluster.start_all();
+    cluster.ready().await;
+
+    copies.start_all();
+    let client = copies.client();
+    for id in copies.ids() {
+        wait_for_reason(&client, id, &["--advertise-peer", &cluster.peer(id).to_string()]).await;
+        let at = client.at(id);
+        let deleted = at.delete("/v1/apps/pay?cascade=true").await;
+        let read = at.get("/v1/apps/pay?consistency=stale").await;
+        let renewed = at.put("/v1/apps/pay/instances/a/heartbeat", &serde_json::json!({})).await;
+        for answer in [deleted, read, renewed] {
+            assert_eq!(answer.expect_err("a copy serves nothing").code(), "not-ready");
+        }
+    }
+    assert_eq!(cluster.client().at(1).list("pay").await.expect("it still exists").1.len(), 1);
+}
+
+#[tokio::test]
+async fn emptied_nodes_that_are_called_as_members_create_no_cluster() {
+    let mut cluster = three_nodes().start().await;
+    let (first_three, later) = (cluster.ids(), [cluster.join(1), cluster.join(1)]);
+    cluster.ready().await;
+    let client = cluster.client();
+    client.at(1).put("/v1/cluster/voters", &serde_json::json!({"count": 5})).await.expect("set");
+    for id in later {
+        wait_until_voter(&client, 1, id).await;
+    }
+    client.at(1).register("pay", "a", "10m").await.expect("registered");
+    cluster.converged().await;
+    for id in &first_three {
+        cluster.kill(*id);
+        cluster.wipe(*id);
+    }
+    first_three.iter().for_each(|id| cluster.start(*id, &[]));
+    for id in &first_three {
+        wait_for_reason(&client, *id, &["calls them as members", "--restore"]).await;
+    }
+
+    // Follows that advice.
+    cluster.kill_all();
+    let folder = tempfile::tempdir().expect("a folder");
+    let [to, from] = [folder.path(), cluster.data_dir(4)].map(|it| it.display().to_string());
+    let made = cluster.run(&["backup", &to, "--data-dir", &from]).await;
+    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let backup = files_in(folder.path()).remove(0).display().to_string();
+    first_three.iter().for_each(|id| cluster.start(*id, &["--restore", &backup]));
+    cluster.ready().await;
+    assert_eq!(client.at(2).list("pay").await.expect("it is restored").1.len(), 1);
 }

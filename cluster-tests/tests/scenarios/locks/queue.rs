@@ -13,7 +13,6 @@ use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
 use roster_client::{AcquiredLock, Client as Waiting, Error, LockMode};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use crate::three_nodes;
 
@@ -23,10 +22,6 @@ const WAITERS: usize = 300;
 
 /// A timeout that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
-
-/// Time that the test waits for a resumed node to forward an abandoned lock request. The node may
-/// then remove that request's waiter from the queue, because its connection is closed.
-const LATE_REQUEST: Duration = Duration::from_secs(10);
 
 #[tokio::test]
 async fn a_lock_survives_a_leader_crash_and_a_restart_of_all_nodes() {
@@ -111,13 +106,10 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
 }
 
 /// The waiter sends its request to a paused node, gives up on that node, and queues through another
-/// one. When the paused node resumes, one of two things happens. It notices that the connection is
-/// closed, and drops the request. Or it first forwards the request, and then removes the waiter
-/// from the queue because the connection is closed. In both cases the waiter must get the lock in
-/// the end.
+/// one. When the paused node resumes, it notices that the connection is closed, and drops the request.
 #[tokio::test]
 async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes() {
-    let cluster = three_nodes().start().await;
+    let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
     let (at, hanging) = (client.at(leader), followers[0]);
@@ -129,13 +121,7 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
         tokio::spawn(acquire_exclusive(client_preferring(&cluster, hanging), waiter.clone()));
     wait_for_queue_length(&at, PATH, 1).await;
     cluster.resume_node(hanging);
-    let returned = queue_events(&at, "lock=db", |events| {
-        let queued =
-            |one: &&QueueEvent| one.what == "put" && one.session == session_number(&waiter);
-        events.iter().filter(queued).count() == 2
-    });
-    let returned = timeout(LATE_REQUEST, returned).await.is_ok();
-    println!("the late request took the waiter out of the queue: {returned}");
+    cluster.ready().await;
     wait_for_queue_length(&at, PATH, 1).await;
     release(&at, LOCK, fencing_token).await.expect("released");
     let won = wins.await.expect("no panic").expect("it wins");

@@ -1,0 +1,233 @@
+//! Disks that have lost what their nodes acknowledged: no write is lost with them (invariant S18),
+//! and the nodes heal themselves.
+
+use std::fs;
+use std::io::Write;
+use std::time::Duration;
+
+use cluster_tests::client::Client;
+use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::faults::{copy_folder, files_in, newest_log_file, zero_a_sector};
+use cluster_tests::history::{History, Sent};
+use cluster_tests::wait::{holds_throughout, until};
+
+use crate::{three_nodes, wait_for_reason, wait_until_voter};
+
+async fn register(client: &Client, at: u64, history: &History, app: &str) {
+    for i in 0..50 {
+        let sent = Sent::now();
+        let one = client.at(at).register(app, &format!("i{i}"), "10m").await.expect("registered");
+        history.registered(&one, sent);
+    }
+}
+
+/// The nodes of a stopped cluster, of which only `leader` and `damaged` have stored the last writes.
+struct Crashed {
+    cluster: Cluster,
+    history: History,
+    leader: u64,
+    damaged: u64,
+    behind: u64,
+}
+
+impl Crashed {
+    /// Zeroes a sector among those writes on the disk of `damaged`.
+    async fn with_a_zeroed_sector() -> Self {
+        let mut cluster = three_nodes().start().await;
+        let (leader, followers) = cluster.leader_and_followers().await;
+        let (history, damaged, behind) = (History::new(), followers[0], followers[1]);
+        cluster.kill(behind);
+        register(&cluster.client(), leader, &history, "pay").await;
+        cluster.kill_all();
+        zero_a_sector(&newest_log_file(cluster.data_dir(damaged)));
+        Self { cluster, history, leader, damaged, behind }
+    }
+}
+
+/// Waits until a node has set its files aside and votes again, without a restart by the test.
+async fn heals(cluster: &mut Cluster, id: u64, problem: &str) {
+    until("the node heals itself", READY_WITHIN, async || {
+        let log = cluster.last_log(id);
+        let says_so = |line: &str| line.contains("heals itself") && line.contains(problem);
+        if log.lines().any(says_so) { Ok(()) } else { Err(log) }
+    })
+    .await;
+    cluster.ready().await;
+    wait_until_voter(&cluster.client(), id, id).await;
+    let [aside] = &files_in(&cluster.data_dir(id).join("set-aside"))[..] else {
+        panic!("one disk")
+    };
+    assert!(newest_log_file(aside).is_file());
+}
+
+/// Waits until a node stops and names the remedy.
+async fn stops(cluster: &mut Cluster, id: u64, problem: &str) {
+    let (status, log) = cluster.ends(id, READY_WITHIN).await;
+    assert_eq!(status.code(), Some(1), "a service manager should restart it:\n{log}");
+    let error = log.lines().last().unwrap_or_default();
+    assert!(error.contains(problem) && error.contains("Start the other nodes"), "{error}");
+}
+
+#[tokio::test]
+async fn a_node_with_a_zeroed_sector_stops_without_a_majority_and_heals_itself_with_one() {
+    let Crashed { mut cluster, history, leader, damaged, behind } =
+        Crashed::with_a_zeroed_sector().await;
+    cluster.start(behind, &[]);
+    cluster.start(damaged, &[]);
+    stops(&mut cluster, damaged, "is damaged").await;
+
+    cluster.start(leader, &[]);
+    cluster.start(damaged, &[]);
+    heals(&mut cluster, damaged, "is damaged").await;
+    history.check(&cluster).await;
+}
+
+/// After a power failure, a node may not know how far its log was synced.
+#[tokio::test]
+async fn a_node_that_cannot_tell_damage_from_a_torn_write_does_not_vote_by_its_log() {
+    let Crashed { mut cluster, history, leader, damaged, behind } =
+        Crashed::with_a_zeroed_sector().await;
+    drop(fs::remove_file(cluster.data_dir(damaged).join("log/SYNCED")));
+    let client = cluster.client();
+    cluster.start(behind, &[]);
+    for _ in 0..2 {
+        cluster.start(damaged, &[]);
+        wait_for_reason(&client, damaged, &["does not vote", &format!("node {leader}")]).await;
+        holds_throughout("there is no leader", Duration::from_secs(2), async || {
+            client.at(behind).ready().await.err().map(drop).ok_or("the node is ready")
+        })
+        .await;
+        cluster.kill(damaged);
+    }
+
+    cluster.start(damaged, &[]);
+    cluster.start(leader, &[]);
+    cluster.ready().await;
+    history.check(&cluster).await;
+}
+
+#[tokio::test]
+async fn a_power_failure_that_tears_all_logs_needs_no_operator() {
+    let mut cluster = three_nodes().start().await;
+    let (client, history) = (cluster.client(), History::new());
+    register(&client, 1, &history, "pay").await;
+    cluster.kill_all();
+    for id in cluster.ids() {
+        let log = fs::File::options().append(true).open(newest_log_file(cluster.data_dir(id)));
+        log.and_then(|mut log| log.write_all(&[0; 4_096])).expect("it is written");
+    }
+    cluster.start_all();
+    cluster.ready().await;
+    history.check(&cluster).await;
+
+    // The doubt has ended: two nodes are enough again.
+    until("no log is in doubt", READY_WITHIN, async || {
+        let is_in_doubt = |id: &u64| cluster.data_dir(*id).join("log/IN_DOUBT").exists();
+        cluster.ids().into_iter().find(is_in_doubt).map_or(Ok(()), Err)
+    })
+    .await;
+    cluster.kill_all();
+    cluster.start(1, &[]);
+    cluster.start(2, &[]);
+    cluster.ready().await;
+}
+
+#[tokio::test]
+async fn a_follower_whose_log_is_cut_short_heals_itself() {
+    let mut cluster = three_nodes().start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let (history, follower) = (History::new(), followers[0]);
+    let file = newest_log_file(cluster.data_dir(follower));
+    register(&cluster.client(), leader, &history, "pay").await;
+    cluster.converged().await;
+    cluster.kill(follower);
+    let bytes = fs::read(&file).expect("a file");
+    fs::write(&file, &bytes[..bytes.len() / 2]).expect("it is written");
+    cluster.start(follower, &[]);
+    heals(&mut cluster, follower, "bytes that were synced").await;
+    history.check(&cluster).await;
+}
+
+/// Only the leader that got a node's acknowledgements can miss them. So these tests have an election
+/// timeout with which a busy machine causes no elections.
+async fn with_a_lasting_leader() -> Cluster {
+    three_nodes().set("--election-timeout", "1s").start().await
+}
+
+/// Takes a copy of a follower's disk, and then makes the node acknowledge more writes. Returns a
+/// function that kills the node and puts the copy back.
+async fn snapshot_of_machine(
+    cluster: &mut Cluster,
+    id: u64,
+    history: &History,
+) -> impl Fn(&mut Cluster) + use<> {
+    let copy = cluster.data_dir(id).with_extension("copy");
+    cluster.stop(id).await;
+    copy_folder(cluster.data_dir(id), &copy);
+    cluster.start(id, &[]);
+    cluster.ready().await;
+    register(&cluster.client(), id, history, "pay").await;
+    cluster.converged().await;
+    move |cluster| {
+        cluster.kill(id);
+        cluster.wipe(id);
+        copy_folder(&copy, cluster.data_dir(id));
+    }
+}
+
+#[tokio::test]
+async fn a_follower_whose_folder_is_put_back_heals_itself_each_time() {
+    let mut cluster = with_a_lasting_leader().await;
+    let (history, follower) = (History::new(), cluster.leader_and_followers().await.1[0]);
+    let put_back = snapshot_of_machine(&mut cluster, follower, &history).await;
+    for problem in ["but it has acknowledged revision", "has replaced it"] {
+        put_back(&mut cluster);
+        cluster.start(follower, &[]);
+        heals(&mut cluster, follower, problem).await;
+        history.check(&cluster).await;
+    }
+}
+
+#[tokio::test]
+async fn a_follower_whose_folder_is_put_back_makes_no_majority_and_remembers_that() {
+    let mut cluster = with_a_lasting_leader().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let (history, outdated, other) = (History::new(), followers[0], followers[1]);
+    let put_back = snapshot_of_machine(&mut cluster, outdated, &history).await;
+    put_back(&mut cluster);
+    cluster.kill(other);
+    cluster.start(outdated, &[]);
+    stops(&mut cluster, outdated, "is outdated").await;
+
+    cluster.kill(leader);
+    cluster.start_all();
+    heals(&mut cluster, outdated, "is outdated").await;
+    history.check(&cluster).await;
+}
+
+#[tokio::test]
+async fn a_follower_that_gets_no_entries_is_not_ready_and_the_other_one_may_not_stop() {
+    let plan = three_nodes().apart(Duration::ZERO).set("--request-timeout", "2s");
+    let mut cluster = plan.set("--election-timeout", "1s").start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let may_stop = async |id: u64, wanted: bool| {
+        until(&format!("may_stop of node {id} is {wanted}"), READY_WITHIN, async || {
+            let status = client.at(leader).get("/v1/cluster").await.map_err(|e| e.to_string())?;
+            let node = &status.json()["nodes"][id as usize - 1];
+            if node["may_stop"] == wanted { Ok(()) } else { Err(node.to_string()) }
+        })
+        .await;
+    };
+    // The leader's heartbeats pass, but none of its attempts to send this entry.
+    let hold = |_| cluster.network().hold_request(leader, followers[0], "held-up");
+    let attempts: Vec<_> = (0..100).map(hold).collect();
+    client.at(leader).register("pay", "held-up", "10m").await.expect("registered");
+    wait_for_reason(&client, followers[0], &["caught_up: ", "the leader has reached"]).await;
+    may_stop(followers[1], false).await;
+    may_stop(followers[0], true).await;
+
+    drop(attempts);
+    cluster.ready().await;
+    may_stop(followers[1], true).await;
+}
