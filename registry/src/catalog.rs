@@ -261,7 +261,7 @@ impl Catalog {
     /// entry's command: the event history would attribute the timers' events to that client.
     fn advance(&mut self, at: At, with_events: bool, events: &mut Vec<Event>) {
         self.clock.cluster_ms = self.clock.cluster_ms.max(at.stamp.cluster_ms);
-        self.clock.wall_ms = self.clock.wall_ms.max(at.stamp.wall_ms);
+        self.clock.wall_ms = at.stamp.wall_ms;
         for _ in 0..TIMERS_PER_ENTRY_MAX {
             match self.due.get_min() {
                 Some((when, timer))

@@ -467,7 +467,8 @@ pub enum Record {
 pub struct Clock {
     /// Cluster time: milliseconds during which the cluster had a leader.
     pub cluster_ms: u64,
-    /// The highest wall-clock time of any applied command, in milliseconds since 1970.
+    /// The leader's wall clock at the last applied command, in milliseconds since 1970. It may go
+    /// back, so that a wrong clock leaves no trace in later dates. Timers run on `cluster_ms`.
     pub wall_ms: u64,
     /// The last session id assigned.
     pub last_session: u64,

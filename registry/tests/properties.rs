@@ -486,10 +486,10 @@ proptest! {
         }
     }
 
-    /// Invariant S2: the state's two clocks (`cluster_ms` and `wall_ms`) and its session ids never
-    /// go back, even if the timestamps of the log entries do.
+    /// Invariant S2: cluster time and session ids never go back, even if the timestamps of the log
+    /// entries do. The wall clock follows the entries.
     #[test]
-    fn clocks_never_go_back(actions in actions(60)) {
+    fn cluster_time_never_goes_back(actions in actions(60)) {
         let mut world = World::default();
         let mut before = world.catalog.clock();
         for action in actions {
@@ -498,7 +498,8 @@ proptest! {
             step.at.stamp.wall_ms = step.at.stamp.wall_ms.saturating_sub(action.back_ms);
             apply(&mut world.catalog, &step);
             let now = world.catalog.clock();
-            prop_assert!(now.cluster_ms >= before.cluster_ms && now.wall_ms >= before.wall_ms);
+            prop_assert!(now.cluster_ms >= before.cluster_ms);
+            prop_assert_eq!(now.wall_ms, step.at.stamp.wall_ms);
             prop_assert!(now.last_session >= before.last_session);
             before = now;
         }

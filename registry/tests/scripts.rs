@@ -93,6 +93,7 @@ impl World {
     fn play(&mut self, action: Action, effects: &mut String) -> Result<(), String> {
         match action {
             Action::Term(term) => self.term = term,
+            Action::WallClock(wall_ms) => self.at.stamp.wall_ms = wall_ms,
             Action::Restore(began_after) => {
                 let backup = HashedRecords::new(self.catalog.for_backup().records().collect());
                 let session_key = SessionKey::new([0; 16]);
@@ -110,6 +111,7 @@ impl World {
             Action::Show => effects.push_str(&effects::format_catalog(&self.catalog)),
             Action::ShowShardSets => effects.push_str(&effects::format_shard_sets(&self.catalog)),
             Action::ShowLocks => effects.push_str(&effects::format_locks(&self.catalog)),
+            Action::ShowDates => effects.push_str(&effects::format_dates(&self.catalog)),
             Action::Command(command) => return self.apply(&command, self.at.stamp, effects),
             Action::Tick(by) => {
                 let cluster_ms = self.at.stamp.cluster_ms.saturating_add_signed(by);

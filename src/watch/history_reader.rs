@@ -144,9 +144,10 @@ impl Watches {
     /// Returns the revision after which a reader must start to get all changes made after the
     /// wall-clock time `wall_ms`. Returns 0 if even the first kept change is stamped later.
     pub async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
-        let read = move |history: &History| (history.since(wall_ms), history.newest());
+        let now_ms = crate::wall_ms();
+        let read = move |history: &History| (history.since(wall_ms, now_ms), history.newest());
         let read = self.read_history(read).await;
-        let (mut since, kept) = read.unwrap_or_else(|| (Since::new(wall_ms), None));
+        let (mut since, kept) = read.unwrap_or_else(|| (Since::new(wall_ms, now_ms), None));
         let mut after = kept.unwrap_or_default();
         while !since.is_done() {
             // Lock the cache only briefly each time, because applying log entries needs it too.

@@ -58,6 +58,11 @@ use store::{Store, StoreError};
 
 pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
 
+/// A change that is stamped this far ahead of the node's own clock got its time from a wrong clock.
+/// Its time counts neither in searches nor for its age, or a single change from next year would
+/// disturb both for a year.
+const AHEAD_MS_MAX: u64 = 3_600_000;
+
 /// A search for the revision that precedes all changes made after a given wall time.
 /// [`Self::observe`] must be called with all changes, oldest first.
 ///
@@ -67,6 +72,8 @@ pub use folder::{OPENINGS_MAX, SET_ASIDE_MAX};
 #[derive(Clone, Copy, Debug)]
 pub struct Since {
     wall_ms: u64,
+    /// Later timestamps are wrong, see [`AHEAD_MS_MAX`].
+    plausible_ms: u64,
     /// The timestamp of revision `after`: the latest one so far that is not later than `wall_ms`.
     latest_ms: u64,
     after: Revision,
@@ -74,13 +81,18 @@ pub struct Since {
 }
 
 impl Since {
-    /// Starts a search for the changes after this time, in milliseconds since 1970.
-    pub fn new(wall_ms: u64) -> Self {
-        Self { wall_ms, latest_ms: 0, after: Revision(0), found: false }
+    /// Starts a search for the changes after `wall_ms`. `now_ms` is the time by this node's clock.
+    /// Both are in milliseconds since 1970.
+    pub fn new(wall_ms: u64, now_ms: u64) -> Self {
+        let plausible_ms = now_ms.max(wall_ms).saturating_add(AHEAD_MS_MAX);
+        Self { wall_ms, plausible_ms, latest_ms: 0, after: Revision(0), found: false }
     }
 
     pub fn observe(&mut self, change: &Change) {
         let at = change.at;
+        if at.stamp.wall_ms > self.plausible_ms {
+            return;
+        }
         self.found |= at.stamp.wall_ms > self.wall_ms;
         if !self.found && at.stamp.wall_ms >= self.latest_ms {
             (self.latest_ms, self.after) = (at.stamp.wall_ms, at.revision);
@@ -492,9 +504,13 @@ impl History {
         // be a longer version of the newest stored block.
         let stays = coming_from.or(coverage.rows().next_back().map(|row| row.from));
         let mut bytes = coverage.bytes() + coming.iter().map(|block| block.row.bytes).sum::<u64>();
-        let oldest = coverage.rows().take_while(|row| Some(row.from) != stays);
-        let removable = oldest.take_while(|row| {
-            let is_removable = bytes > self.limits.bytes_max || row.newest_ms < cutoff_ms;
+        let oldest = || coverage.rows().take_while(|row| Some(row.from) != stays);
+        // A block with a wrong time expires together with the next block that has a right one.
+        let plausible = oldest().filter(|row| row.newest_ms <= now_ms.saturating_add(AHEAD_MS_MAX));
+        let expired = plausible.take_while(|row| row.newest_ms < cutoff_ms).take(TRIM_BLOCKS_MAX);
+        let last_expired = expired.last().map(|row| row.from);
+        let removable = oldest().take_while(|row| {
+            let is_removable = bytes > self.limits.bytes_max || Some(row.from) <= last_expired;
             bytes -= if is_removable { row.bytes } else { 0 };
             is_removable
         });
@@ -735,18 +751,25 @@ impl History {
 
     /// Searches the disk for the revision that precedes all changes after `wall_ms` (Unix time). To
     /// finish the search, pass the changes that are not on disk yet to [`Since::observe`].
-    pub fn since(&self, wall_ms: u64) -> Since {
+    pub fn since(&self, wall_ms: u64, now_ms: u64) -> Since {
+        let mut since = Since::new(wall_ms, now_ms);
+        let plausible_ms = since.plausible_ms;
         let rows: Vec<_> = {
             let state = self.state.read();
-            state.coverage.rows().filter(|row| !row.marks.is_empty()).cloned().collect()
+            let rows = state.coverage.rows().filter(|row| row.oldest_ms <= plausible_ms);
+            rows.filter(|row| !row.marks.is_empty()).cloned().collect()
         };
-        let is_later = |row: &Arc<Row>| row.newest_ms > wall_ms;
+        let has_wrong_times = |row: &Row| row.newest_ms > plausible_ms;
+        let is_later = |row: &Arc<Row>| row.newest_ms > wall_ms && !has_wrong_times(row);
         let later = rows.iter().position(is_later).unwrap_or(rows.len());
         // The result lies in one of two blocks: the first block with a change after `wall_ms`, or
-        // the preceding block that has the latest timestamp. Decode only these.
-        let newest = rows[..later].iter().max_by_key(|row| row.newest_ms);
-        let mut since = Since::new(wall_ms);
-        for row in newest.into_iter().chain(rows.get(later)) {
+        // the preceding block that has the latest timestamp. Decode only these, and the blocks
+        // whose index rows say too little because some of their times are wrong.
+        let earlier = || rows[..later].iter();
+        let newest = earlier().filter(|row| !has_wrong_times(row)).max_by_key(|row| row.newest_ms);
+        let newest = newest.map(|row| row.from);
+        let decoded = earlier().filter(|row| has_wrong_times(row) || Some(row.from) == newest);
+        for row in decoded.chain(rows.get(later)) {
             let changes = self.changes(row);
             changes.iter().flat_map(|changes| &**changes).for_each(|change| since.observe(change));
         }

@@ -37,9 +37,11 @@
 //! raise-level 1
 //! set-voters 5
 //! tick [+10s]                      cluster time passes (or tries to go back: -10s)
+//! wall-clock 24h                   later entries are stamped with this time since 1970
 //! term 2                           later entries are of term 2
 //! restore 100                      a new cluster begins after r100 with a backup of this one
 //! show [shard-sets | locks]        the state, or only that of shard sets or of locks
+//! show dates                       the wall-clock times of instances, overrides and tokens
 //!
 //! SCOPE:     all, app=NAME or node=1
 //! LOCK:      lock NAME or election NAME
@@ -75,11 +77,13 @@ pub enum Action {
     /// Advances the cluster time by this many milliseconds. That is the replicated clock by which
     /// overrides, idempotency keys and cool-downs expire.
     Tick(i64),
+    WallClock(u64),
     Term(u64),
     Restore(Revision),
     Show,
     ShowShardSets,
     ShowLocks,
+    ShowDates,
 }
 
 /// Parses the commands of one block of a `.script` file, which are the lines before its `---`.
@@ -136,10 +140,12 @@ impl<'a> Words<'a> {
     fn action(&self) -> Result<Action, String> {
         Ok(match self.verb {
             "tick" => Action::Tick(self.plain.first().map_or(Ok(0), |by| signed_ms(by))?),
+            "wall-clock" => Action::WallClock(ms(self.first()?)?),
             "term" => Action::Term(parsed(self.first()?)?),
             "restore" => Action::Restore(Revision(parsed(self.first()?)?)),
             "show" if self.has("shard-sets") => Action::ShowShardSets,
             "show" if self.has("locks") => Action::ShowLocks,
+            "show" if self.has("dates") => Action::ShowDates,
             "show" => Action::Show,
             _ => Action::Command(Box::new(self.command()?)),
         })

@@ -414,3 +414,26 @@ fn format_lock(key: &LockKey, lock: &LockQueue) -> String {
     }
     text
 }
+
+/// Formats the wall-clock times of instances, their overrides and tokens, in hours since 1970.
+pub fn format_dates(catalog: &Catalog) -> String {
+    let date = |ms: u64| format!("{}h", ms / 3_600_000);
+    let end = |ms: Option<u64>| ms.map_or("never".into(), date);
+    let mut text = String::new();
+    for (name, app) in catalog.apps_after(None) {
+        for (id, live) in &app.instances {
+            let _ = writeln!(text, "= {name}/{id} registered={}", date(live.registered_at_ms));
+        }
+        for (key, value) in catalog.overrides_of(name) {
+            let (since, expires) = (date(value.since_ms), end(value.expires_wall_ms));
+            let _ = writeln!(text, "= override {name}/{} since={since} expires={expires}", key.id);
+        }
+    }
+    for (name, token) in &catalog.access().tokens {
+        for secret in &token.secrets {
+            let (created, expires) = (date(secret.created_at_ms), end(secret.expires_wall_ms));
+            let _ = writeln!(text, "= token {name} created={created} expires={expires}");
+        }
+    }
+    text
+}

@@ -1,6 +1,8 @@
 //! Tests of the event history on disk against a model. The history must return the correct changes,
 //! and report those that it lacks as gaps.
 
+use std::ops::RangeInclusive;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -186,14 +188,53 @@ fn no_change_since_a_wall_time_is_left_out() {
     assert!(last.stamp.wall_ms < wall_ms(last.revision.0 - 1), "the clock went back at the end");
     for change in &all {
         let (wall, revision) = (change.at.stamp.wall_ms, change.at.revision);
-        let after = history.since(wall).after();
+        let after = history.since(wall, wall_ms(300)).after();
         assert!(after <= revision, "{after} leaves out changes after {revision}");
         let later = all.iter().find(|later| later.at.stamp.wall_ms > wall);
         let later = later.map_or(Revision(u64::MAX), |later| later.at.revision);
         assert!(after < later, "{after} leaves out {later}, which has a later time");
-        assert!(history.since(u64::MAX).after() >= after);
+        assert!(history.since(u64::MAX, wall_ms(300)).after() >= after);
     }
-    assert_eq!(history.since(first.stamp.wall_ms - 1).after(), Revision(0));
+    assert_eq!(history.since(first.stamp.wall_ms - 1, wall_ms(300)).after(), Revision(0));
+}
+
+/// Returns a history of 500 revisions. The leader's clock was a year ahead for those in `ahead`.
+fn with_wrong_times(folder: &Path, ahead: RangeInclusive<u64>) -> History {
+    let history = open(folder, HistoryLimits { bytes_max: u64::MAX, age_max_ms: 1_000 }, SMALL);
+    let stamped = |change: Arc<Change>| {
+        let mut at = change.at;
+        if ahead.contains(&at.revision.0) {
+            at.stamp.wall_ms += 365 * 24 * 3_600_000;
+        }
+        Arc::new(Change::new(at, change.events.to_vec()))
+    };
+    let changes: Vec<_> = changes(0, 500).into_iter().map(stamped).collect();
+    history.append(Revision(0), Revision(500), &changes);
+    history.sync(wall_ms(1)).expect("it works");
+    history
+}
+
+#[test]
+fn changes_from_next_year_do_not_disturb_searches_by_time() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let right = with_wrong_times(&temp_dir.path().join("right"), 0..=0);
+    for last in [51, 150] {
+        let wrong = with_wrong_times(&temp_dir.path().join(last.to_string()), 50..=last);
+        for revision in (1..45).chain(last + 15..500) {
+            let after = |history: &History| history.since(wall_ms(revision), wall_ms(500)).after();
+            assert_eq!(after(&wrong), after(&right), "since the time of revision {revision}");
+        }
+    }
+}
+
+#[test]
+fn changes_from_next_year_expire_with_the_changes_after_them() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let history = with_wrong_times(&temp_dir.path().join("history"), 50..=150);
+    history.sync(wall_ms(200)).expect("it works");
+    let [(..50, 500)] = covered(&history)[..] else { panic!("{:?}", covered(&history)) };
+    history.sync(wall_ms(400)).expect("it works");
+    let [(250..=300, 500)] = covered(&history)[..] else { panic!("{:?}", covered(&history)) };
 }
 
 /// Readers skip a stored block of changes unless its index lists an app or lock that they want.

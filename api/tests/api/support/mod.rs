@@ -384,7 +384,7 @@ impl Node for SingleNode {
     async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
         let log = self.log.log.lock();
         let (changes, _) = log.after(log.floor(), usize::MAX).expect("they are kept");
-        let mut since = Since::new(wall_ms);
+        let mut since = Since::new(wall_ms, u64::MAX);
         changes.iter().for_each(|change| since.observe(change));
         since.after()
     }
