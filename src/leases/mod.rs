@@ -137,7 +137,8 @@ impl Leases {
         let (table, version) = self.begin_table(term, published, lease_ms);
         let mut sessions = version.catalog.sessions();
         while still_leads() {
-            if fill(&table, sessions.by_ref().take(SESSIONS_PER_FILL)) < SESSIONS_PER_FILL {
+            let some = sessions.by_ref().take(SESSIONS_PER_FILL);
+            if fill(&table, &version.catalog, some) < SESSIONS_PER_FILL {
                 table.finish_filling();
                 return Some(table);
             }
@@ -240,10 +241,14 @@ impl Leases {
 /// Adds existing sessions to a table that is being opened. Returns their number.
 pub(crate) fn fill<'a>(
     table: &LeaseTable,
+    catalog: &Catalog,
     sessions: impl Iterator<Item = (SessionId, &'a Session)>,
 ) -> usize {
     let fill = |(id, session): (SessionId, &Session)| {
-        if table.fill(id, session.ttl_ms(), session.touched) {
+        // Heartbeats that find their lease by name bypass the catalogue, which must refuse them for
+        // an instance that was restored from a backup.
+        let is_restored = session.touched == catalog.clock().began_after;
+        if table.fill(id, session.ttl_ms(), session.touched) && !is_restored {
             table.index_by_name(id, session, None);
         }
     };

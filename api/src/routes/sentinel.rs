@@ -270,7 +270,14 @@ async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<A
             (Ok(_) | Err(_), _) => answered_at,
         },
         Err(HeartbeatError::UnknownApp(_) | HeartbeatError::UnknownInstance) => {
-            begin(api, &machine, machine.registration(api)).await?
+            let mut register = machine.registration(api);
+            // A machine from a backup keeps its weight and metadata, which heartbeats do not carry.
+            if let (Ok(version), Some(live)) = (&known, live)
+                && version.catalog.is_restored(live)
+            {
+                register.profile = machine.profile(Some(live.profile.unpacked())).into();
+            }
+            begin(api, &machine, register).await?
         }
         Err(refused) => return Err(ApiError::from(refused).at(answered_at).into()),
     };

@@ -252,6 +252,57 @@ async fn a_restored_cluster_grants_a_lock_only_after_its_earlier_holder_has_stop
 }
 
 #[tokio::test]
+async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
+    let mut cluster = three_nodes().set("--eureka", "true").start().await;
+    let folder = TempDir::new().expect("a folder");
+    let client = cluster.client();
+    let at = client.at(2);
+    let record = |ip: &str| json!({"ip": ip, "port": 80, "ttl": "1h"});
+    let (alone, attached) = (instance("PAY", "alone"), instance("PAY", "attached"));
+    at.put(&alone, &record("192.0.2.1")).await.expect("registered");
+    let host = session(&at, "host", "1h").await;
+    let on_session = json!({"ip": "192.0.2.1", "port": 81, "session": host});
+    at.put(&attached, &on_session).await.expect("registered");
+    let machine = instance("web", "192.0.2.1:8719");
+    let weighted = json!({"ip": "192.0.2.1", "port": 8719, "weight": 7, "ttl": "1h"});
+    at.put(&machine, &weighted).await.expect("registered");
+    let of_sentinel = "/registry/machine?app=web&ip=192.0.2.1&port=8719";
+    at.get(of_sentinel).await.expect("renewed");
+    let backup = back_up(&cluster, folder.path()).await;
+
+    restore(&mut cluster, &backup).await;
+    let client = cluster.client();
+    let at = client.at(2);
+    let restored = at.get(&machine).await.expect("it is restored").json()["incarnation"].take();
+    for path in [
+        format!("{alone}/heartbeat"),
+        format!("{alone}/heartbeat?observed=true"),
+        format!("{attached}/heartbeat"),
+        format!("/v1/sessions/{host}/heartbeat"),
+        "/eureka/apps/PAY/alone".to_owned(),
+    ] {
+        let refused = at.send(at.request(Method::PUT, &path)).await.expect_err(&path);
+        assert_eq!(refused.status(), Some(404), "{path}: {refused}");
+    }
+    let batch = json!({"instances": [{"app": "PAY", "id": "alone"}]});
+    let answer = at.send(at.request(Method::POST, "/v1/heartbeats").json(&batch)).await;
+    assert_eq!(answer.expect("answered").json()["failed"][0]["id"], "alone");
+
+    // Somebody who has read the restored record and reached its address may renew it.
+    let observed = format!("{alone}/heartbeat?observed=true&incarnation={restored}");
+    at.send(at.request(Method::PUT, &observed)).await.expect("renewed");
+
+    // Heartbeats that carry a record register it.
+    at.put(&format!("{alone}/heartbeat"), &record("192.0.2.2")).await.expect("registered");
+    assert_eq!(at.get(&alone).await.expect("listed").json()["ip"], "192.0.2.2");
+    at.send(at.request(Method::PUT, &format!("{alone}/heartbeat"))).await.expect("renewed");
+    at.get(of_sentinel).await.expect("registered");
+    let again = at.get(&machine).await.expect("listed").json();
+    assert!(again["incarnation"].as_u64() > restored.as_u64(), "{again}");
+    assert_eq!(again["weight"], 7);
+}
+
+#[tokio::test]
 async fn a_restore_goes_on_after_crashes_and_ignores_the_flag_later() {
     let mut cluster = three_nodes().start().await;
     let folder = TempDir::new().expect("a folder");
