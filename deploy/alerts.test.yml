@@ -39,6 +39,7 @@ tests:
       - { eval_time: 15m, alertname: RosterFollowerLags, exp_alerts: [] }
       - { eval_time: 15m, alertname: RosterSelfPreservation, exp_alerts: [] }
       - { eval_time: 15m, alertname: RosterShardsUnassigned, exp_alerts: [] }
+      - { eval_time: 15m, alertname: RosterShardsSuspect, exp_alerts: [] }
       - { eval_time: 15m, alertname: RosterReadOnly, exp_alerts: [] }
       - { eval_time: 15m, alertname: RosterDiskReadOnly, exp_alerts: [] }
       - { eval_time: 15m, alertname: RosterHistoryOff, exp_alerts: [] }
@@ -189,6 +190,22 @@ tests:
                 Their shard set has no worker in service. `roster shards sets` shows which set that is and the app of its
                 workers. Start an instance of that app, or put one that is draining or in maintenance back into service
                 with `roster instance resume`.
+
+  # Suspect workers keep their shards.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_suspect_shards{job="roster", cluster="c", instance="a"}', values: "16x20" }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RosterShardsSuspect
+        exp_alerts:
+          - exp_labels: { severity: critical, job: roster, cluster: c }
+            exp_annotations:
+              summary: Suspect workers hold 16 shards of Roster cluster c; nobody works on them
+              description: >-
+                Their holders send no heartbeats, but self-preservation or an operator's override delays their eviction.
+                `roster shards sets` shows which set that is and the app of its workers. If they are really gone, run
+                `roster cluster evictions allow --app APP`, and others take over their shards.
 
   # Self-preservation raises an alert. Late evictions do not, since self-preservation delays them on purpose.
   - interval: 15s

@@ -94,6 +94,17 @@ groups:
             Start an instance of that app, or put one that is draining or in maintenance back into service with
             `roster instance resume`.
 
+      - alert: RosterShardsSuspect
+        expr: max by (cluster, job) (roster_suspect_shards) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Suspect workers hold {{ $value }} shards of Roster cluster {{ $labels.cluster }}; nobody works on them"
+          description: >-
+            Their holders send no heartbeats, but self-preservation or an operator's override delays their eviction.
+            `roster shards sets` shows which set that is and the app of its workers. If they are really gone, run
+            `roster cluster evictions allow --app APP`, and others take over their shards.
+
       - alert: RosterEvictionsLate
         # Self-preservation delays evictions on purpose, so this alert does not fire while it is active.
         expr: >-

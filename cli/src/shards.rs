@@ -297,6 +297,7 @@ async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandErr
         ">ASSIGNED",
         ">PENDING",
         ">UNASSIGNED",
+        ">SUSPECT",
         ">AVAILABLE",
         "+APPS",
         "+>COPIES",
@@ -316,8 +317,9 @@ async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandErr
 
 fn sets_row(table: &mut Table, set: &Value) {
     let counts = &set["counts"];
-    let numbers = ["shards", "assigned", "pending", "unassigned", "available_workers"];
-    let [shards, assigned, pending, unassigned, available] = numbers.map(|name| &counts[name]);
+    let numbers = ["shards", "assigned", "pending", "unassigned", "suspect", "available_workers"];
+    let [shards, assigned, pending, unassigned, suspect, available] =
+        numbers.map(|name| &counts[name]);
     table.row(&[
         &str_or_dash(&set["set"]),
         &str_or_dash(&set["workers"]),
@@ -325,6 +327,7 @@ fn sets_row(table: &mut Table, set: &Value) {
         assigned,
         pending,
         unassigned,
+        suspect,
         available,
         &covered_text(set),
         &set["copies"],
@@ -397,18 +400,24 @@ fn set_text(target: &Target, set: &Value) -> String {
         ">ASSIGNED",
         ">PENDING",
         ">UNASSIGNED",
+        ">SUSPECT",
         ">DELETED",
         ">WORKERS",
         ">AVAILABLE",
         ">IMBALANCE",
     ];
     let mut counted = target.table(&columns);
-    let names =
-        ["shards", "assigned", "pending", "unassigned", "deleted", "workers", "available_workers"];
-    let [shards, assigned, pending, unassigned, deleted, workers, available] =
-        names.map(|name| &counts[name]);
-    let imbalance = &set["imbalance"];
-    counted.row(&[shards, assigned, pending, unassigned, deleted, workers, available, imbalance]);
+    counted.row(&[
+        &counts["shards"],
+        &counts["assigned"],
+        &counts["pending"],
+        &counts["unassigned"],
+        &counts["suspect"],
+        &counts["deleted"],
+        &counts["workers"],
+        &counts["available_workers"],
+        &set["imbalance"],
+    ]);
     format!("{}\n\n{}", table.text(), counted.text())
 }
 

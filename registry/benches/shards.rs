@@ -30,7 +30,7 @@ fn shard(n: usize) -> ShardId {
 }
 
 fn properties() -> Worker {
-    Worker { weight: 1, zone: "zone-a".into(), available: true }
+    Worker { weight: 1, zone: "zone-a".into(), available: true, suspect: false }
 }
 
 /// Returns a shard set with workers and shards, but with no shard assigned yet.

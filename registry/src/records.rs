@@ -318,9 +318,9 @@ pub struct ShardSetRecord {
     pub epoch: Revision,
     /// The recommended number of workers, if the configuration asks for one.
     pub scaling: Option<ScalingState>,
-    /// Set while the shard set has unassigned shards but no worker in service, which raises an
-    /// alarm. The value is the start of that condition, in milliseconds since 1970 on the leader's
-    /// wall clock.
+    /// Set while suspects hold shards of the set, or it has unassigned shards but no available
+    /// worker. That raises an alarm. The value is the start of that condition, in milliseconds
+    /// since 1970 on the leader's wall clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_workers_since_ms: Option<u64>,
 }
@@ -349,8 +349,8 @@ pub enum State {
 }
 
 impl State {
-    /// Returns true if the instance belongs on rings and may get shards as a worker. An instance
-    /// that only misses heartbeats stays in service.
+    /// Returns true if the instance belongs on rings. An instance that only misses heartbeats stays
+    /// in service.
     pub fn is_in_service(self) -> bool {
         match self {
             Self::Up | Self::Suspect => true,

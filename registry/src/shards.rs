@@ -18,7 +18,7 @@ mod ranking;
 pub mod scaling;
 mod simulate;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -36,10 +36,14 @@ pub struct Worker {
     /// The worker's failure domain. A shard's standbys, the workers that prepare to take it over,
     /// are spread over zones. The empty string counts as a zone, too.
     pub zone: SmolStr,
-    /// False while the worker is draining or in maintenance. Such a worker gets no new shards. A
-    /// rebalance starts handing its shards over to other workers, but the worker remains the holder
-    /// of each shard until it releases that shard.
+    /// False while the worker is draining, in maintenance or suspect. Such a worker gets no new
+    /// shards. Unless it is suspect, a rebalance starts handing its shards over to other workers,
+    /// but the worker remains the holder of each shard until it releases that shard.
     pub available: bool,
+    /// True while the worker's session has expired, but is not evicted yet. The worker has stopped
+    /// its work and cannot release anything, so rebalances leave its shards alone. If it returns,
+    /// it continues with them.
+    pub suspect: bool,
 }
 
 /// The state of a shard.
@@ -84,11 +88,14 @@ pub struct Counts {
     pub pending: usize,
     /// Unassigned shards: they have no holder.
     pub unassigned: usize,
+    /// Assigned shards whose holder is suspect. Nobody works on them.
+    pub suspect: usize,
     /// Deleted shards that are still held. They are not part of the numbers above.
     pub deleted: usize,
     pub workers: usize,
-    /// Workers that may get shards: neither draining nor in maintenance.
+    /// Workers that may get shards, see [`Worker::available`].
     pub available_workers: usize,
+    pub suspect_workers: usize,
 }
 
 /// The numbers of one worker's shards by state.
@@ -125,8 +132,9 @@ pub struct ShardTable {
     shards: OrdMap<PlanKey, Shard>,
     // Indexes that are derived from the maps above.
     index: Index,
-    /// The number of workers that may get shards: neither draining nor in maintenance.
+    /// The number of workers that may get shards, see [`Worker::available`].
     available: usize,
+    suspects: OrdSet<InstanceId>,
     /// The shard records that the current log entry changed, as they were before each change.
     /// [`Self::finish`] computes the entry's net changes from them. Empty between entries.
     journal: Vec<(PlanKey, Option<Shard>)>,
@@ -165,6 +173,7 @@ impl ShardTable {
             shards: OrdMap::new(),
             index: Index::default(),
             available: 0,
+            suspects: OrdSet::new(),
             journal: Vec::new(),
             rebalance_due: None,
         }
@@ -172,9 +181,10 @@ impl ShardTable {
 
     // Operations on the table. A log entry may apply several of them, and must then call `finish`.
 
-    /// Adds a worker or updates its properties.
+    /// Adds a worker or updates its properties. Handovers to a suspect worker are cancelled at
+    /// once, since a release could complete them before the next rebalance.
     pub fn put_worker(&mut self, id: &InstanceId, worker: Worker) {
-        let available = worker.available;
+        let Worker { available, suspect, .. } = worker;
         let before = self.workers.insert(id.clone(), worker);
         if self.workers.get(id) == before.as_ref() {
             return;
@@ -184,6 +194,12 @@ impl ShardTable {
         }
         if available {
             self.available += 1;
+        }
+        if suspect {
+            self.suspects.insert(id.clone());
+            self.cancel_handovers(id);
+        } else {
+            self.suspects.remove(id);
         }
         self.note(RebalanceReason::PlanInputChanged);
     }
@@ -195,6 +211,7 @@ impl ShardTable {
         if worker.available {
             self.available -= 1;
         }
+        self.suspects.remove(id);
         self.note(RebalanceReason::PlanInputChanged);
         self.cancel_handovers(id);
         for key in self.index.held_by(id).cloned().collect::<Vec<_>>() {
@@ -394,9 +411,11 @@ impl ShardTable {
             assigned: shards - unassigned,
             pending: self.index.pending,
             unassigned,
+            suspect: self.shards_of_suspects().map(index::WorkerShards::load).sum(),
             deleted,
             workers: self.workers.len(),
             available_workers: self.available,
+            suspect_workers: self.suspects.len(),
         }
     }
 
@@ -418,9 +437,10 @@ impl ShardTable {
     /// Returns the largest number of shards by which an available worker is above or below its fair
     /// share. A share may be rounded up or down, so 0 means as even as possible. Counts the shards
     /// that are *held* now: a shard with a pending handover counts for its holder, which still
-    /// works on it.
+    /// works on it. The shards that stay with suspects are not shared out.
     pub fn imbalance(&self) -> usize {
-        let shards = self.counts().shards as u64;
+        let staying: usize = self.shards_of_suspects().map(|shards| shards.retained.len()).sum();
+        let shards = (self.counts().shards - staying) as u64;
         let weights: u64 = self.available_workers().map(|(_, worker)| weight(worker)).sum();
         let distance = |(id, worker): (&InstanceId, &Worker)| {
             let load = self.index.worker_shards(id).map_or(0, index::WorkerShards::load) as u64;
@@ -470,6 +490,13 @@ impl ShardTable {
                 self.available
             ));
         }
+        if !self.workers().filter(|(_, worker)| worker.suspect).map(|(id, _)| id).eq(&self.suspects)
+        {
+            return Err("the list of suspects does not match the workers".to_owned());
+        }
+        if self.shards_of_suspects().any(|shards| !shards.incoming.is_empty()) {
+            return Err("a shard is being handed over to a suspect".to_owned());
+        }
         if !self.journal.is_empty() {
             return Err("the last entry was not finished".to_owned());
         }
@@ -509,6 +536,10 @@ impl ShardTable {
         self.workers.iter().filter(|(_, worker)| worker.available)
     }
 
+    fn shards_of_suspects(&self) -> impl Iterator<Item = &index::WorkerShards> {
+        self.suspects.iter().filter_map(|id| self.index.worker_shards(id))
+    }
+
     /// Computes a balanced assignment without applying it, and returns the shards that get a new
     /// worker.
     fn replanned(&self) -> Replanned {
@@ -529,7 +560,7 @@ impl ShardTable {
     /// Returns the shards that need a new worker: unassigned ones, and those that would otherwise
     /// stay with or go to a worker that is draining or in maintenance.
     fn unplaced(&self) -> Vec<PlanKey> {
-        let unavailable = self.workers.iter().filter(|(_, worker)| !worker.available);
+        let unavailable = self.workers().filter(|(_, worker)| !worker.available && !worker.suspect);
         self.index
             .unassigned
             .iter()

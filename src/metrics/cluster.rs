@@ -266,12 +266,20 @@ fn state(catalog: Option<&Catalog>, to: &mut Families<'_>) -> Result<(), Error> 
         family("shards", "Shards of all shard sets: held, moving to another worker, without a worker, or deleted but not yet released by their worker."),
         shards.into_iter().flatten().map(|(s, count)| (vec![("state", s)], count as f64)),
     )?;
+    to.gauge(
+        family("suspect_shards", "Held or moving shards that nobody works on, because their holder has expired and is not evicted yet."),
+        sets.map(|sets| sets.suspect as f64),
+    )?;
     let workers = sets.map(|sets| {
-        let (all, available) = (sets.workers, sets.available_workers);
-        [("available", available), ("leaving", all - available)]
+        let (available, suspect) = (sets.available_workers, sets.suspect_workers);
+        [
+            ("available", available),
+            ("suspect", suspect),
+            ("leaving", sets.workers - available - suspect),
+        ]
     });
     to.gauges(
-        family("shard_workers", "Workers of all shard sets: available, or leaving because they are draining or in maintenance."),
+        family("shard_workers", "Workers of all shard sets: available, suspect, or leaving because they are draining or in maintenance."),
         workers.into_iter().flatten().map(|(s, count)| (vec![("state", s)], count as f64)),
     )
 }
@@ -289,9 +297,11 @@ fn shard_counts(catalog: &Catalog) -> shards::Counts {
         assigned: sum.assigned + of.assigned,
         pending: sum.pending + of.pending,
         unassigned: sum.unassigned + of.unassigned,
+        suspect: sum.suspect + of.suspect,
         deleted: sum.deleted + of.deleted,
         workers: sum.workers + of.workers,
         available_workers: sum.available_workers + of.available_workers,
+        suspect_workers: sum.suspect_workers + of.suspect_workers,
     })
 }
 

@@ -183,6 +183,7 @@ function showShards(sets) {
       figure('Assigned', number(sum('assigned'))),
       figure('Moving', number(sum('pending'))),
       figure('Unassigned', number(sum('unassigned'))),
+      sum('suspect') > 0 ? figure('Held by suspects', el('span', { class: 'count-suspect' }, number(sum('suspect')))) : null,
       figure('Workers', number(sum('available_workers')))),
   ];
 }

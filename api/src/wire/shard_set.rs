@@ -176,12 +176,17 @@ struct CountsView {
     pending: usize,
     /// Shards without a holder.
     unassigned: usize,
+    /// Assigned shards whose holder is suspect: its TTL has passed, but it is not evicted yet.
+    /// Nobody works on them.
+    suspect: usize,
     /// Deleted shards that their holders have not released yet. The other numbers do not include
     /// them.
     deleted: usize,
     workers: usize,
     /// Workers that are up.
     available_workers: usize,
+    /// Workers whose TTL has passed, but that are not evicted yet. They get no new shards.
+    suspect_workers: usize,
 }
 
 impl<'a> ShardSetView<'a> {
@@ -218,23 +223,54 @@ impl From<&ScalingPolicy> for PolicyView {
 
 impl From<Counts> for CountsView {
     fn from(counts: Counts) -> Self {
-        let Counts { shards, assigned, pending, unassigned, deleted, workers, available_workers } =
-            counts;
-        Self { shards, assigned, pending, unassigned, deleted, workers, available_workers }
+        let Counts {
+            shards,
+            assigned,
+            pending,
+            unassigned,
+            suspect,
+            deleted,
+            workers,
+            available_workers,
+            suspect_workers,
+        } = counts;
+        Self {
+            shards,
+            assigned,
+            pending,
+            unassigned,
+            suspect,
+            deleted,
+            workers,
+            available_workers,
+            suspect_workers,
+        }
     }
 }
 
-/// Returns an alarm for each set whose shards have no worker.
+/// Returns an alarm for each set with shards that nobody works on.
 pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
     catalog.shard_sets().filter_map(|(name, set)| {
         let since_ms = set.record.without_workers_since_ms?;
-        let (unassigned, workers) = (set.table.counts().unassigned, &set.record.config.workers);
-        let detail = format!(
-            "nobody works on the shards of shard set {name} (unassigned: {unassigned}), because no \
-             instance of app {workers} is in service. Start one, or put one that is draining or in \
-             maintenance back into service (roster instance resume)"
-        );
-        Some(Alarm::new("no-workers", since_ms, detail))
+        let Counts { unassigned, suspect, available_workers, .. } = set.table.counts();
+        let workers = &set.record.config.workers;
+        let mut causes = Vec::new();
+        if unassigned > 0 && available_workers == 0 {
+            causes.push(format!(
+                "(unassigned: {unassigned}), because no instance of app {workers} is up. Start one, \
+                 or put one that is draining or in maintenance back into service (roster instance \
+                 resume)"
+            ));
+        }
+        if suspect > 0 {
+            causes.push(format!(
+                "(suspect: {suspect}), because their holders send no heartbeats, but are not evicted \
+                 yet. If those are really gone, run `roster cluster evictions allow --app {workers}`"
+            ));
+        }
+        let causes = causes.iter().map(|why| format!("shards of shard set {name} {why}"));
+        let causes = causes.reduce(|first, second| format!("{first}. Nor on {second}"))?;
+        Some(Alarm::new("no-workers", since_ms, format!("nobody works on {causes}")))
     })
 }
 
@@ -344,7 +380,10 @@ impl PlanBody {
 impl JoiningWorker {
     fn into_worker(self) -> Result<(InstanceId, Worker), Invalid> {
         let zone = short_text("zone", self.zone.unwrap_or_default())?;
-        Ok((self.id, Worker { weight: weight(self.weight)?, zone, available: true }))
+        Ok((
+            self.id,
+            Worker { weight: weight(self.weight)?, zone, available: true, suspect: false },
+        ))
     }
 }
 

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use crate::support::Server;
 use futures::future::join;
 use futures::poll;
-use roster_api::registry::Unavailable;
-use roster_registry::command::{Command, EncodedCommand};
+use roster_api::registry::{Registry, Unavailable};
+use roster_registry::command::{Command, EncodedCommand, Suspect, SuspectChange};
+use roster_registry::names::InstanceKey;
 use serde_json::{Value, json};
 
 const SET: &str = "/v1/shard-sets/main";
@@ -79,10 +80,10 @@ async fn a_shard_set_is_created_read_changed_and_deleted() {
     assert_eq!((made.status.as_u16(), made.header("etag")), (201, "\"r4\""));
     server.registry.rebalance("main").await;
     let read = server.get(SET).await;
-    insta::assert_snapshot!(read.text(), @r#"{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"deleted":0,"workers":1,"available_workers":1},"imbalance":0,"epoch":5,"revision":4}"#);
+    insta::assert_snapshot!(read.text(), @r#"{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"suspect":0,"deleted":0,"workers":1,"available_workers":1,"suspect_workers":0},"imbalance":0,"epoch":5,"revision":4}"#);
     assert_eq!(read.header("etag"), "\"r4\"", "changes of its shards do not change the etag");
     let list = server.get("/v1/shard-sets").await;
-    insta::assert_snapshot!(list.text(), @r#"{"shard_sets":[{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"deleted":0,"workers":1,"available_workers":1},"imbalance":0,"epoch":5,"revision":4}],"next_cursor":null,"revision":5}"#);
+    insta::assert_snapshot!(list.text(), @r#"{"shard_sets":[{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"suspect":0,"deleted":0,"workers":1,"available_workers":1,"suspect_workers":0},"imbalance":0,"epoch":5,"revision":4}],"next_cursor":null,"revision":5}"#);
     let body = r#"{"workers":"fetchers","apps":["pay","cart"]}"#;
     let changed = server.call(&format!("PUT {SET}"), body).await;
     assert_eq!((changed.status.as_u16(), changed.header("etag")), (200, "\"r6\""));
@@ -441,6 +442,45 @@ async fn shards_without_any_worker_raise_an_alarm_until_one_is_in_service() {
     assert_eq!(later["since"], raised["since"]);
     assert!(later["detail"].as_str().is_some_and(|detail| detail.contains("unassigned: 4")));
     register(&server, "fetchers", "f3").await;
+    assert_eq!(alarm(&server).await, None);
+}
+
+/// Marks a worker as suspect or removes the mark, as the leader does.
+async fn set_suspect(server: &Server, worker: &str, suspect: bool) {
+    let catalog = &server.registry.version().catalog;
+    let key = InstanceKey::new("fetchers".parse().expect("a name"), worker.parse().expect("an id"));
+    let session = catalog.instance(&key).expect("it is registered").session;
+    let touched = catalog.session(session).expect("it is open").touched;
+    let sessions = vec![SuspectChange { session, touched, suspect }];
+    let command = Command::Suspect(Suspect { term: 1, sessions });
+    server.registry.propose(command, None).await.expect("an answer");
+}
+
+#[tokio::test]
+async fn shards_of_suspect_workers_are_counted_and_raise_an_alarm() {
+    let server = set_of(2, 6).await;
+    let counts = async || {
+        let counts = server.get(SET).await.json()["counts"].take();
+        ["suspect", "unassigned", "suspect_workers", "available_workers"]
+            .map(|name| counts[name].clone())
+    };
+    let detail = async || alarm(&server).await.expect("it is raised")["detail"].to_string();
+    set_suspect(&server, "f1", true).await;
+    assert_eq!(counts().await, [3, 0, 1, 1]);
+    let one = detail().await;
+    assert!(one.contains("suspect: 3") && one.contains("evictions allow --app fetchers"), "{one}");
+
+    set_suspect(&server, "f2", true).await;
+    register(&server, "pay", "s7").await;
+    server.registry.rebalance("main").await;
+    assert_eq!(counts().await, [6, 1, 2, 0]);
+    let both = detail().await;
+    assert!(both.contains("suspect: 6") && both.contains("unassigned: 1"), "{both}");
+
+    set_suspect(&server, "f1", false).await;
+    set_suspect(&server, "f2", false).await;
+    server.registry.rebalance("main").await;
+    assert_eq!(counts().await, [0, 0, 0, 2]);
     assert_eq!(alarm(&server).await, None);
 }
 

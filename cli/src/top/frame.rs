@@ -293,15 +293,17 @@ impl Frame<'_> {
             ">ASSIGNED",
             ">MOVING",
             ">UNASSIGNED",
+            ">SUSPECT",
             ">AVAILABLE",
         ];
         let mut table = Table::with(&columns, self.style());
         for set in sets.iter().skip(first).take(rows) {
-            let numbers = ["shards", "assigned", "pending", "unassigned", "available_workers"];
-            let [shards, assigned, moving, unassigned, workers] =
+            let numbers =
+                ["shards", "assigned", "pending", "unassigned", "suspect", "available_workers"];
+            let [shards, assigned, moving, unassigned, suspect, workers] =
                 numbers.map(|field| &set["counts"][field]);
             let (name, app) = (str_or_dash(&set["set"]), str_or_dash(&set["workers"]));
-            table.row(&[&name, &app, shards, assigned, moving, unassigned, workers]);
+            table.row(&[&name, &app, shards, assigned, moving, unassigned, suspect, workers]);
         }
         let count = counted(sets.len(), self.reading.more_sets);
         lines_of(table, self.title(Part::Sets, &format!("Shard sets: {count}")))

@@ -34,7 +34,7 @@ impl Catalog {
                     session.suspect = suspicion.suspect;
                     self.insert_session(suspicion.session, session);
                     let was = if suspicion.suspect { State::Up } else { State::Suspect };
-                    self.emit_suspect_changes(at, suspicion.session, was, events);
+                    self.suspect_changed(at, suspicion.session, was, events);
                     changed += 1;
                 }
                 Some(_) => {}
@@ -44,10 +44,11 @@ impl Catalog {
         Reply::Suspected { changed, dropped }
     }
 
-    /// Emits an event for every instance of a session that became suspect (expired, but not evicted
-    /// yet) or is no longer suspect. Skips instances whose state an operator has overridden, such
-    /// as with `draining`, since clients keep seeing that state.
-    pub(super) fn emit_suspect_changes(
+    /// Updates the shard sets and emits an event for every instance of a session that became
+    /// suspect (expired, but not evicted yet) or is no longer suspect. Emits none for instances
+    /// whose state an operator has overridden, such as with `draining`, since clients keep seeing
+    /// that state.
+    pub(super) fn suspect_changed(
         &mut self,
         at: At,
         session: SessionId,
@@ -56,6 +57,7 @@ impl Catalog {
     ) {
         let keys: Vec<_> = self.instances_of_session(session).collect();
         for key in keys {
+            self.update_in_shard_sets(&key);
             if !self.overrides.contains_key(&key) {
                 self.emit_state_change(at, &key, was, "", events);
             }

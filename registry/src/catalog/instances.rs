@@ -308,7 +308,7 @@ impl Catalog {
         let was_suspect = std::mem::take(&mut value.suspect);
         self.insert_session(session, value);
         if was_suspect {
-            self.emit_suspect_changes(at, session, State::Suspect, events);
+            self.suspect_changed(at, session, State::Suspect, events);
         }
     }
 

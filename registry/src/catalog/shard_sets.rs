@@ -183,7 +183,7 @@ impl Catalog {
             return;
         }
         let Some(instance) = self.instance(key) else { return };
-        let worker = worker(instance, self.state_of(key));
+        let worker = self.worker(key, instance);
         for set in sets {
             self.update_shard_table(&set, |table| table.put_worker(&key.id, worker.clone()));
         }
@@ -234,7 +234,8 @@ impl Catalog {
             let mut changes = set.table.finish(at.revision);
             add_moved(&mut changes, &moved, &set.table);
             let (epoch, counts) = (set.table.epoch(), set.table.counts());
-            let has_no_workers = counts.unassigned > 0 && counts.available_workers == 0;
+            let has_no_workers =
+                counts.suspect > 0 || (counts.unassigned > 0 && counts.available_workers == 0);
             let workers = set.record.config.workers.clone();
             for Changed { shard, before, now } in &changes {
                 self.rehash_shard(&name, shard, before.as_ref(), now.as_ref());
@@ -359,10 +360,20 @@ impl Catalog {
         let instances = self.apps.get(app).into_iter().flat_map(|known| &known.instances);
         instances
             .map(|(id, instance)| {
-                let state = self.state_of(&InstanceKey::new(app.clone(), id.clone()));
-                (id.clone(), worker(instance, state))
+                (id.clone(), self.worker(&InstanceKey::new(app.clone(), id.clone()), instance))
             })
             .collect()
+    }
+
+    fn worker(&self, key: &InstanceKey, instance: &Instance) -> Worker {
+        let profile = &instance.profile;
+        Worker {
+            weight: profile.weight(),
+            zone: profile.zone().into(),
+            available: self.state_of(key) == State::Up,
+            // An override hides the state `suspect`, but the worker has stopped all the same.
+            suspect: self.is_suspect(key),
+        }
     }
 
     /// Returns a table with the set's workers and without shards.
@@ -423,12 +434,6 @@ impl Catalog {
     pub fn shard_sets(&self) -> impl Iterator<Item = (&ShardSetName, &Arc<ShardSet>)> {
         self.shard_sets.iter()
     }
-}
-
-fn worker(instance: &Instance, state: State) -> Worker {
-    let profile = &instance.profile;
-    let (weight, zone) = (profile.weight(), profile.zone().into());
-    Worker { weight, zone, available: state.is_in_service() }
 }
 
 /// Returns the part of a shard's record that its worker must know, as (holder, fencing token, is

@@ -62,9 +62,8 @@ impl ShardTable {
         }
     }
 
-    /// Returns the `count` workers to stop when scaling down: first those that are draining or in
-    /// maintenance, then those with the fewest shards (counting pending handovers as done), then by
-    /// id.
+    /// Returns the `count` workers to stop when scaling down: first those that are not available,
+    /// then those with the fewest shards (counting pending handovers as done), then by id.
     pub fn victims(&self, count: usize) -> Vec<InstanceId> {
         let mut workers: Vec<(bool, usize, &InstanceId)> =
             self.workers().map(|(id, worker)| (worker.available, self.load(id), id)).collect();

@@ -348,6 +348,9 @@ fn format_shard_set(name: &ShardSetName, set: &ShardSet) -> String {
         let next = next.as_ref().map_or("".into(), |next| format!(" next={next}"));
         let _ = writeln!(text, "{next}{}", if *deleted { " deleted" } else { "" });
     }
+    if counts.suspect > 0 {
+        let _ = writeln!(text, "= suspects hold {} shards of {name}", counts.suspect);
+    }
     text
 }
 

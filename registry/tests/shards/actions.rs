@@ -58,9 +58,11 @@ pub fn some_shard() -> impl Strategy<Value = ShardId> {
 
 pub fn up() -> impl Strategy<Value = Op> {
     let zone = prop_oneof!["", "a", "b"];
-    (some_worker(), 1..=3_u16, zone, prop::bool::weighted(0.8)).prop_map(
-        |(id, weight, zone, available)| Op::Up(id, Worker { weight, zone: zone.into(), available }),
-    )
+    let state =
+        prop_oneof![8 => Just((true, false)), 2 => Just((false, false)), 1 => Just((false, true))];
+    (some_worker(), 1..=3_u16, zone, state).prop_map(|(id, weight, zone, (available, suspect))| {
+        Op::Up(id, Worker { weight, zone: zone.into(), available, suspect })
+    })
 }
 
 /// Generates an operation that leaves the workers as they are: it adds or deletes a shard, sets the

@@ -42,7 +42,10 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
     // Shards in `soft` are still on their way to their planned worker, so another worker must hold
     // them. Add one for that, unavailable so that rebalancing gives it no shards.
     let draining: InstanceId = "draining".parse().expect("a worker id");
-    table.put_worker(&draining, Worker { weight: 1, zone: "".into(), available: false });
+    table.put_worker(
+        &draining,
+        Worker { weight: 1, zone: "".into(), available: false, suspect: false },
+    );
     for shard in &input.shards {
         let planned = input.planned.get(shard).filter(|id| input.workers.contains_key(*id));
         let record = match planned.cloned() {
@@ -73,7 +76,10 @@ impl Input {
     fn table(&self) -> ShardTable {
         let mut table = ShardTable::new(self.seed, self.copies);
         for (id, Member { weight, zone }) in &self.workers {
-            table.put_worker(id, Worker { weight: *weight, zone: zone.clone(), available: true });
+            table.put_worker(
+                id,
+                Worker { weight: *weight, zone: zone.clone(), available: true, suspect: false },
+            );
         }
         table
     }

@@ -38,6 +38,9 @@ impl Reference {
         match op {
             Op::Up(id, worker) => {
                 self.workers.insert(id.clone(), worker.clone());
+                for shard in self.shards.values_mut() {
+                    shard.next.take_if(|next| worker.suspect && next == id);
+                }
             }
             Op::Down(id) => self.down(at, id),
             Op::Add(id) => self.shards.entry(id.clone()).or_default().deleted = false,
@@ -109,8 +112,13 @@ impl Reference {
         }
     }
 
+    pub fn is_suspect(&self, worker: Option<&InstanceId>) -> bool {
+        worker.is_some_and(|id| self.workers[id].suspect)
+    }
+
     fn input(&self) -> Input {
-        let shards = || self.shards.iter().filter(|(_, shard)| !shard.deleted);
+        let stays = |shard: &Shard| shard.deleted || self.is_suspect(shard.planned());
+        let shards = || self.shards.iter().filter(|(_, shard)| !stays(shard));
         let planned = |(id, shard): (&ShardId, &Shard)| {
             Some((id.clone(), shard.next.clone().or(shard.holder.clone())?))
         };

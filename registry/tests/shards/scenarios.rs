@@ -12,7 +12,7 @@ fn shard(text: &str) -> ShardId {
 }
 
 fn worker() -> Worker {
-    Worker { weight: 1, zone: "".into(), available: true }
+    Worker { weight: 1, zone: "".into(), available: true, suspect: false }
 }
 
 /// A shard set under test: its table, and the index of the last log entry applied to it.

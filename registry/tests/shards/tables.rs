@@ -152,6 +152,7 @@ proptest! {
         prop_assert_eq!(counts.assigned, count(&|s| !s.deleted && s.holder.is_some()));
         prop_assert_eq!(counts.pending, count(&|s| s.next.is_some()));
         prop_assert_eq!(counts.unassigned, count(&|s| s.holder.is_none()));
+        prop_assert_eq!(counts.suspect, count(&|s| !s.deleted && reference.is_suspect(s.holder.as_ref())));
         prop_assert_eq!(counts.deleted, count(&|s| s.deleted));
         prop_assert_eq!(table.deleted().count(), counts.deleted);
         prop_assert_eq!(counts.workers, reference.workers.len());
@@ -194,7 +195,7 @@ proptest! {
     }
 
     /// After a rebalance, once all holders have released what they must, every shard has an
-    /// available worker and the loads are balanced.
+    /// available worker or stays with a suspect, and the loads are balanced.
     #[test]
     fn without_further_changes_every_shard_reaches_its_planned_worker(entries in entries()) {
         let (mut table, _, at) = after(entries, 1);
@@ -207,8 +208,8 @@ proptest! {
         let counts = table.counts();
         prop_assert_eq!((counts.pending, counts.deleted, counts.unassigned), (0, 0, 0));
         prop_assert_eq!(table.imbalance(), 0);
-        let available = |id: &InstanceId| table.worker(id).is_some_and(|worker| worker.available);
-        prop_assert!(table.shards().all(|(_, shard)| shard.holder.as_ref().is_some_and(available)));
+        let may_hold = |id: &InstanceId| table.worker(id).is_some_and(|it| it.available || it.suspect);
+        prop_assert!(table.shards().all(|(_, shard)| shard.holder.as_ref().is_some_and(may_hold)));
     }
 
     #[test]
@@ -234,7 +235,7 @@ proptest! {
                 let zone = ["", "a", "b"][n % 3].into();
                 let weight = 1 + u16::try_from(n % 4).expect("small");
                 if *n < 8 {
-                    table.put_worker(&worker(*n), Worker { weight, zone, available: n % 5 != 0 });
+                    table.put_worker(&worker(*n), Worker { weight, zone, available: n % 5 != 0, suspect: false });
                 } else {
                     table.add(&shard(*n));
                 }

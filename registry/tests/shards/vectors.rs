@@ -97,7 +97,10 @@ fn apply_op(table: &mut ShardTable, at: Revision, op: &serde_json::Value) {
     match text(0) {
         "up" => {
             let weight = u16::try_from(number(2)).expect("a weight");
-            table.put_worker(&worker(1), Worker { weight, zone: text(3).into(), available: true });
+            table.put_worker(
+                &worker(1),
+                Worker { weight, zone: text(3).into(), available: true, suspect: false },
+            );
         }
         "down" => table.remove_worker(at, &worker(1)),
         "add" => table.add(&shard(1)),
