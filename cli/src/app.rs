@@ -97,6 +97,10 @@ struct Put {
     /// Export the app's instance count in /metrics on every node, for use in alerts
     #[arg(long)]
     metrics: bool,
+    /// Whether to remove instances slowly when many expire at once [default: true, except for
+    /// workers of shard sets, and for holders of locks and those who wait for one]
+    #[arg(long, value_name = "BOOL")]
+    self_preservation: Option<bool>,
     /// Fail if the app exists already
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
@@ -206,7 +210,7 @@ impl App {
     }
 }
 
-const COLUMNS: [&str; 13] = [
+const COLUMNS: [&str; 14] = [
     "APP",
     ">INSTANCES",
     ">UP",
@@ -219,6 +223,7 @@ const COLUMNS: [&str; 13] = [
     "+TTL MAX",
     "+REMOVE WHEN EMPTY AFTER",
     "+METRICS",
+    "+SELF-PRESERVATION",
     "+>REVISION",
 ];
 
@@ -251,6 +256,7 @@ fn row(table: &mut Table, app: &Value) {
         &max,
         &empty,
         &app["metrics"],
+        &app["self_preservation"].as_bool().map_or("-".to_owned(), |is_on| is_on.to_string()),
         &app["revision"],
     ]);
 }
@@ -319,7 +325,7 @@ fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> 
 
 impl Put {
     async fn run(self) -> Result<(), CommandError> {
-        let mut policy = json!({"kind": self.kind, "metrics": self.metrics});
+        let mut policy = json!({"kind": self.kind, "metrics": self.metrics, "self_preservation": self.self_preservation});
         let spans = [
             ("ttl", self.ttl),
             ("ttl_min", self.ttl_min),

@@ -200,6 +200,10 @@ pub struct AppPolicy {
     /// Every node exports the number of this app's instances as the metric `roster_app_instances`.
     #[serde(default, skip_serializing_if = "is_false")]
     pub metrics: bool,
+    /// Whether self-preservation may delay the eviction of the app's instances. For the default,
+    /// see [`crate::catalog::Catalog::may_preserve`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub self_preservation: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -112,6 +112,7 @@ impl World {
             Action::ShowShardSets => effects.push_str(&effects::format_shard_sets(&self.catalog)),
             Action::ShowLocks => effects.push_str(&effects::format_locks(&self.catalog)),
             Action::ShowDates => effects.push_str(&effects::format_dates(&self.catalog)),
+            Action::ShowPreserved => effects.push_str(&effects::format_preserved(&self.catalog)),
             Action::Command(command) => return self.apply(&command, self.at.stamp, effects),
             Action::Tick(by) => {
                 let cluster_ms = self.at.stamp.cluster_ms.saturating_add_signed(by);

@@ -153,7 +153,7 @@ impl Evictor {
         self.update_overrides(&version);
         self.update_unreachable(clock.tick());
         self.take_overdue(&version, clock);
-        self.check_renewals(clock.tick());
+        self.check_renewals(&version.catalog, clock.tick());
         let transitions = self.self_preservation.update_scopes(&version.catalog, clock.tick());
         self.report_status(&version, transitions).await;
         self.evict(&version, clock).await;
@@ -253,9 +253,10 @@ impl Evictor {
         collector.take_expired(table, self_preservation, || clock.tick(), describe);
     }
 
-    /// Checks whether expired sessions were renewed. Each call checks up to
-    /// [`RENEWAL_CHECKS_PER_TURN`] sessions, continuing where the last call stopped.
-    fn check_renewals(&mut self, now: u64) {
+    /// Checks whether expired sessions were renewed, and whether self-preservation still applies to
+    /// them. Each call checks up to [`RENEWAL_CHECKS_PER_TURN`] sessions, continuing where the last
+    /// call stopped.
+    fn check_renewals(&mut self, catalog: &Catalog, now: u64) {
         let pending: Vec<_> = self
             .self_preservation
             .pending_after(self.renewals_checked_to)
@@ -277,7 +278,9 @@ impl Evictor {
             };
             match was_heard {
                 Some(true) => self.self_preservation.on_renewed(session),
-                Some(false) => {}
+                Some(false) => {
+                    self.self_preservation.set_may_preserve(session, catalog.may_preserve(session));
+                }
                 None => self.self_preservation.on_ended(session),
             }
         }

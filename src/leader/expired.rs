@@ -92,6 +92,7 @@ pub fn describe_expired(
         heard: overdue.heard,
         by,
         instances_by_app: count_by_app(catalog, overdue.session),
+        may_preserve: catalog.may_preserve(overdue.session),
     })
 }
 
@@ -231,6 +232,7 @@ mod tests {
                         heard: overdue.heard,
                         by: LastContact::Registration,
                         instances_by_app: vec![(app.clone(), 1)],
+                        may_preserve: true,
                     })
                 },
             );

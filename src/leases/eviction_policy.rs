@@ -30,6 +30,12 @@
 //! A node that reaches the leader but not its clients cannot be detected here. If it silences many
 //! clients, the percentages show the loss.
 //!
+//! # Exemptions
+//!
+//! Self-preservation protects the lists that callers read. It is off for sessions whose work would
+//! stay undone, see [`ExpiredSession::may_preserve`]. They are evicted at the ordinary rate, and
+//! count towards no loss.
+//!
 //! # Effect
 //!
 //! An expired session that is not evicted yet can still be renewed. If its eviction is slowed down
@@ -120,6 +126,9 @@ pub struct ExpiredSession {
     pub by: LastContact,
     /// Number of the session's instances by app.
     pub instances_by_app: Vec<(AppName, u64)>,
+    /// False if self-preservation is off for the session, see
+    /// [`roster_registry::catalog::Catalog::may_preserve`].
+    pub may_preserve: bool,
 }
 
 impl ExpiredSession {
@@ -327,7 +336,7 @@ impl EvictionPolicy {
         let fault_of = match before {
             // The session already expired under an earlier leader, so a newer node outage cannot be
             // the cause. Keep `fault_of`, the node blamed for the expiry, as it is.
-            Some(before) if before.inherited => before.fault_of,
+            Some(before) if before.inherited && expired.may_preserve => before.fault_of,
             Some(_) | None => self.fault_in(&expired, now),
         };
         if let Some(node) = fault_of
@@ -348,6 +357,23 @@ impl EvictionPolicy {
             }
         }
         self.suspects_to_check.push_back(session);
+    }
+
+    /// Switches self-preservation on or off for a session that waits for its eviction, for example
+    /// because the policy of its app has changed.
+    pub fn set_may_preserve(&mut self, session: SessionId, may_preserve: bool) {
+        let differs = |pending: &PendingEviction| pending.expired.may_preserve != may_preserve;
+        if self.pending.get(&session).is_some_and(differs)
+            && let Some(mut pending) = self.remove_pending(session)
+        {
+            for scope in scopes_of(&pending) {
+                if let Some(preserved) = self.preserved_scopes.get_mut(&scope) {
+                    preserved.removed += pending.expired.weight();
+                }
+            }
+            (pending.expired.may_preserve, pending.fault_of) = (may_preserve, None);
+            self.add_pending(pending);
+        }
     }
 
     /// Removes a session that no longer exists, whether evicted or ended otherwise.
@@ -444,7 +470,11 @@ impl EvictionPolicy {
 
     /// Calls `count` on the [`Losses`] of the whole registry, then on those of each app of the
     /// session. The second argument is the session's number of instances, in total or in that app.
+    /// Does nothing if self-preservation is off for the session.
     fn update_losses(&mut self, expired: &ExpiredSession, count: impl Fn(&mut Losses, u64)) {
+        if !expired.may_preserve {
+            return;
+        }
         count(&mut self.of_all, expired.instances());
         let window_ms = self.settings.window_ms;
         let mut update = |app: Option<&AppName>, instances| {
@@ -686,7 +716,7 @@ impl EvictionPolicy {
         let holds_one = |scope: &Scope| {
             self.preserved_scopes.get(scope).is_none_or(|preserved| preserved.bucket.holds(1))
         };
-        if !self.overrides.is_empty() {
+        if !group.may_preserve || !self.overrides.is_empty() {
             return true;
         }
         let own = group.app.clone().map(Scope::App);
@@ -764,7 +794,9 @@ impl EvictionPolicy {
         if modes().any(|override_mode| override_mode == Some(EvictionMode::Suspend)) {
             return None;
         }
-        if modes().all(|override_mode| override_mode == Some(EvictionMode::Allow)) {
+        if !pending.expired.may_preserve
+            || modes().all(|override_mode| override_mode == Some(EvictionMode::Allow))
+        {
             return Some(Gate::default());
         }
         let mut scopes = Vec::new();
@@ -868,21 +900,23 @@ struct Gate {
     /// have lost only a few instances.
     single: bool,
     /// True if the eviction counts towards the thresholds for self-preservation. False if an
-    /// operator allowed it.
+    /// operator allowed it, or if self-preservation is off for the session.
     counted: bool,
 }
 
 fn group_of(pending: &PendingEviction) -> Group {
-    Group { app: pending.expired.first_app(), fault_of: pending.fault_of }
+    let PendingEviction { expired, fault_of, .. } = pending;
+    Group { app: expired.first_app(), fault_of: *fault_of, may_preserve: expired.may_preserve }
 }
 
 /// Iterates over the self-preservation scopes of a session: its apps, and either the unreachable
-/// node blamed for its expiry or the whole registry.
+/// node blamed for its expiry or the whole registry. There are none if self-preservation is off for
+/// the session.
 fn scopes_of(pending: &PendingEviction) -> impl Iterator<Item = Scope> {
     let apps = pending.expired.instances_by_app.iter().map(|(app, _)| Scope::App(app.clone()));
     let node = pending.fault_of.map(Scope::Node);
     let all = pending.fault_of.is_none().then_some(Scope::All);
-    apps.chain(node).chain(all)
+    apps.chain(node).chain(all).filter(|_| pending.expired.may_preserve)
 }
 
 #[cfg(test)]

@@ -195,6 +195,7 @@ function figures(app) {
     app.kind === 0 ? null : figure('Kind for Sentinel', app.kind),
     figure('TTL', app.ttl ?? 'default', app.ttl_min || app.ttl_max ? `${app.ttl_min ?? 'any'} to ${app.ttl_max ?? 'any'}` : null),
     figure('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
+    app.self_preservation === null ? null : figure('Self-preservation', app.self_preservation ? 'on' : 'off'),
     figure('More', [
       link(`#/events?app=${encodeURIComponent(app.app)}`, 'Events'), ' ',
       link(route('ring', app.app), 'Ring'), ' ',

@@ -31,6 +31,10 @@ pub(crate) struct PolicyBody {
     /// Makes every node export the app's instance counts as the metric `roster_app_instances`. At
     /// most 200 apps can enable this.
     metrics: Option<bool>,
+    /// Whether evictions of the app's instances slow down when many expire at once. If left out,
+    /// they do, except for workers of shard sets and for instances whose session holds or waits for
+    /// a lock or an election.
+    self_preservation: Option<bool>,
 }
 
 impl PolicyBody {
@@ -42,6 +46,7 @@ impl PolicyBody {
             ttl_max_ms: ttl("ttl_max", self.ttl_max)?,
             remove_when_empty_after_ms: self.remove_when_empty_after.map(|ms| ms.0),
             metrics: self.metrics.unwrap_or_default(),
+            self_preservation: self.self_preservation,
         };
         let (min, max) =
             (policy.ttl_min_ms.unwrap_or(TTL_MS_MIN), policy.ttl_max_ms.unwrap_or(TTL_MS_MAX));
@@ -69,6 +74,8 @@ pub(crate) struct AppView<'a> {
     #[schema(required)]
     remove_when_empty_after: Option<Millis>,
     metrics: bool,
+    #[schema(required)]
+    self_preservation: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     counts: Option<CountsView>,
     revision: u64,
@@ -89,6 +96,7 @@ impl<'a> AppView<'a> {
             ttl_max: policy.ttl_max_ms.map(Millis),
             remove_when_empty_after: policy.remove_when_empty_after_ms.map(Millis),
             metrics: policy.metrics,
+            self_preservation: policy.self_preservation,
             counts: counts.map(CountsView::from),
             revision: revision.0,
         }

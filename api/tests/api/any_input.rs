@@ -159,6 +159,7 @@ fn document() -> impl Strategy<Value = Vec<u8>> {
         "ttl_min",
         "ttl_max",
         "remove_when_empty_after",
+        "self_preservation",
         "metrics",
         "kind",
         "session",

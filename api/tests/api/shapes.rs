@@ -32,9 +32,9 @@ async fn the_lifecycle_of_an_instance() {
 async fn apps() {
     let server = Server::new();
     let policy = r#"{"kind":1,"ttl":"20s","ttl_min":"5s","ttl_max":"1m30s","remove_when_empty_after":"24h"}"#;
-    insta::assert_snapshot!(server.call("PUT /v1/apps/pay", policy).await.text(), @r#"{"app":"pay","kind":1,"ttl":"20s","ttl_min":"5s","ttl_max":"1m30s","remove_when_empty_after":"24h","metrics":false,"revision":1}"#);
+    insta::assert_snapshot!(server.call("PUT /v1/apps/pay", policy).await.text(), @r#"{"app":"pay","kind":1,"ttl":"20s","ttl_min":"5s","ttl_max":"1m30s","remove_when_empty_after":"24h","metrics":false,"self_preservation":null,"revision":1}"#);
     server.call("PUT /v1/apps/pay/instances/a", "{}").await;
-    insta::assert_snapshot!(server.get("/v1/apps/pay").await.text(), @r#"{"app":"pay","kind":1,"ttl":"20s","ttl_min":"5s","ttl_max":"1m30s","remove_when_empty_after":"24h","metrics":false,"counts":{"up":1,"suspect":0,"draining":0,"maintenance":0},"revision":1}"#);
+    insta::assert_snapshot!(server.get("/v1/apps/pay").await.text(), @r#"{"app":"pay","kind":1,"ttl":"20s","ttl_min":"5s","ttl_max":"1m30s","remove_when_empty_after":"24h","metrics":false,"self_preservation":null,"counts":{"up":1,"suspect":0,"draining":0,"maintenance":0},"revision":1}"#);
     insta::assert_snapshot!(server.get("/v1/apps").await.text(), @r#"{"apps":[{"app":"pay","kind":1,"counts":{"up":1,"suspect":0,"draining":0,"maintenance":0},"revision":1}],"next_cursor":null,"revision":2}"#);
     insta::assert_snapshot!(server.call("DELETE /v1/apps/pay?cascade=true", "").await.text(), @r#"{"app":"pay","instances":1,"revision":3}"#);
 }

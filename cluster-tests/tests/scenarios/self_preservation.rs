@@ -10,6 +10,8 @@ use std::time::Duration;
 use cluster_tests::client::{Client, NodeClient};
 use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::history::logged_removals;
+use cluster_tests::locks::{acquire, session};
+use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::{holds_throughout, until};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -274,6 +276,80 @@ async fn overrides_suspend_a_small_eviction_and_allow_a_large_one() {
     wait_for_end(&at, "operator").await;
     cluster.converged().await;
     check_removed_once(&cluster, "pay", 40);
+}
+
+/// Waits until the shard set `poll` has these numbers of assigned shards, of shards that suspects
+/// hold, and of workers.
+async fn wait_for_shards(at: &NodeClient<'_>, wanted: [u64; 3]) {
+    until(&format!("the set has {wanted:?}"), SEEN_WITHIN, async || {
+        let set = at.get("/v1/shard-sets/poll").await.map_err(|e| e.to_string())?.json();
+        let counts = ["assigned", "suspect", "workers"].map(|name| set["counts"][name].clone());
+        if counts == wanted { Ok(()) } else { Err(set.to_string()) }
+    })
+    .await;
+}
+
+/// Starts 24 workers that share 48 shards. Returns the workers and the shards' instances.
+async fn start_workers(client: &Client, via: u64) -> [InstanceGroup; 2] {
+    let workers = InstanceGroup::start(client, via, "work", "w", 24).await;
+    let pay = InstanceGroup::start(client, via, "pay", "p", 48).await;
+    let set = json!({"workers": "work", "apps": ["pay"]});
+    client.at(via).put("/v1/shard-sets/poll", &set).await.expect("created");
+    wait_for_shards(&client.at(via), [48, 0, 24]).await;
+    [workers, pay]
+}
+
+#[tokio::test]
+async fn others_take_over_after_a_mass_loss_of_workers_and_lock_holders() {
+    let cluster = with_eviction_time(NO_EVICTIONS).start().await;
+    let client = cluster.client();
+    let (leader, _) = cluster.leader_and_followers().await;
+    let at = client.at(leader);
+    let [workers, _pay] = start_workers(&client, leader).await;
+    workers.stop(16);
+    wait_for_shards(&at, [48, 0, 8]).await;
+
+    // Evictions are suspended until all holders have expired, so that they are one loss.
+    let suspend = json!({"scope": "all", "mode": "suspend"});
+    at.put("/v1/cluster/evictions", &suspend).await.expect("suspended");
+    for n in 0..40 {
+        let name = format!("holder-{n}");
+        let session = session(&at, &name, "2s").await;
+        let member = json!({"ip": "192.0.2.1", "port": 1, "session": session});
+        at.put(&format!("/v1/apps/jobs/instances/{name}"), &member).await.expect("registered");
+        acquire(&at, &name, &session, "0s").await.expect("it is free");
+    }
+    wait_for(&at, "jobs", 0, 40).await;
+    at.delete("/v1/cluster/evictions?scope=all").await.expect("cleared");
+    wait_for(&at, "jobs", 0, 0).await;
+    assert_eq!(at.get("/v1/locks").await.expect("listed").json()["locks"], json!([]));
+    assert_eq!(at.events("kind=alarm").await.expect("the history"), [Value::Null; 0]);
+}
+
+#[tokio::test]
+async fn a_policy_keeps_silent_workers_until_it_is_changed() {
+    let cluster = with_eviction_time(NO_EVICTIONS).start().await;
+    let client = cluster.client();
+    let (leader, _) = cluster.leader_and_followers().await;
+    let at = client.at(leader);
+    let set_policy = async |is_on| {
+        let put = cluster.run(&["app", "put", "work", "--self-preservation", is_on]).await;
+        assert!(put.status.success(), "{put:?}");
+    };
+    set_policy("true").await;
+    let [workers, _pay] = start_workers(&client, leader).await;
+    workers.stop(16);
+    wait_for_shards(&at, [48, 32, 24]).await;
+    let _new = InstanceGroup::start(&client, leader, "pay", "new", 44).await;
+    wait_for_shards(&at, [92, 32, 24]).await;
+    let seen = at.get("/v1/cluster").await.expect("the cluster").json();
+    assert_eq!(seen["alarms"][0]["code"], "no-workers", "{seen}");
+    let metrics = Metrics::of(&at).await.expect("the metrics");
+    assert_eq!(metrics.value("roster_suspect_shards", &[]), 32.0);
+    assert_eq!(metrics.value("roster_shard_workers", &[("state", "suspect")]), 16.0);
+
+    set_policy("false").await;
+    wait_for_shards(&at, [92, 0, 8]).await;
 }
 
 #[tokio::test]

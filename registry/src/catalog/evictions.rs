@@ -64,6 +64,24 @@ impl Catalog {
         }
     }
 
+    /// Returns whether self-preservation may delay the eviction of a session.
+    ///
+    /// The policies of its instances' apps decide, and "off" wins over "on". If none of them says
+    /// anything, it is off for workers of shard sets and for sessions that hold or wait for a lock
+    /// or an election. Those stop working when their heartbeats fail, so keeping them would only
+    /// keep others from taking over.
+    pub fn may_preserve(&self, session: SessionId) -> bool {
+        let (mut is_on, mut is_worker) = (false, false);
+        for app in self.instances_of_session(session).filter_map(|key| self.apps.get(&key.app)) {
+            match app.record.policy.self_preservation {
+                Some(false) => return false,
+                Some(true) => is_on = true,
+                None => is_worker |= app.worker_sets > 0,
+            }
+        }
+        is_on || (!is_worker && self.lock_requests_of(session).next().is_none())
+    }
+
     /// Begins, updates or ends self-preservation for all instances, those of one app, or those that
     /// send heartbeats through one node. Ignored if the term has changed or the app is gone.
     pub(super) fn set_self_preservation(

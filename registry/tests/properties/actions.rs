@@ -902,6 +902,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
         ttl_min_ms,
         ttl_max_ms,
         remove_when_empty_after_ms: empty,
+        self_preservation: None,
     })
 }
 

@@ -2,7 +2,7 @@
 //! is one command. Times are `500ms`, `10s`, `10m`, `24h`; `r3` is revision 3.
 //!
 //! ```text
-//! app NAME [kind=1] [ttl= ttl_min= ttl_max= empty_after=] [CONDITION]
+//! app NAME [kind=1] [ttl= ttl_min= ttl_max= empty_after=] [self_preservation=false] [CONDITION]
 //! delete-app NAME [cascade] [CONDITION]
 //! register APP/ID [session=1 | ttl=10s] [takeover] [no_app] [kind=1] [PROFILE] [CONDITION]
 //! patch APP/ID [incarnation=1] [PROFILE] [clear] [meta.KEY] [CONDITION]    meta.KEY alone removes
@@ -41,6 +41,7 @@
 //! term 2                           later entries are of term 2
 //! restore 100                      a new cluster begins after r100 with a backup of this one
 //! show [shard-sets | locks]        the state, or only that of shard sets or of locks
+//! show preserved                   for each session, whether self-preservation is on
 //! show dates                       the wall-clock times of instances, overrides and tokens
 //!
 //! SCOPE:     all, app=NAME or node=1
@@ -84,6 +85,7 @@ pub enum Action {
     ShowShardSets,
     ShowLocks,
     ShowDates,
+    ShowPreserved,
 }
 
 /// Parses the commands of one block of a `.script` file, which are the lines before its `---`.
@@ -146,6 +148,7 @@ impl<'a> Words<'a> {
             "show" if self.has("shard-sets") => Action::ShowShardSets,
             "show" if self.has("locks") => Action::ShowLocks,
             "show" if self.has("dates") => Action::ShowDates,
+            "show" if self.has("preserved") => Action::ShowPreserved,
             "show" => Action::Show,
             _ => Action::Command(Box::new(self.command()?)),
         })
@@ -281,6 +284,7 @@ impl<'a> Words<'a> {
             ttl_max_ms: self.ms("ttl_max")?,
             remove_when_empty_after_ms: self.ms("empty_after")?,
             metrics: self.has("metrics"),
+            self_preservation: self.value("self_preservation").map(parsed).transpose()?,
         })
     }
 

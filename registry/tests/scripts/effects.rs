@@ -440,3 +440,13 @@ pub fn format_dates(catalog: &Catalog) -> String {
     }
     text
 }
+
+/// Formats for each session whether self-preservation may delay its eviction.
+pub fn format_preserved(catalog: &Catalog) -> String {
+    let mut text = String::new();
+    for (id, session) in catalog.sessions() {
+        let state = if catalog.may_preserve(id) { "on" } else { "off" };
+        let _ = writeln!(text, "= self-preservation of {} is {state}", session.name());
+    }
+    text
+}

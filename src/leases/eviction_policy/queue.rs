@@ -14,6 +14,8 @@ use roster_registry::names::{AppName, NodeId, SessionId};
 pub struct Group {
     pub app: Option<AppName>,
     pub fault_of: Option<NodeId>,
+    /// False if self-preservation is off for these sessions.
+    pub may_preserve: bool,
 }
 
 #[derive(Debug, Default)]
@@ -80,7 +82,8 @@ mod tests {
     use super::*;
 
     fn group(app: u64) -> Group {
-        Group { app: Some(AppName::new(format!("app-{app}")).expect("a name")), fault_of: None }
+        let app = Some(AppName::new(format!("app-{app}")).expect("a name"));
+        Group { app, fault_of: None, may_preserve: true }
     }
 
     proptest! {

@@ -76,13 +76,35 @@ impl World {
         (0..count).for_each(|_| self.stop_session(vec![(app(name), 1)], via));
     }
 
+    /// Expires `count` instances of an app for which self-preservation is off.
+    fn stop_workers(&mut self, name: &str, count: u64, via: NodeId) {
+        (0..count).for_each(|_| self.expire(vec![(app(name), 1)], Some(via), false));
+    }
+
     fn stop_session(&mut self, instances_by_app: Vec<(AppName, u64)>, via: Option<NodeId>) {
+        self.expire(instances_by_app, via, true);
+    }
+
+    fn expire(
+        &mut self,
+        instances_by_app: Vec<(AppName, u64)>,
+        via: Option<NodeId>,
+        may_preserve: bool,
+    ) {
         self.last_session += 1;
         let session = SessionId(self.last_session);
         let heard = self.now.saturating_sub(TTL);
         let touched = Revision(session.0);
         let by = via.map_or(LastContact::NoneYet, LastContact::Node);
-        let expired = ExpiredSession { session, touched, ttl_ms: TTL, heard, by, instances_by_app };
+        let expired = ExpiredSession {
+            session,
+            touched,
+            ttl_ms: TTL,
+            heard,
+            by,
+            instances_by_app,
+            may_preserve,
+        };
         self.expired.insert(session, expired.clone());
         assert!(self.self_preservation.add_expired(expired, self.now));
     }
@@ -344,6 +366,57 @@ fn a_new_leader_attributes_missing_heartbeats_to_the_unreachable_node() {
 }
 
 #[test]
+fn a_mass_loss_of_workers_is_evicted_at_once_and_delays_nobody_else() {
+    let mut world = World::new(&[("work", 48), ("pay", 40)]);
+    world.stop_workers("work", 40, 1);
+    world.stop("pay", 11);
+    world.pass(100);
+    assert_eq!((world.gone_of("work"), world.gone_of("pay")), (40, 11));
+    assert_eq!(world.turns, []);
+}
+
+#[test]
+fn workers_are_evicted_at_once_while_others_are_preserved_in_every_scope() {
+    let mut world = World::new(&[("pay", 300)]);
+    world.down.insert(2, 100);
+    world.tick();
+    world.stop("pay", 100);
+    world.stop_by("pay", 50, Some(2));
+    world.pass(100);
+    assert_eq!(world.preserved_scopes(), [Scope::All, Scope::Node(2)]);
+    world.stop_workers("pay", 40, 1);
+    world.stop_workers("pay", 40, 2);
+    world.pass(100);
+    assert_eq!(world.evicted.len(), 80);
+    assert!(world.evicted.iter().all(|(_, gone)| !gone.may_preserve));
+    assert_eq!(world.marked.len(), 150);
+}
+
+#[test]
+fn switching_self_preservation_off_evicts_the_suspects() {
+    let mut world = World::new(&[("pay", 100), ("search", 1_000)]);
+    world.stop("pay", 90);
+    world.pass(100);
+    assert_eq!(world.marked.len(), 90);
+    for session in world.expired.keys() {
+        world.self_preservation.set_may_preserve(*session, false);
+    }
+    world.pass(100);
+    assert_eq!(world.gone_of("pay"), 90);
+    world.pass(2 * MINUTE);
+    assert_eq!(world.reasons(), [SelfPreservationEnd::Evicted]);
+}
+
+#[test]
+fn an_operator_can_suspend_the_evictions_of_workers_too() {
+    let mut world = World::new(&[("work", 48)]);
+    world.set_overrides(&[(None, EvictionMode::Suspend)]);
+    world.stop_workers("work", 40, 1);
+    world.pass(MINUTE);
+    assert_eq!((world.evicted.len(), world.marked.len()), (0, 40));
+}
+
+#[test]
 fn an_override_allows_evictions_at_the_ordinary_rate() {
     let mut world = World::new(&[("pay", 1_000), ("search", 10_000)]);
     world.stop("pay", 900);
@@ -413,6 +486,7 @@ fn a_new_leader_continues_self_preservation_and_keeps_the_suspects() {
         heard: 0,
         by: LastContact::NoneYet,
         instances_by_app: vec![(app("pay"), 1)],
+        may_preserve: true,
     };
     (1..=700)
         .for_each(|session| world.self_preservation.add_inherited_suspect(expired(session), 0));

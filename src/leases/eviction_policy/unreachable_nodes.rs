@@ -59,6 +59,9 @@ impl EvictionPolicy {
     /// Returns the member whose outage may explain why a session expired. Members forward
     /// heartbeats to the leader, so the heartbeats sent to an unreachable member are lost.
     pub(super) fn fault_in(&self, expired: &ExpiredSession, now: u64) -> Option<NodeId> {
+        if !expired.may_preserve {
+            return None;
+        }
         let by = |node: NodeId| match expired.by {
             LastContact::Node(by) => by == node,
             LastContact::Registration => false,

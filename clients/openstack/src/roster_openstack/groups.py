@@ -69,7 +69,10 @@ class Groups:
 
     def create(self, group: bytes) -> None:
         """Creates a group. Raises :class:`GroupAlreadyExist`."""
-        call = Call("PUT", self._app(group), body=b"{}", headers={**_JSON, "If-None-Match": "*"})
+        # Members share work, and nobody takes over a dead member's part while it is listed. So it
+        # must expire on time, however many others die with it.
+        policy = b'{"self_preservation":false}'
+        call = Call("PUT", self._app(group), body=policy, headers={**_JSON, "If-None-Match": "*"})
         try:
             self._client.send(call)
         except PreconditionFailed as error:

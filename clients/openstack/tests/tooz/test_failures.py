@@ -68,6 +68,16 @@ def test_two_processes_never_hold_a_lock_at_once_even_if_the_leader_crashes(
     assert tokens == sorted(set(tokens)), "a smaller fencing token after a larger one"
 
 
+def test_members_expire_on_time_even_if_most_of_a_group_dies(coordinators: Coordinators) -> None:
+    group = fresh("group")
+    survivor = coordinators(b"survivor", timeout=3600)
+    survivor.join_group_create(group)
+    for _ in range(40):
+        # This coordinator sends no heartbeats.
+        coordinators(timeout=5).join_group(group).get()
+    wait_for(lambda: survivor.get_members(group).get() == {b"survivor"}, "the others' expiry")
+
+
 def written(file: Path) -> List[int]:
     return [int(line) for line in file.read_text().rpartition("\n")[0].splitlines()]
 
