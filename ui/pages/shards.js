@@ -29,6 +29,12 @@ function coveredApps(set) {
   return set.apps.length === 1 && set.apps[0] === '*' ? 'all others' : set.apps.flatMap((app, index) => [index > 0 ? ', ' : '', name(app)]);
 }
 
+/** Shows the number of shards that nobody works on: they have no holder, or a suspect one. */
+function withoutWorker({ counts }) {
+  const count = counts.unassigned + counts.suspect;
+  return count > 0 ? el('b', { class: 'count-suspect' }, number(count)) : '0';
+}
+
 const COLUMNS = [
   { head: 'Shard set', kind: 'wide', cell: (set) => link(route('shards', set.set), name(set.set)) },
   { head: 'Worker app', cell: (set) => link(route('apps', set.workers), name(set.workers)) },
@@ -36,8 +42,7 @@ const COLUMNS = [
   { head: 'Shards', kind: 'number', cell: (set) => number(set.counts.shards) },
   { head: 'Assigned', kind: 'number wide-only', cell: (set) => number(set.counts.assigned) },
   { head: 'Moving', kind: 'number', cell: (set) => number(set.counts.pending) },
-  { head: 'Unassigned', kind: 'number', cell: (set) => (set.counts.unassigned > 0 ? el('b', { class: 'count-suspect' }, number(set.counts.unassigned)) : '0') },
-  { head: 'Suspect', kind: 'number', cell: (set) => (set.counts.suspect > 0 ? el('b', { class: 'count-suspect' }, number(set.counts.suspect)) : '0') },
+  { head: 'No worker', kind: 'number', cell: withoutWorker },
   { head: 'Workers', kind: 'number', cell: (set) => number(set.counts.available_workers) },
   { head: 'Desired', kind: 'number', cell: (set) => (set.desired === undefined ? el('span', { class: 'quiet' }, 'not scaled') : el('b', { class: set.desired === set.counts.available_workers ? null : 'count-draining' }, number(set.desired))) },
   { head: 'Imbalance', kind: 'number wide-only', cell: (set) => number(set.imbalance) },
