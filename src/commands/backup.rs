@@ -11,6 +11,7 @@ use roster_cli::connection::{Connection, ConnectionOptions};
 use roster_cli::event_lines::escaped;
 use roster_cli::nodes::{client_without_retries, find_followers};
 use roster_cli::output::{CommandError, note, print};
+use roster_client::Revision;
 use roster_storage::disk::{self, BackupError, Summary, fsync_dir, write_backup};
 use tempfile::NamedTempFile;
 
@@ -53,7 +54,8 @@ struct Create {
     /// folder is created if its parent exists
     #[arg(value_name = "DIR", required = true)]
     folder: Option<PathBuf>,
-    /// Backups to keep in the folder, including the new one; older ones are deleted [default: all]
+    /// Backups of this cluster to keep in the folder, including the new one; older ones are
+    /// deleted. A cluster that began anew or was restored is another cluster [default: all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Make the backup from this data folder of a stopped node, not from a running cluster. Run the
@@ -102,7 +104,7 @@ impl Create {
         persist(file, &path)?;
         print(&format!("{}\n{}", escaped(&path.display().to_string()), described(summary)))?;
         match self.keep {
-            Some(keep) => delete_older(folder, &name, keep as usize),
+            Some(keep) => delete_older(folder, &name, summary.began_after, keep as usize),
             None => Ok(()),
         }
     }
@@ -181,8 +183,18 @@ fn is_backup(name: &str) -> bool {
 /// unfinished files of interrupted backups.
 ///
 /// A backup whose name has a later time than `new`, perhaps from a wrong clock, is neither counted
-/// nor deleted.
-fn delete_older(folder: &Path, new: &str, keep: usize) -> Result<(), CommandError> {
+/// nor deleted. Nor is one that is not known to be of the cluster that began after `began_after`:
+/// if a cluster has lost its data and begun anew, the backups of the earlier one are all that is
+/// left of it.
+fn delete_older(
+    folder: &Path,
+    new: &str,
+    began_after: Revision,
+    keep: usize,
+) -> Result<(), CommandError> {
+    let is_own = |name: &String| {
+        disk::Backup::summary_of(&folder.join(name)).is_ok_and(|of| of.began_after == began_after)
+    };
     let delete = || {
         let mut backups = Vec::new();
         for entry in fs::read_dir(folder)? {
@@ -196,6 +208,15 @@ fn delete_older(folder: &Path, new: &str, keep: usize) -> Result<(), CommandErro
                     fs::remove_file(entry.path())?;
                 }
             }
+        }
+        let (mut backups, others): (Vec<_>, Vec<_>) = backups.into_iter().partition(is_own);
+        if let Some(newest) = others.iter().max() {
+            note(&format!(
+                "--keep does not delete backups of another cluster, or unreadable ones: {} here, the \
+                 newest is {newest}. If this cluster has lost its data, restore from them. Otherwise \
+                 delete them once you do not need them",
+                others.len()
+            ));
         }
         backups.sort_unstable();
         let older = backups.len().saturating_sub(keep);
@@ -221,7 +242,14 @@ fn described(summary: Summary) -> String {
 
 #[cfg(test)]
 mod tests {
+    use roster_storage::version::Version;
+
     use super::*;
+
+    /// Writes a backup of a cluster that began after revision 0.
+    fn write(path: &Path) {
+        write_backup(File::create(path).expect("a file"), &Version::default()).expect("written");
+    }
 
     #[test]
     fn only_own_backups_are_deleted_the_oldest_first() {
@@ -229,9 +257,9 @@ mod tests {
         let kept = ["roster-notes.backup", "roster-20261224T020000Z-9.backup", "roster.toml"];
         let old = ["roster-20261222T020000Z-7.backup", "roster-20261223T020000Z-8.backup"];
         for name in kept.iter().chain(&old) {
-            fs::write(folder.path().join(name), "").expect("written");
+            write(&folder.path().join(name));
         }
-        delete_older(folder.path(), kept[1], 1).expect("deleted");
+        delete_older(folder.path(), kept[1], Revision(0), 1).expect("deleted");
         let left = fs::read_dir(folder.path()).expect("readable");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();
@@ -242,13 +270,23 @@ mod tests {
     }
 
     #[test]
+    fn a_backup_whose_cluster_cannot_be_read_is_not_deleted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let [old, new] = [21, 22].map(|day| format!("roster-202612{day}T020000Z-7.backup"));
+        fs::write(folder.path().join(&old), "of a newer version").expect("written");
+        write(&folder.path().join(&new));
+        delete_older(folder.path(), &new, Revision(0), 1).expect("deleted");
+        assert!(folder.path().join(old).exists());
+    }
+
+    #[test]
     fn backups_with_later_names_are_neither_counted_nor_deleted() {
         let folder = tempfile::tempdir().expect("a folder");
         let names = [21, 22, 23, 24, 25].map(|day| format!("roster-202612{day}T020000Z-7.backup"));
         for name in &names {
-            fs::write(folder.path().join(name), "").expect("written");
+            write(&folder.path().join(name));
         }
-        delete_older(folder.path(), &names[2], 2).expect("deleted");
+        delete_older(folder.path(), &names[2], Revision(0), 2).expect("deleted");
         let exists = names.map(|name| folder.path().join(name).exists());
         assert_eq!(exists, [false, true, true, true, true]);
     }

@@ -484,6 +484,36 @@ async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_kept() {
 }
 
 #[tokio::test]
+async fn a_cluster_that_began_anew_or_was_restored_deletes_no_backup_of_an_earlier_one() {
+    let mut cluster = three_nodes().start().await;
+    let folder = TempDir::new().expect("a folder");
+    let arguments = ["backup", text(folder.path()), "--keep", "1"];
+    // Makes two backups, of which the second replaces the first. Returns the second.
+    let back_up_twice = async |cluster: &Cluster| {
+        let mut printed = String::new();
+        for id in ["a", "b"] {
+            cluster.client().at(1).register("pay", id, "10m").await.expect("registered");
+            printed = succeeded(cluster.run(&arguments).await);
+        }
+        PathBuf::from(printed.lines().next().expect("the path"))
+    };
+    let original = back_up_twice(&cluster).await;
+
+    cluster.kill_all();
+    cluster.ids().into_iter().for_each(|id| cluster.wipe(id));
+    cluster.start_all();
+    cluster.ready().await;
+    let anew = back_up_twice(&cluster).await;
+    assert_eq!(files_in(folder.path()), [original.clone(), anew.clone()]);
+
+    restore(&mut cluster, &original).await;
+    let restored = back_up_twice(&cluster).await;
+    assert_eq!(files_in(folder.path()), [original, anew, restored]);
+    let noted = String::from_utf8(cluster.run(&arguments).await.stderr).expect("a text");
+    assert!(noted.contains("of another cluster, or unreadable ones: 2 here"), "{noted}");
+}
+
+#[tokio::test]
 async fn a_node_sends_one_backup_at_a_time() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

@@ -53,6 +53,12 @@ impl Backup {
         Ok(Self { summary: format::verify(path, &file)?, path: path.into(), file })
     }
 
+    /// Returns the summary of a backup, without reading the rest of the file.
+    pub fn summary_of(path: &Path) -> Result<Summary, BackupError> {
+        let file = File::open(path).map_err(DiskError::io("open", path))?;
+        Ok(format::summary(path, &file)?)
+    }
+
     /// Decodes the state, and verifies that its records are consistent with each other.
     pub fn read(&self) -> Result<Version, BackupError> {
         Ok(format::read(&self.path, &self.file, &|_| {})?.0)

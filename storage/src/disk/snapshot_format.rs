@@ -132,6 +132,9 @@ impl Header {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     pub revision: Revision,
+    /// The revision after which the cluster began. It tells clusters apart, including those that
+    /// began anew or were restored at the same addresses (invariant S15).
+    pub began_after: Revision,
     /// The leader's wall clock at the last change, in milliseconds since 1970.
     pub changed_at_ms: u64,
     pub level: u32,
@@ -146,6 +149,7 @@ impl Summary {
         let catalog = &version.catalog;
         Self {
             revision: version.revision(),
+            began_after: catalog.clock().began_after,
             changed_at_ms: catalog.clock().wall_ms,
             level: catalog.clock().level,
             apps: catalog.app_count() as u64,
@@ -402,6 +406,12 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
         block.verify(path)?;
     }
     input.footer()?;
+    header.summary.ok_or_else(|| DiskError::EarlyBackup { path: path.to_owned() })
+}
+
+/// Reads and verifies only the header of a file, and returns its summary.
+pub(super) fn summary(path: &Path, file: &File) -> Result<Summary, DiskError> {
+    let header = Checked::new(path, file).header()?;
     header.summary.ok_or_else(|| DiskError::EarlyBackup { path: path.to_owned() })
 }
 
