@@ -21,7 +21,9 @@ tests:
       # A worker died, and others took over its shards.
       - { series: 'roster_shards{job="roster", cluster="c", instance="a", state="unassigned"}', values: "0x58 6x2 0x20" }
       - { series: 'roster_history_open{job="roster", cluster="c", instance="a"}', values: "1x80" }
-      - { series: 'roster_certificate_expires_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "5000000x80" }
+      # A certificate that lasts for a day.
+      - { series: 'roster_certificate_expires_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "86400x80" }
+      - { series: 'roster_certificate_alarm_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "77760x80" }
       - { series: 'roster_history_enabled{job="roster", cluster="c", instance="a"}', values: "1x80" }
       # Node b is configured to keep no history.
       - { series: 'roster_history_open{job="roster", cluster="c", instance="b"}', values: "0x80" }
@@ -282,6 +284,7 @@ tests:
       - { series: 'roster_sentinel_heartbeats_refused_total{job="roster", cluster="c", instance="a", reason="too-long"}', values: "5x120" }
       - { series: 'roster_shared_ids{job="roster", cluster="c", instance="a"}', values: "2x120" }
       - { series: 'roster_certificate_expires_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "865500x120" }
+      - { series: 'roster_certificate_alarm_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "600x120" }
       - { series: 'roster_shared_ids{job="roster", cluster="c", instance="b"}', values: "0x120" }
       - { series: 'roster_disk_free_bytes{job="roster", cluster="c", instance="a"}', values: "500000000x120" }
       - { series: 'roster_disk_reserve_bytes{job="roster", cluster="c", instance="a"}', values: "268435456x120" }

@@ -252,7 +252,8 @@ groups:
             (ulimit -n), or distribute the clients over all nodes.
 
       - alert: RosterCertificateExpires
-        expr: roster_certificate_expires_timestamp_seconds - time() < 30 * 86400
+        expr: >-
+          roster_certificate_expires_timestamp_seconds - time() and roster_certificate_alarm_timestamp_seconds <= time()
         labels: { severity: warning }
         annotations:
           summary: "A certificate of Roster node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"

@@ -42,6 +42,8 @@ pub struct MetricsSource {
     pub connections_max: usize,
     /// Earliest expiry time of this node's certificates, in seconds since 1970; `None` without TLS.
     pub certificate_expires_at: Option<u64>,
+    /// Time at which the alarm `certificate-expires` begins, in seconds since 1970.
+    pub certificate_alarm_at: Option<u64>,
     pub counts: Arc<counts::Counts>,
 }
 

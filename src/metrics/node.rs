@@ -47,6 +47,15 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     )?;
     to.gauge(
         family(
+            "certificate_alarm_timestamp",
+            "Time at which the alarm certificate-expires begins, since the Unix epoch. No value \
+             without --certs.",
+        )
+        .seconds(),
+        source.certificate_alarm_at.map(|seconds| seconds as f64),
+    )?;
+    to.gauge(
+        family(
             "backup_served_timestamp",
             "Time at which this node last sent a complete backup, since the Unix epoch. No value before \
              the first one.",

@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use roster_registry::catalog::{Catalog, Restore};
-use roster_storage::disk::{self, Backup};
+use roster_storage::disk::{self, Backup, BackupError};
 use roster_storage::version::Version;
 
 use crate::config::{Config, ConfigError};
@@ -19,7 +19,7 @@ use crate::node::start_error::StartError;
 
 /// Opens and verifies the backup from which this node will create a cluster. Returns `None` if this
 /// node will not create a cluster from a backup. Writes nothing.
-pub fn read(config: &Config) -> Result<Option<Backup>, ConfigError> {
+pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
     let identity = Identity::read_unlocked(&config.data_dir);
     let has_begun = identity.as_ref().is_some_and(|identity| identity.log_begun);
     let returns = identity.as_ref().is_some_and(|identity| identity.returns_to.is_some());
@@ -52,13 +52,23 @@ pub fn read(config: &Config) -> Result<Option<Backup>, ConfigError> {
             );
             Ok(None)
         }
-        (Some(file), _) => Backup::open(file).map(Some).map_err(refused),
+        (Some(file), _) => Backup::open(file).map(Some).map_err(|e| unusable(&e, e.to_string())),
         (None, _) => Ok(None),
     }
 }
 
-fn refused(problem: impl ToString) -> ConfigError {
-    ConfigError { setting: "--restore".into(), problem: problem.to_string() }
+fn refused(problem: String) -> StartError {
+    StartError::Config(ConfigError { setting: "--restore".into(), problem })
+}
+
+/// Returns the error for a backup that is damaged, which lasts, or cannot be read, which may pass.
+fn unusable(cause: &BackupError, problem: String) -> StartError {
+    match cause {
+        BackupError::Damaged { .. } => refused(problem),
+        BackupError::Unreadable(_) => {
+            StartError::File(ConfigError { setting: "--restore".into(), problem })
+        }
+    }
 }
 
 /// Reads the state in the data folder of a stopped node, with all entries of its log. The last
@@ -77,10 +87,10 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, StartError> {
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.
-pub fn restore_catalog(backup: &Backup, restore: Restore) -> Result<Catalog, ConfigError> {
+pub fn restore_catalog(backup: &Backup, restore: Restore) -> Result<Catalog, StartError> {
     let catalog = backup
         .restore(restore)
-        .map_err(|e| refused(format!("{e}, after emptying the data folders of all nodes")))?;
+        .map_err(|e| unusable(&e, format!("{e}, after emptying the data folders of all nodes")))?;
     let (apps, instances) = (catalog.app_count(), catalog.instance_count());
     tracing::info!(apps, instances, "restored the backup");
     if let Some(grace_ms) = catalog.grace_left_ms() {

@@ -338,6 +338,7 @@ impl roster_api::registry::Node for Node {
             connections: self.connections.len(),
             connections_max: self.config.connections_max,
             certificate_expires_at: self.encryption.certificates().map(|of| of.expires_at()),
+            certificate_alarm_at: self.encryption.certificates().and_then(|of| of.alarm_at()),
             counts: self.counts.clone(),
         };
         source.write(form)

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{ClusterList, Config, ConfigError, Security};
+use crate::config::{ClusterList, Config, Security};
 use crate::leader::forward::Forward;
 use crate::leader::ttl_scaling::TtlScalingLimits;
 use crate::leader::{Leader, expiry_loop, rebalance, ttl_scaling};
@@ -54,7 +54,7 @@ use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{Probe, ProbeAnswer, path};
 use crate::raft::timing::{raft_config, send_heartbeats};
 use crate::raft::{Raft, routes};
-use crate::tls::{Certificates, Encryption};
+use crate::tls::Encryption;
 use crate::watch::{Watches, close_watchers, dispatch};
 
 /// Time to wait for Raft to report a fatal error after one of the node's long-running tasks has
@@ -88,7 +88,10 @@ pub async fn run(
     asked_to_stop: CancellationToken,
 ) -> Result<Ended, StartError> {
     let stop = asked_to_stop.child_token();
-    let encryption = encryption(&config.security)?;
+    let loaded = stop.run_until_cancelled(Encryption::load(&config.security)).await;
+    let Some(encryption) = loaded.transpose().map_err(StartError::File)? else {
+        return Ok(Ended::Stopped);
+    };
     make_files_private();
     let read = move || backup::read(&config).map(|backup| (config, backup));
     let read = tokio::task::spawn_blocking(read).await;
@@ -217,16 +220,6 @@ fn dismissed(node: &Node, why: Dismissal) -> StartError {
             Err(e) => e.into(),
         },
     }
-}
-
-/// Loads the certificates if there are any.
-fn encryption(security: &Security) -> Result<Encryption, ConfigError> {
-    let load = |certs: &Path| Certificates::load(certs).map(Arc::new);
-    Ok(match security {
-        Security::Open => Encryption::Off,
-        Security::Transition { certs } => Encryption::Optional(load(certs)?),
-        Security::Secured { certs } => Encryption::Required(load(certs)?),
-    })
 }
 
 /// Returns the maximum number of client connections, and the response to further ones.

@@ -16,6 +16,10 @@ pub enum StartError {
     /// come up later.
     #[error(transparent)]
     Listen(ConfigError),
+    /// A file that a setting names cannot be used. This may be temporary, too: its volume may be
+    /// mounted later, or the program that issues certificates may be about to write or renew them.
+    #[error(transparent)]
+    File(ConfigError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]

@@ -16,8 +16,61 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig};
 use webpki::{EndEntityCert, Error, KeyUsage};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+use x509_parser::time::ASN1Time;
 
 use super::{HTTP1, HTTP2, NODE_NAME, node_name};
+
+/// The alarm `certificate-expires` begins when one part in this many is left of a certificate's
+/// lifetime. Tools that renew certificates do so earlier: cert-manager when a third is left.
+const ALARM_PARTS: u64 = 10;
+
+/// The alarm begins at most this long before the end, since nobody needs months for a renewal.
+const ALARM_BEFORE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// The reason why certificate files cannot be used, with what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum Unusable {
+    /// Passes by itself.
+    #[error(
+        "{name}.crt is not valid yet, only from {}; if that time has passed, set the clock of this \
+         machine",
+        date(*from)
+    )]
+    NotValidYet { name: &'static str, from: u64 },
+    #[error("{0}")]
+    Wrong(String),
+}
+
+impl From<String> for Unusable {
+    fn from(why: String) -> Self {
+        Self::Wrong(why)
+    }
+}
+
+/// The time in which a certificate is valid, in seconds since 1970.
+#[derive(Clone, Copy, Debug)]
+pub struct Lifetime {
+    from: u64,
+    pub until: u64,
+}
+
+impl Lifetime {
+    fn of(certificate: &CertificateDer<'_>) -> Result<Self, String> {
+        let (_, parsed) =
+            X509Certificate::from_der(certificate).map_err(|e| format!("is damaged: {e}"))?;
+        let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+        let validity = parsed.validity();
+        Ok(Self { from: seconds(validity.not_before), until: seconds(validity.not_after) })
+    }
+
+    /// Returns the time from which the certificate should have been replaced.
+    pub fn alarm_at(self) -> u64 {
+        let part = self.until.saturating_sub(self.from) / ALARM_PARTS;
+        self.until - part.min(ALARM_BEFORE_MAX.as_secs())
+    }
+}
 
 /// Content of the files in the certificate folder (`--certs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,21 +141,32 @@ impl Identity {
         })
     }
 
-    /// Checks the certificate chain and its key. Returns both, and the earliest expiry time in the
-    /// chain, in seconds since 1970.
-    fn check(&self, provider: &CryptoProvider) -> Result<(Arc<CertifiedKey>, u64), String> {
+    /// Checks the certificate chain and its key. Returns both, and the lifetimes of the chain's
+    /// certificates.
+    fn check(
+        &self,
+        provider: &CryptoProvider,
+    ) -> Result<(Arc<CertifiedKey>, Vec<Lifetime>), Unusable> {
         let name = self.name;
         let chain = certificates(&self.certificates).map_err(|e| format!("{name}.crt {e}"))?;
-        let expires_at = chain.iter().map(expiry).min().unwrap_or_default();
-        if expires_at <= UnixTime::now().as_secs() {
-            let date = date(expires_at);
-            return Err(format!("{name}.crt expired on {date}; replace it by a new certificate"));
+        let lifetimes: Result<Vec<_>, _> = chain.iter().map(Lifetime::of).collect();
+        let lifetimes = lifetimes.map_err(|e| format!("{name}.crt {e}"))?;
+        let now = UnixTime::now().as_secs();
+        for &Lifetime { from, until } in &lifetimes {
+            if until <= now {
+                let date = date(until);
+                let why = format!("{name}.crt expired on {date}; replace it by a new certificate");
+                return Err(why.into());
+            }
+            if now < from {
+                return Err(Unusable::NotValidYet { name, from });
+            }
         }
         let key = PrivateKeyDer::from_pem_slice(&self.key)
             .map_err(|e| format!("{name}.key has no private key in PEM format: {e}"))?;
         let certified = CertifiedKey::from_der(chain, key, provider)
             .map_err(|e| format!("{name}.key does not fit {name}.crt: {e}"))?;
-        Ok((Arc::new(certified), expires_at))
+        Ok((Arc::new(certified), lifetimes))
     }
 }
 
@@ -112,23 +176,6 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err("has no certificate in PEM format".into()),
         Err(e) => Err(format!("is damaged: {e}")),
-    }
-}
-
-/// Returns the time at which a certificate expires, in seconds since 1970. The certificate itself
-/// is not checked.
-fn expiry(certificate: &CertificateDer<'_>) -> u64 {
-    // webpki exposes the expiry date only in its error for an expired certificate. So this verifies
-    // the certificate for a time at which every certificate has expired.
-    let end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-    let refused = EndEntityCert::try_from(certificate).and_then(|certificate| {
-        certificate
-            .verify_for_usage(&[], &[], &[], end, KeyUsage::server_auth(), None, None)
-            .map(drop)
-    });
-    match refused {
-        Err(Error::CertExpired { not_after, .. }) => not_after.as_secs(),
-        Err(_) | Ok(()) => u64::MAX,
     }
 }
 
@@ -142,14 +189,28 @@ pub struct CertificateSet {
     pub peer_server: Arc<ServerConfig>,
     /// For connections to other nodes.
     pub peer_client: Arc<ClientConfig>,
-    /// Earliest expiry time of the node's certificates and of the CA that signed `tls.crt`, in
-    /// seconds since 1970.
-    pub expires_at: u64,
+    /// Lifetimes of the node's certificates and of the CA that signed `tls.crt`.
+    lifetimes: Vec<Lifetime>,
 }
 
 impl CertificateSet {
+    /// Reads and checks the folder.
+    pub fn read(folder: &Path) -> Result<Self, Unusable> {
+        Self::new(Files::read(folder)?)
+    }
+
+    /// Returns the earliest expiry time of the certificates, in seconds since 1970.
+    pub fn expires_at(&self) -> u64 {
+        self.lifetimes.iter().map(|lifetime| lifetime.until).min().unwrap_or_default()
+    }
+
+    /// Returns the lifetime of the certificate whose alarm begins first.
+    pub fn first_due(&self) -> Option<Lifetime> {
+        self.lifetimes.iter().copied().min_by_key(|lifetime| lifetime.alarm_at())
+    }
+
     /// Checks the files. Errors name the file and say what to do.
-    pub fn new(files: Files) -> Result<Self, String> {
+    pub fn new(files: Files) -> Result<Self, Unusable> {
         let provider = Arc::new(provider());
         let cas = certificates(&files.ca).map_err(|e| format!("ca.crt {e}"))?;
         let mut roots = RootCertStore::empty();
@@ -158,13 +219,14 @@ impl CertificateSet {
                 .add(ca.clone())
                 .map_err(|e| format!("ca.crt has an unusable certificate: {e}"))?;
         }
-        let (node, mut expires_at) = files.node.check(&provider)?;
+        let (node, mut lifetimes) = files.node.check(&provider)?;
         let issuer = check_node_certificate(&node.cert, &roots, &provider)?;
-        expires_at = expires_at.min(expiry(&cas[issuer]));
+        lifetimes.push(Lifetime::of(&cas[issuer]).map_err(|e| format!("ca.crt {e}"))?);
         let mut of_api = node.clone();
         if let Some(api) = &files.api {
-            let (certified, first) = api.check(&provider)?;
-            (of_api, expires_at) = (certified, expires_at.min(first));
+            let (certified, more) = api.check(&provider)?;
+            of_api = certified;
+            lifetimes.extend(more);
         }
         let unusable = |e: rustls::Error| format!("the certificates cannot be used: {e}");
         let mut api = ServerConfig::builder_with_provider(provider.clone())
@@ -201,7 +263,7 @@ impl CertificateSet {
             api_server: Arc::new(api),
             peer_server: Arc::new(peers),
             peer_client: Arc::new(client),
-            expires_at,
+            lifetimes,
         })
     }
 }
@@ -237,9 +299,6 @@ fn check_node_certificate(
             .map_err(|e| match e {
                 Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
                     "no CA in ca.crt has signed tls.crt".into()
-                }
-                Error::CertNotValidYet { .. } => {
-                    "tls.crt is not valid yet; check the clock of this machine".into()
                 }
                 Error::RequiredEkuNotFoundContext(_) => {
                     "tls.crt must be for servers and clients (extended key usage serverAuth and \
@@ -309,7 +368,7 @@ mod tests {
     }
 
     fn load(folder: &TempDir) -> Result<CertificateSet, String> {
-        Files::read(folder.path()).and_then(CertificateSet::new)
+        CertificateSet::read(folder.path()).map_err(|why| why.to_string())
     }
 
     #[test]
@@ -355,7 +414,28 @@ mod tests {
             let error = load(&folder).expect_err(why);
             assert!(error.contains(why), "{error}");
         }
-        let expires_at = load(&good()).expect("it is sound").expires_at;
+        let expires_at = load(&good()).expect("it is sound").expires_at();
         assert_eq!(date(expires_at), "2100-01-01T00:00:00Z");
+    }
+
+    #[test]
+    fn a_certificate_for_clients_is_not_used_before_it_is_valid() {
+        let ca = Ca::new();
+        let (folder, early) =
+            (ca.folder(|_| {}), ca.folder(|of| of.not_before = date_time_ymd(2099, 1, 1)));
+        for (from, to) in [("tls.crt", "api.crt"), ("tls.key", "api.key")] {
+            fs::copy(early.path().join(from), folder.path().join(to)).expect("it is copied");
+        }
+        let error = load(&folder).expect_err("clients would refuse it");
+        assert!(error.contains("api.crt is not valid yet, only from 2099-01-01"), "{error}");
+    }
+
+    #[test]
+    fn the_alarm_begins_in_the_last_tenth_of_a_lifetime_and_at_most_30_days_before_its_end() {
+        let (hour, day) = (3_600, 86_400);
+        for (lasts, before) in [(hour, 360), (90 * day, 9 * day), (3_650 * day, 30 * day)] {
+            let lifetime = Lifetime { from: 1_800_000_000, until: 1_800_000_000 + lasts };
+            assert_eq!(lifetime.until - lifetime.alarm_at(), before, "of {lasts} s");
+        }
     }
 }

@@ -19,11 +19,13 @@ use rustls::{CertificateError, Error, PeerIncompatible};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
+use tokio::time::sleep;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use webpki::EndEntityCert;
 
-use self::folder::{CertificateSet, Files};
-use crate::config::ConfigError;
+use self::folder::{CertificateSet, Unusable};
+use crate::config::{ConfigError, Security};
+use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
 
 /// DNS name that marks a certificate as a node's. No other certificate of the same CA may have it.
@@ -42,8 +44,8 @@ pub const FIRST_BYTE: u8 = 0x16;
 /// thousands of clients connect at the same time.
 const KEY_EXCHANGES: usize = 4;
 
-/// The node raises the `certificate-expires` alarm this long before a certificate expires.
-const ALARM_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// Interval at which the certificate files are read again, to find new ones.
+const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// The node's use of TLS, for connections from clients and between nodes.
 #[derive(Clone, Debug, Default)]
@@ -57,6 +59,16 @@ pub enum Encryption {
 }
 
 impl Encryption {
+    /// Loads the certificates if there are any.
+    pub async fn load(security: &Security) -> Result<Self, ConfigError> {
+        let load = async |certs: &Path| Certificates::load(certs).await.map(Arc::new);
+        Ok(match security {
+            Security::Open => Self::Off,
+            Security::Transition { certs } => Self::Optional(load(certs).await?),
+            Security::Secured { certs } => Self::Required(load(certs).await?),
+        })
+    }
+
     pub fn certificates(&self) -> Option<&Arc<Certificates>> {
         match self {
             Self::Off => None,
@@ -81,11 +93,21 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Reads and checks the folder.
-    pub fn load(folder: &Path) -> Result<Self, ConfigError> {
-        let set = Files::read(folder).and_then(CertificateSet::new).map_err(|problem| {
-            ConfigError { setting: format!("--certs {}", folder.display()), problem }
-        })?;
+    /// Reads and checks the folder. Waits while a certificate is not valid yet: the clock of its
+    /// issuer may be ahead, or that of this machine may not be set yet.
+    async fn load(folder: &Path) -> Result<Self, ConfigError> {
+        let setting = format!("--certs {}", folder.display());
+        let mut waiting = RepeatedProblem::default();
+        let set = loop {
+            match CertificateSet::read(folder) {
+                Ok(set) => break set,
+                Err(Unusable::Wrong(problem)) => return Err(ConfigError { setting, problem }),
+                Err(why @ Unusable::NotValidYet { .. }) => {
+                    waiting.report(format!("{setting}: waiting to start: {why}"));
+                }
+            }
+            sleep(READ_EVERY).await;
+        };
         Ok(Self {
             folder: folder.to_owned(),
             current: ArcSwap::from_pointee(set),
@@ -102,16 +124,21 @@ impl Certificates {
 
     /// Returns the earliest expiry time of the certificates in use, in seconds since 1970.
     pub fn expires_at(&self) -> u64 {
-        self.current.load().expires_at
+        self.current.load().expires_at()
+    }
+
+    /// Returns the time at which the alarm `certificate-expires` begins, in seconds since 1970.
+    pub fn alarm_at(&self) -> Option<u64> {
+        Some(self.current.load().first_due()?.alarm_at())
     }
 
     fn expiry_alarm(&self, node: NodeId) -> Option<Alarm> {
-        let expires_at = self.expires_at();
-        let since_ms = expires_at.saturating_sub(ALARM_BEFORE.as_secs()).saturating_mul(1_000);
+        let due = self.current.load().first_due()?;
+        let since_ms = due.alarm_at().saturating_mul(1_000);
         (since_ms <= wall_ms()).then(|| {
             let detail = format!(
                 "a certificate of node {node} expires on {}; replace the files in {} there",
-                folder::date(expires_at),
+                folder::date(due.until),
                 self.folder.display()
             );
             Alarm::new("certificate-expires", since_ms, detail)

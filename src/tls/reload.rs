@@ -1,20 +1,16 @@
 //! Reloads the certificates when their files change.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::Certificates;
-use super::folder::{self, CertificateSet, Files};
+use super::folder::{self, CertificateSet, Files, Unusable};
+use super::{Certificates, READ_EVERY};
 use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
-
-/// Interval at which the certificate files are read again, to find new ones.
-const READ_EVERY: Duration = Duration::from_secs(1);
 
 impl Certificates {
     /// Uses new certificate files as soon as they are valid. Open connections are not closed.
@@ -38,14 +34,15 @@ impl Certificates {
                 *self.unused.lock() = None;
                 continue;
             }
-            match read.and_then(CertificateSet::new) {
+            match read.map_err(Unusable::Wrong).and_then(CertificateSet::new) {
                 Ok(set) => {
-                    let expires = folder::date(set.expires_at);
+                    let expires = folder::date(set.expires_at());
                     tracing::info!(folder = %self.folder.display(), expires, "using new certificates");
                     self.current.store(Arc::new(set));
                     *self.unused.lock() = None;
                 }
                 Err(why) => {
+                    let why = why.to_string();
                     let folder = self.folder.display();
                     let message = format!("--certs {folder}: the new files are not used: {why}");
                     self.unused.lock().get_or_insert_with(|| (wall_ms(), String::new())).1 = why;

@@ -94,11 +94,23 @@ fn add(table: &mut Table, from: &str, chain: &[CertificateDer<'_>]) -> Result<()
             true => certificate.subject().to_string(),
             false => hosts.iter().map(host).collect::<Vec<_>>().join(","),
         };
-        let end = certificate.validity().not_after.to_datetime();
-        let state = if end < OffsetDateTime::now_utc() { " (expired)" } else { "" };
-        table.row(&[&from, &names, &format!("{}{state}", end.date()), certificate.issuer()]);
+        let (validity, now) = (certificate.validity(), OffsetDateTime::now_utc());
+        let (begin, end) = (validity.not_before.to_datetime(), validity.not_after.to_datetime());
+        let until = if end < now {
+            format!("{} (expired)", minute(end))
+        } else if now < begin {
+            format!("{} (not before {})", minute(end), minute(begin))
+        } else {
+            minute(end)
+        };
+        table.row(&[&from, &names, &until, certificate.issuer()]);
     }
     Ok(())
+}
+
+/// Formats a time in UTC to the minute, since some certificates last only for hours.
+fn minute(time: OffsetDateTime) -> String {
+    format!("{}T{:02}:{:02}Z", time.date(), time.hour(), time.minute())
 }
 
 fn host(name: &GeneralName<'_>) -> String {

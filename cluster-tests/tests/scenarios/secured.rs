@@ -168,13 +168,15 @@ impl Ca {
 
     /// Returns a certificate for these names that is valid from 2020 until `end`, with its key.
     fn issue(&self, names: &[&str], end: SystemTime) -> Pair {
+        self.issue_from(names, date_time_ymd(2020, 1, 1).into(), end)
+    }
+
+    fn issue_from(&self, names: &[&str], begin: SystemTime, end: SystemTime) -> Pair {
         let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).expect("names");
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.not_before = date_time_ymd(2020, 1, 1);
-        let since_1970 = end.duration_since(UNIX_EPOCH).expect("after 1970");
-        params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(since_1970.as_secs());
+        (params.not_before, params.not_after) = (begin.into(), end.into());
         let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("it is signed").pem();
         Pair { certificate, key: key.serialize_pem() }
@@ -333,4 +335,82 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     })
     .await;
     assert_eq!(answer, "HTTP/1.1");
+}
+
+/// Prepares a secured cluster of one node. Returns it with a function that writes a certificate for
+/// this time, and the folder for `--certs`, which has only `ca.crt` so far.
+fn one_secured_node() -> (Cluster, impl Fn(SystemTime, SystemTime), String) {
+    let mut cluster = three_nodes().nodes(1).prepare();
+    let folder = cluster.create_certificates("unused", &[]).with_file_name("certs");
+    fs::create_dir(&folder).expect("a folder");
+    let (ca, ca_file) = (Ca::new(), folder.join("ca.crt"));
+    fs::write(&ca_file, &ca.pem).expect("it is written");
+    cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
+    let (host, certs) = (cluster.api(1).ip().to_string(), folder.display().to_string());
+    let issue =
+        move |begin, end| ca.issue_from(&["node.roster", &host], begin, end).write(&folder, "tls");
+    (cluster, issue, certs)
+}
+
+#[tokio::test]
+async fn a_node_waits_for_a_certificate_that_is_not_valid_yet() {
+    let (mut cluster, issue, certs) = one_secured_node();
+    let now = SystemTime::now();
+    issue(now + DAY, now + DAY * 2);
+    cluster.start(1, &["--certs", &certs]);
+    wait_for_log(&cluster, 1, "waiting to start: tls.crt is not valid yet", 1).await;
+    cluster.stop(1).await;
+    let shown = String::from_utf8(cluster.run(&["cert", "show", &certs]).await.stdout);
+    assert!(shown.as_ref().is_ok_and(|shown| shown.contains("(not before ")), "{shown:?}");
+
+    issue(SystemTime::now() + Duration::from_secs(4), now + DAY);
+    cluster.start(1, &["--certs", &certs]);
+    cluster.ready().await;
+}
+
+/// `deploy/roster.service` restarts a node after any exit code but 2.
+#[tokio::test]
+async fn a_node_is_to_be_restarted_while_its_files_are_missing_or_expired() {
+    let (mut cluster, issue, certs) = one_secured_node();
+    let mut ends_with_1 = async |arguments: &[&str], why: &str| {
+        cluster.start(1, arguments);
+        let (status, log) = cluster.ends(1, READY_WITHIN).await;
+        assert!(status.code() == Some(1) && log.contains(why), "{status}: {log}");
+    };
+    ends_with_1(&["--certs", &certs], "tls.crt is missing").await;
+    issue(SystemTime::now() - DAY * 2, SystemTime::now() - DAY);
+    ends_with_1(&["--certs", &certs], "tls.crt expired").await;
+    ends_with_1(&["--restore", &format!("{certs}/not-mounted/backup")], "cannot open").await;
+}
+
+#[tokio::test]
+async fn a_certificate_for_a_day_raises_the_alarm_only_near_its_end_and_until_it_is_replaced() {
+    let (mut cluster, issue, certs) = one_secured_node();
+    let (now, hour) = (SystemTime::now(), DAY / 24);
+    // cert-manager renews a certificate when a third of its lifetime is left.
+    issue(now - hour * 16, now + hour * 8);
+    cluster.start(1, &["--certs", &certs]);
+    cluster.ready().await;
+    cluster.create_token(1).await;
+    let client = cluster.client();
+    let has_alarm = async |expected: bool| {
+        let status = client.at(1).get("/v1/cluster").await.expect("a status").json();
+        let mut alarms = status["alarms"].as_array().expect("a list").iter();
+        assert_eq!(
+            alarms.any(|alarm| alarm["code"] == "certificate-expires"),
+            expected,
+            "{status}"
+        );
+        // The alert of Prometheus compares this metric with the time.
+        let metrics = Metrics::of(&client.at(1)).await.expect("metrics");
+        let begins = metrics.value("roster_certificate_alarm_timestamp_seconds", &[]);
+        assert_eq!(UNIX_EPOCH + Duration::from_secs_f64(begins) <= SystemTime::now(), expected);
+    };
+    has_alarm(false).await;
+    issue(now - hour * 23, now + hour);
+    wait_for_log(&cluster, 1, "using new certificates", 1).await;
+    has_alarm(true).await;
+    issue(now, now + DAY);
+    wait_for_log(&cluster, 1, "using new certificates", 2).await;
+    has_alarm(false).await;
 }
