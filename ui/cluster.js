@@ -207,14 +207,17 @@ export function noLeaderText() {
   return `writes fail, and ${data}. Cause: ${cause}`;
 }
 
-/** Advice that is appended to the alarm about an unreachable node. */
-const START_AGAIN = 'If it has stopped, start it again; if its disk is lost, with --replace-disk';
+/** Returns the advice that is appended to the alarm about an unreachable node. Only a majority can add a node with a new
+ *  disk. Without one, the alarm `no-quorum` says what to do about lost disks. */
+function startAgain() {
+  return `If it has stopped, start it again${hasMajority(cluster.status) ? '; if its disk is lost, with --replace-disk' : ' with the data that it had'}`;
+}
 
 /** Returns the alarms that the cluster reports, and one for each unreachable node. If there is no leader and no
  *  reported alarm says so, an alarm about that comes first. */
 export function alarms() {
   const { alarms: reported, nodes } = cluster.status;
-  const lost = nodes.filter((node) => !isReachable(node)).map(({ id, api }) => ({ code: 'unreachable', since: null, detail: `node ${id} at ${api} does not answer. ${START_AGAIN}` }));
+  const lost = nodes.filter((node) => !isReachable(node)).map(({ id, api }) => ({ code: 'unreachable', since: null, detail: `node ${id} at ${api} does not answer. ${startAgain()}` }));
   const isKnown = leader() || reported.some(({ code }) => NO_LEADER.includes(code));
   return [...(isKnown ? [] : [{ code: 'no-leader', since: null, detail: noLeaderText() }]), ...reported, ...lost];
 }

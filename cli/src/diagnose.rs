@@ -208,17 +208,18 @@ fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String>
             )];
         }
     };
-    let mut causes = alarms(cluster, |code| code == "read-only");
+    // The alarm `no-quorum` comes before the failed nodes, since it says whether they can return.
+    let first = ["read-only", "no-quorum"];
+    let mut causes = alarms(cluster, |code| first.contains(&code));
     causes.extend(survey.failures());
-    // A missing quorum or leader is usually just a consequence of the causes above, so list these
-    // two alarms only if no cause was found yet.
-    let follows = |code: &str| ["no-quorum", "no-leader"].contains(&code);
+    // A missing leader is usually just a consequence of the causes above, so list this alarm only
+    // if no cause was found yet.
     if causes.is_empty() {
-        causes.extend(alarms(cluster, follows));
+        causes.extend(alarms(cluster, |code| code == "no-leader"));
     }
     causes.extend(alarms(cluster, |code| code == "no-workers"));
     causes.extend(alarms(cluster, |code| {
-        !follows(code) && code != "read-only" && code != "no-workers"
+        !first.contains(&code) && code != "no-leader" && code != "no-workers"
     }));
     causes.extend(unstable(events));
     causes.extend(clocks(nodes));

@@ -1,5 +1,6 @@
 //! Asks all nodes of a cluster for its state, and finds faults by comparing their answers.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,6 +40,8 @@ pub(crate) struct Member {
     pub api: String,
     pub peer: String,
     pub role: Option<String>,
+    #[serde(default)]
+    pub votes: bool,
     /// True while an operator has drained the node for maintenance. Older versions of Roster omit
     /// `drained` and `may_stop`.
     #[serde(default)]
@@ -59,6 +62,12 @@ impl Cluster {
     pub fn outage(&self) -> Option<&Alarm> {
         let codes = ["read-only", "no-quorum", "no-leader"];
         self.alarms.iter().find(|alarm| codes.contains(&alarm.code.as_str()))
+    }
+
+    /// Returns whether most voters answer. Only then can they add a node with a new disk.
+    fn has_majority(&self) -> bool {
+        let voters = || self.nodes.iter().filter(|node| node.votes);
+        2 * voters().filter(|node| node.role.is_some()).count() > voters().count()
     }
 }
 
@@ -184,7 +193,7 @@ impl Survey {
     /// answer, each with advice on what to do.
     pub fn failures(&self) -> Vec<String> {
         let Ok((cluster, _)) = self.cluster() else { return Vec::new() };
-        let silent = cluster.nodes.iter().filter_map(|member| self.silent(member));
+        let silent = cluster.nodes.iter().filter_map(|member| self.silent(cluster, member));
         self.diverged().into_iter().chain(self.foreign(cluster)).chain(silent).collect()
     }
 
@@ -199,7 +208,10 @@ impl Survey {
             is_alarm(why) || (cluster.leader.is_none() && why.contains(": leader: "))
         };
         let mut found: Vec<_> = self.not_ready().filter(|why| !is_known(why)).collect();
-        found.extend(cluster.nodes.iter().filter_map(|member| self.cut_off(member)));
+        // A node that is cut off misses all others, too. So the one that most nodes miss is first.
+        let mut cut_off: Vec<_> = cluster.nodes.iter().filter_map(|of| self.cut_off(of)).collect();
+        cut_off.sort_by_key(|(missed_by, _)| Reverse(*missed_by));
+        found.extend(cut_off.into_iter().map(|(_, text)| text));
         found.extend(self.leaders());
         found.extend(versions(cluster));
         found
@@ -211,7 +223,7 @@ impl Survey {
 
     /// Describes why the machine that runs this command got no answer from `member`. Returns `None`
     /// if there is no fault to report.
-    fn silent(&self, member: &Member) -> Option<String> {
+    fn silent(&self, cluster: &Cluster, member: &Member) -> Option<String> {
         if self.report(member).is_some() {
             return None;
         }
@@ -222,14 +234,18 @@ impl Survey {
         match (role, why) {
             (None, why) => {
                 let why = why.map_or_else(|| "no answer to the other nodes".into(), reason);
-                Some(format!(
-                    "node {id} at {api} does not answer: {why}. Start it again; if its disk is lost, \
-                     with --replace-disk"
-                ))
+                // Without a majority, the alarm `no-quorum` says what to do about lost disks.
+                let advice = if cluster.has_majority() {
+                    "; if its disk is lost, with `--replace-disk`"
+                } else {
+                    " with the data that it had"
+                };
+                Some(format!("node {id} at {api} does not answer: {why}. Start it again{advice}"))
             }
             (Some(_), Some(why)) => Some(format!(
                 "node {id} answers the other nodes, but not this machine: {}. Its --advertise-api, now \
-                 {api}, must be an address that clients reach",
+                 {api}, must be an address that clients reach. To change it, start the node with an \
+                 empty data folder and `--replace-disk`, while all other nodes work",
                 reason(why)
             )),
             // No fault: the node answers its peers, and this command did not query it
@@ -238,9 +254,14 @@ impl Survey {
         }
     }
 
-    /// Describes a node that this machine can reach but some other nodes cannot.
-    fn cut_off(&self, member: &Member) -> Option<String> {
-        self.report(member)?;
+    /// Describes a node that this machine can reach but some other nodes cannot. Also returns the
+    /// number of those nodes.
+    fn cut_off(&self, member: &Member) -> Option<(usize, String)> {
+        // A node that is starting, or has an empty or a wrong disk, gives its peers no status
+        // either. It fails the check `cluster`, which comes first and names the real reason.
+        if self.report(member)?.ready.as_ref().is_err_and(|e| reason(e).starts_with("cluster: ")) {
+            return None;
+        }
         let is_silent = |of: &&Report| {
             of.members().iter().any(|other| other.id == member.id && other.role.is_none())
         };
@@ -248,13 +269,14 @@ impl Survey {
         if from.is_empty() {
             return None;
         }
-        Some(format!(
+        let text = format!(
             "node {} is reachable from this machine, but not from {}. Check the network between \
              these nodes, and whether a firewall blocks {}",
             member.id,
             nodes(&from),
             member.peer
-        ))
+        );
+        Some((from.len(), text))
     }
 
     fn not_ready(&self) -> impl Iterator<Item = String> {
@@ -301,6 +323,7 @@ impl Survey {
 
     fn leaders(&self) -> Option<String> {
         let known = self.0.iter().filter_map(|report| report.node.as_ref().ok());
+        let known = known.filter(|node| node.cluster_id.is_some());
         let known = known.map(|node| (node.leader.as_deref(), node.id.as_str()));
         let views = grouped(known);
         let view = |(leader, ids): (&Option<&str>, &Vec<&str>)| match leader {

@@ -30,6 +30,8 @@ def test_the_page_stays_live_when_the_leader_is_killed(cluster: Cluster, browser
     browser.until("the lost node is reported", lambda: browser.text("#health a") == "Degraded")
     assert leader in browser.run("return document.querySelector('#health a').title")
     assert not browser.find("#banner").is_displayed()
+    browser.run("location.hash = '#/cluster'")
+    browser.until("the remedy for a lost disk is shown", lambda: "--replace-disk" in browser.text())
     cluster.start_node(leader)
     cluster.wait_until_ready(leader)
     browser.until("the cluster is healthy again", lambda: browser.text("#health a") == "Healthy")
@@ -85,6 +87,9 @@ def test_without_a_quorum_no_page_names_a_leader_and_each_explains_the_consequen
     browser.until("the nodes are shown", lambda: len(browser.rows("Nodes")) == 3)
     assert [row[1] for row in browser.rows("Nodes") if row[0] in others] == ["unreachable", "unreachable"]
     assert "No alarms." not in browser.text()
+    # Without a majority, nobody can add a node with a new disk.
+    browser.until("the remedy for lost disks is shown", lambda: "roster backup BACKUPS --data-dir DATA" in browser.text())
+    assert "--replace-disk" not in browser.text()
     # The node still serves the data that it has, and computes the shares of the ring from it.
     browser.open(cluster.base(leader), "ring", "pay")
     browser.until("the ring is shown", lambda: browser.rows("Workers of the ring of pay"))

@@ -165,6 +165,7 @@ mod tests {
     /// Builds the probe answer of a node that belongs to `cluster` and reports `leader`.
     fn answer(node: NodeId, cluster: &str, leader: Option<NodeId>) -> ProbeAnswer {
         ProbeAnswer {
+            voters: vec![1, 2, 3],
             members_at: 0,
             node,
             member: member("d"),

@@ -336,6 +336,7 @@ impl Node {
             cluster_id: self.identity.borrow().cluster.as_ref().map(|c| c.id.clone()),
             running: self.running.get().is_some(),
             members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+            voters: membership.voter_ids().collect(),
             members_at: membership.log_id().map_or(0, |id| id.index),
             leader: self.running.get().and_then(|running| known_leader(&running.raft)),
             wall_ms: wall_ms(),

@@ -91,6 +91,12 @@ pub enum BootstrapError {
     Identity(#[from] std::io::Error),
 }
 
+/// What to do about a cluster that has lost the disks of too many voters to elect a leader again.
+/// `--replace-disk` cannot help it, since only a leader can add a node.
+pub const RESTORE_ADVICE: &str = "stop all nodes, back up one that has its data with `roster backup \
+    BACKUPS --data-dir DATA`, move all data folders away, and start the nodes, the one with the lowest \
+    id with `--restore FILE` (docs/operations.md, \"Two of three nodes are lost\")";
+
 type Answers = BTreeMap<NodeId, ProbeAnswer>;
 
 /// Returns once this node belongs to a cluster.
@@ -384,11 +390,18 @@ async fn join(
 ) -> Result<(), BootstrapError> {
     let config = &node.config;
     let disk_id = node.identity().disk_id;
+    let lost = lost_majority(config.node_id, answer, answers);
     match answer.members.get(&config.node_id) {
         Some(member) if member.disk_id == disk_id => {
             node.store_joined_cluster(cluster_id.into(), member, answer.members_at)?;
         }
         None if answer.members.is_empty() => wait_for_members(node, cluster_id, answers),
+        Some(_) | None if !lost.is_empty() => node.report_refused(format!(
+            "cluster {cluster_id} cannot add this node: the disk of node {} is empty, and the other \
+             nodes are too few to elect a leader. If the data folder of an empty node was only \
+             misplaced, start the node with it. Otherwise {RESTORE_ADVICE}",
+            lost.join(" and of node ")
+        )),
         Some(_) | None if node.replaces_disk() => {
             request_membership(node, cluster_id, answers).await;
         }
@@ -407,6 +420,18 @@ async fn join(
         )),
     }
     Ok(())
+}
+
+/// Returns the voters in `answer` whose disks are empty, if the others are no majority. Otherwise
+/// returns nothing. `own` is the id of this node, whose disk is empty.
+fn lost_majority(own: NodeId, answer: &ProbeAnswer, answers: &Answers) -> Vec<String> {
+    let is_lost = |id: &&NodeId| {
+        let disk = answer.members.get(id).map(|member| &member.disk_id);
+        let is_new = |of: &ProbeAnswer| of.cluster_id.is_none() && Some(&of.member.disk_id) != disk;
+        **id == own || answers.get(id).is_some_and(is_new)
+    };
+    let lost: Vec<_> = answer.voters.iter().filter(is_lost).map(NodeId::to_string).collect();
+    if 2 * lost.len() >= answer.voters.len() { lost } else { Vec::new() }
 }
 
 /// Reports why this node cannot join yet, in the case that other nodes have a cluster id but know

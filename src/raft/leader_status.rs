@@ -16,6 +16,7 @@ use roster_api::registry::{Alarm, Role};
 use roster_registry::names::{NodeId, Revision};
 use tokio::time::Instant;
 
+use super::bootstrap::RESTORE_ADVICE;
 use super::{Raft, known_leader};
 use crate::leader::Leader;
 use crate::wall_ms;
@@ -166,8 +167,9 @@ impl LeaderStatus {
         } else {
             let detail = format!(
                 "node {id} reaches only {heard} of {all} nodes that vote, itself included, but a leader \
-                 needs {majority}. Start {} more, or repair the network between them. Until then, \
-                 writes fail, and only stale reads are answered",
+                 needs {majority}. Start {} more, with the data that they had, or repair the network \
+                 between them. Until then, writes fail, and only stale reads are answered. If too many \
+                 disks are lost for that, {RESTORE_ADVICE}",
                 majority - heard
             );
             ("no-quorum", detail)

@@ -90,6 +90,8 @@ pub struct ProbeAnswer {
     pub running: bool,
     /// Members known to the answering node; empty before Raft is initialized.
     pub members: BTreeMap<NodeId, PeerNode>,
+    /// Those of `members` that vote.
+    pub voters: Vec<NodeId>,
     /// Index of the log entry that contains the membership in `members`.
     #[serde(default)]
     pub members_at: u64,

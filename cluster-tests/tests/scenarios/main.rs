@@ -1,6 +1,7 @@
 //! Scenarios with real node processes, three unless a test says otherwise. Each test has a cluster
 //! of its own, so tests run in parallel. A failed test prints the last lines of its nodes' logs.
 
+mod advice;
 mod backups;
 mod damaged_disks;
 mod distance;

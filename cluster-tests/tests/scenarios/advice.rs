@@ -1,0 +1,210 @@
+//! An operator who does what `roster diagnose` and `roster cluster show` say. Commands and flags are
+//! taken from their output.
+
+use std::fs;
+use std::time::Duration;
+
+use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::ports;
+use cluster_tests::wait::until;
+use tempfile::TempDir;
+
+use crate::{three_nodes, wait_until_voter};
+
+/// Waits until both commands give this advice, and returns all that they print.
+async fn advised(cluster: &Cluster, advice: &str) -> String {
+    until(&format!("both commands say {advice:?}"), READY_WITHIN, async || {
+        let folder = TempDir::new().expect("a folder");
+        let file = folder.path().join("diagnosis.json").display().to_string();
+        let mut printed = String::new();
+        for command in [&["diagnose", "--out", &file][..], &["cluster", "show"]] {
+            let text = String::from_utf8(cluster.run(command).await.stdout).expect("a text");
+            if !text.contains(advice) {
+                return Err(text);
+            }
+            printed += &text;
+        }
+        Ok(printed)
+    })
+    .await
+}
+
+/// Returns the words of the first text in backticks that begins with `start`.
+fn quoted<'a>(advice: &'a str, start: &str) -> Vec<&'a str> {
+    let (_, rest) = advice.split_at(advice.find(&format!("`{start}")).expect(advice) + 1);
+    rest.split('`').next().expect(advice).split(' ').collect()
+}
+
+/// Runs a command that begins with `roster`, and returns its output.
+async fn run(cluster: &Cluster, command: &[&str]) -> String {
+    let output = cluster.run(&command[1..]).await;
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).expect("a text")
+}
+
+/// Starts a cluster whose nodes all have one instance.
+async fn with_an_instance() -> Cluster {
+    let cluster = three_nodes().start().await;
+    cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
+    cluster.converged().await;
+    cluster
+}
+
+/// Checks that all nodes work and have the instance, and that no advice is left.
+async fn is_mended(cluster: &mut Cluster) {
+    cluster.ready().await;
+    for id in cluster.ids() {
+        wait_until_voter(&cluster.client(), id, id).await;
+        let (_, listed) = cluster.client().at(id).list("pay").await.expect("listed");
+        assert_eq!(listed.len(), 1, "at node {id}");
+    }
+    let folder = TempDir::new().expect("a folder");
+    until("no problem is found", READY_WITHIN, async || {
+        let file = folder.path().join("diagnosis.json");
+        let text = run(cluster, &["roster", "diagnose", "--out", &file.to_string_lossy()]).await;
+        fs::remove_file(file).expect("it was written");
+        if text.starts_with("Writes succeed.\n\nNo cause") { Ok(()) } else { Err(text) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn one_node_is_started_again_with_its_disk_or_with_a_new_one() {
+    let mut cluster = with_an_instance().await;
+    cluster.kill(2);
+    advised(&cluster, "Start it again; if its disk is lost").await;
+    cluster.start(2, &[]);
+    is_mended(&mut cluster).await;
+
+    cluster.kill(2);
+    cluster.wipe(2);
+    let advice = advised(&cluster, "Start it again; if its disk is lost").await;
+    // A service manager starts the node before the operator does.
+    cluster.start(2, &[]);
+    let waiting = advised(&cluster, "is gone for good, start with --replace-disk").await;
+    assert!(!waiting.contains("firewall"), "{waiting}");
+    cluster.stop(2).await;
+    cluster.start(2, &quoted(&advice, "--"));
+    is_mended(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn one_of_two_stopped_nodes_is_started_and_the_other_one_can_then_be_replaced() {
+    let mut cluster = with_an_instance().await;
+    cluster.kill(1);
+    cluster.kill(2);
+    cluster.wipe(2);
+    let advice = advised(&cluster, "Start 1 more, with the data that they had").await;
+    assert!(!advice.contains("--replace-disk"), "{advice}");
+    cluster.start(1, &[]);
+    let advice = advised(&cluster, "Start it again; if its disk is lost").await;
+    cluster.start(2, &quoted(&advice, "--"));
+    is_mended(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
+    const REMEDY: &str = "back up one that has its data";
+    let mut cluster = with_an_instance().await;
+    for id in [1, 2] {
+        cluster.kill(id);
+        cluster.wipe(id);
+    }
+    let advice = advised(&cluster, REMEDY).await;
+    assert!(!advice.contains("--replace-disk"), "{advice}");
+
+    // The nodes return with empty disks, with the flag or without it. They name the same remedy.
+    cluster.start(1, &["--replace-disk"]);
+    cluster.start(2, &[]);
+    for id in [1, 2] {
+        until("the node names the remedy", READY_WITHIN, async || {
+            let refused = cluster.client().at(id).ready().await.expect_err("it has no data");
+            let log = cluster.last_log(id);
+            let is_named = refused.to_string().contains(REMEDY) && log.contains(REMEDY);
+            if is_named { Ok(()) } else { Err(refused) }
+        })
+        .await;
+    }
+    let advice = advised(&cluster, "the disk of node 1 and of node 2 is empty").await;
+    assert!(!advice.contains("--replace-disk") && !advice.contains("firewall"), "{advice}");
+
+    for id in cluster.ids() {
+        cluster.stop(id).await;
+    }
+    let folder = TempDir::new().expect("a folder");
+    let (backups, data) = (folder.path().to_string_lossy(), cluster.data_dir(3).to_string_lossy());
+    let command = quoted(&advice, "roster backup").into_iter().map(|word| match word {
+        "BACKUPS" => &backups,
+        "DATA" => &data,
+        word => word,
+    });
+    let printed = run(&cluster, &command.collect::<Vec<_>>()).await;
+    let file = printed.lines().next().expect("the path");
+    cluster.ids().into_iter().for_each(|id| cluster.wipe(id));
+    cluster.start(1, &[quoted(&advice, "--restore FILE")[0], file]);
+    cluster.start(2, &[]);
+    cluster.start(3, &[]);
+    is_mended(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn one_of_two_empty_nodes_is_started_with_its_misplaced_folder() {
+    let mut cluster = with_an_instance().await;
+    let elsewhere = cluster.data_dir(1).with_file_name("elsewhere");
+    cluster.kill(1);
+    cluster.kill(2);
+    fs::rename(cluster.data_dir(1), &elsewhere).expect("it is moved");
+    cluster.wipe(2);
+    cluster.start(1, &[]);
+    cluster.start(2, &["--replace-disk"]);
+    advised(&cluster, "was only misplaced, start the node with it").await;
+    cluster.stop(1).await;
+    cluster.wipe(1);
+    fs::rename(&elsewhere, cluster.data_dir(1)).expect("it is moved back");
+    cluster.start(1, &[]);
+    is_mended(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn the_network_is_repaired_when_it_is_blamed() {
+    let mut cluster = three_nodes().apart(Duration::ZERO).start().await;
+    cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
+    cluster.network().cut([(1, 3), (2, 3)]);
+    advised(&cluster, &format!("whether a firewall blocks {}", cluster.peer(3))).await;
+    cluster.network().cut([]);
+    is_mended(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn an_address_that_clients_do_not_reach_is_changed() {
+    let mut cluster = three_nodes().prepare();
+    let wrong = ports::free(cluster.api(3).ip(), 1)[0].to_string();
+    cluster.start(1, &[]);
+    cluster.start(2, &[]);
+    cluster.start(3, &["--advertise-api", &wrong]);
+    cluster.ready().await;
+    cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
+    // The command knows only the address of node 1, and learns the others.
+    let first = cluster.api(1).to_string();
+    let advice = run(&cluster, &["roster", "cluster", "show", "--endpoint", &first]).await;
+    assert!(advice.contains("Its --advertise-api") && advice.contains("empty data"), "{advice}");
+    cluster.stop(3).await;
+    cluster.wipe(3);
+    cluster.start(3, &quoted(&advice, "--"));
+    is_mended(&mut cluster).await;
+    let advice = run(&cluster, &["roster", "cluster", "show", "--endpoint", &first]).await;
+    assert!(!advice.contains("--advertise-api"), "{advice}");
+}
+
+#[tokio::test]
+async fn a_drained_node_is_resumed() {
+    let mut cluster = with_an_instance().await;
+    until("the node may be drained", READY_WITHIN, async || {
+        let output = cluster.run(&["node", "drain", "2"]).await;
+        if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .await;
+    let advice = advised(&cluster, "this node is drained").await;
+    run(&cluster, &quoted(&advice, "roster node resume")).await;
+    is_mended(&mut cluster).await;
+}
