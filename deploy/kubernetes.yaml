@@ -2,13 +2,13 @@
 # own. They create a certificate for all nodes, the nodes, and a token for yourself. cert-manager can issue the certificate
 # instead; it needs the same names, node.roster, and the usages "server auth" and "client auth".
 #
-#   roster cert create certs 0=roster,roster-0.roster-nodes,roster-1.roster-nodes,roster-2.roster-nodes
+#   roster cert create certs 0=roster,roster-readers,roster-0.roster-nodes,roster-1.roster-nodes,roster-2.roster-nodes
 #   kubectl create secret generic roster-certs --from-file=certs/0
 #   kubectl apply -f kubernetes.yaml
 #   kubectl rollout status statefulset/roster
 #   kubectl exec roster-0 -- roster token create ops --grant 'admin *'
 #
-# Clients in other namespaces call roster.NAMESPACE.svc: add this name to the certificate.
+# Clients in other namespaces call roster.NAMESPACE.svc or roster-readers.NAMESPACE.svc: add these names to the certificate.
 #
 # `kubectl exec -it roster-0 -- roster top` shows the cluster. The nodes use a changed secret without a restart.
 #
@@ -25,6 +25,23 @@ metadata:
   labels: { app.kubernetes.io/name: roster }
 spec:
   # Clients use this service's address, which leads to a node that is ready.
+  selector: { app.kubernetes.io/name: roster }
+  ports:
+    - { name: api, port: 7400, targetPort: api }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: roster-readers
+  labels: { app.kubernetes.io/name: roster }
+spec:
+  # For Prometheus and clients of Consul, which get old data while there is no leader. Then no node is ready, and the service
+  # `roster` leads nowhere. This name has the addresses of all nodes, ready or not, and clients try one after another.
+  #
+  # A pod has only one readiness probe. It cannot be the one for readers, /readyz?stale: writes would go to nodes
+  # that are cut off, and rollouts and the disruption budget would stop a second node before the first one votes again.
+  clusterIP: None
+  publishNotReadyAddresses: true
   selector: { app.kubernetes.io/name: roster }
   ports:
     - { name: api, port: 7400, targetPort: api }

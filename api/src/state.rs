@@ -23,7 +23,7 @@ use crate::extract::{BodyLimit, Reading};
 use crate::lists::{self, ListCache, ListId, Page, Paging, Pins};
 use crate::options::ApiOptions;
 use crate::rare_heartbeats::RareHeartbeats;
-use crate::registry::{IfBusy, Node, Registry};
+use crate::registry::{Check, Consistency, IfBusy, Node, Registry};
 
 /// The state shared by all requests.
 pub(crate) struct ApiState {
@@ -69,6 +69,12 @@ impl ApiState {
     /// Returns the methods of the node that need no grant. Health checks use them.
     pub fn node(&self) -> &dyn Node {
         &*self.registry
+    }
+
+    /// Checks whether the node answers stale reads. Needs no grant, since it reveals no data.
+    pub async fn check_stale_reads(&self) -> Check {
+        let read = self.registry.read(Consistency::Stale, None).await;
+        Check { name: "state", result: read.map(drop).map_err(|why| why.to_string()) }
     }
 
     /// Authenticates a request and returns an [`Api`] handle with the caller's grants. Fails if the

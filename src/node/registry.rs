@@ -169,6 +169,10 @@ impl Registry for Node {
             Consistency::Stale => min_revision.unwrap_or_default(),
         };
         let version = running.published.load();
+        // A new node's memory is empty, but the registry is not (invariant S8).
+        if consistency == Consistency::Stale && version.revision() == Revision(0) {
+            return Err(Unavailable::NotReady("the leader has not sent the state yet".into()));
+        }
         if version.revision() >= wanted {
             return Ok(version);
         }

@@ -236,8 +236,9 @@ parameters! {
         query("ip", text(), "The transport's address."),
         query("port", text(), "The transport's port: a number."),
     ]
-    /// Details of a health check.
-    Verbose [
+    /// The kind and the details of a readiness check.
+    Readiness [
+        query("stale", text(), "Checks only whether the node has data for stale reads and is not drained. Succeeds without a leader, too."),
         query("verbose", text(), "Lists the result of every check, as text."),
     ]
     /// A file of the dashboard.

@@ -13,7 +13,7 @@ use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, ProblemDocument, decided};
 use crate::extract::{Params, Reading};
-use crate::openapi::parameters::Verbose;
+use crate::openapi::parameters::Readiness;
 use crate::openapi::refusals::{
     ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
 };
@@ -188,7 +188,7 @@ pub(super) async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answe
     path = "/readyz",
     operation_id = "readyz",
     tag = "health",
-    params(Verbose),
+    params(Readiness),
     responses(
         (status = 200, description = "The node is ready.", body = String, content_type = "text/plain"),
         (
@@ -204,9 +204,13 @@ pub(super) async fn readyz(
     caller: Result<Api, ApiError>,
     mut params: Params,
 ) -> Result<Response, ApiError> {
-    let verbose = params.text("verbose").is_some();
+    let (verbose, stale) = (params.text("verbose").is_some(), params.text("stale").is_some());
     params.end()?;
     let mut status = state.node().node();
+    if stale {
+        status.checks.retain(|check| check.name == "in_service");
+        status.checks.insert(0, state.check_stale_reads().await);
+    }
     if caller.is_err() {
         let reasons = status.checks.iter_mut().filter_map(|check| check.result.as_mut().err());
         reasons.for_each(|reason| "the reason is shown only with a token".clone_into(reason));

@@ -1,12 +1,14 @@
 //! Clusters without a quorum: two of three nodes are down.
 
+use std::fs;
 use std::time::Duration;
 
 use cluster_tests::client::{CallError, CallResult};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
-use serde_json::json;
+use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
+use serde_json::{Value, json};
 
 use crate::three_nodes;
 
@@ -61,6 +63,39 @@ async fn a_lone_leader_reports_a_leader_again_once_another_node_is_back() {
     })
     .await;
     at.register("pay", "b", "1m").await.expect("registered");
+}
+
+#[tokio::test]
+async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    client.at(1).register("pay", "a", "1m").await.expect("registered");
+    cluster.kill_all();
+    // Node 2 becomes a node that has joined, but lost its leader before the state arrived.
+    let folder = cluster.data_dir(2);
+    for part in [LOG_DIR, SNAPSHOTS_DIR, "history"] {
+        fs::remove_dir_all(folder.join(part)).expect("it is removed");
+    }
+    let file = folder.join("identity.json");
+    let mut identity: Value =
+        serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
+    identity["log_begun"] = false.into();
+    fs::write(&file, identity.to_string()).expect("it is written");
+    cluster.start(2, &[]);
+    until("Raft runs", WITHIN, async || {
+        let log = cluster.last_log(2);
+        if log.contains("Raft started") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    for path in [
+        "/v1/health/service/pay",
+        "/v1/prometheus/targets",
+        "/v1/instances?consistency=stale",
+        "/readyz?stale",
+    ] {
+        let refused = client.at(2).get(path).await.expect_err(path);
+        assert_eq!((refused.status(), refused.code()), (Some(503), "not-ready"), "{path}");
+    }
 }
 
 /// Waits until the only running node reports in its status, alarms and metrics that there is no
@@ -120,6 +155,7 @@ async fn serves_only_stale_reads(cluster: &mut Cluster, alone: u64) {
         Err(_) => Ok(()),
     })
     .await;
+    at.get("/readyz?stale").await.expect("it is ready for readers");
 
     // With a quorum, the node works again. If the failed write was reported to have no effect, its
     // instance must not appear now.
