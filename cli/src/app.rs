@@ -420,7 +420,7 @@ impl DocumentName {
             true => escaped_json(value.get()),
             false => value.get().to_owned(),
         };
-        self.target.send(Call::get(self.path()?), &self.name, text).await
+        self.target.show(Call::get(self.path()?), &self.name, text).await
     }
 }
 

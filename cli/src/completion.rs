@@ -48,6 +48,7 @@ Conflict: another state of the cluster prevents the change, or a lock may be los
 .TP
 5
 No leader, no answer in time, or overload; retrying later may help.
+Commands that only read then show what a running node has in its memory, which may be outdated.
 .TP
 126, 127
 The command to run cannot be executed (126) or does not exist (127).

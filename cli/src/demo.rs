@@ -14,6 +14,7 @@ mod scenario;
 
 use std::time::{Duration, Instant};
 
+use roster_client::Call;
 use roster_registry::duration::Span;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -201,7 +202,7 @@ impl Cluster {
 async fn find_ready(connection: &Connection) -> Result<Connection, CommandError> {
     let all = find_nodes(connection).await?;
     for node in all.nodes() {
-        let ready = health::ask(all.at(node.clone()), false).await;
+        let ready = health::ask(all.at(node.clone()), Call::get("/readyz".into())).await;
         ready.map_err(|e| CommandError::TimedOut(format!("node {node} is not ready: {e}")))?;
     }
     Ok(all)

@@ -1,7 +1,7 @@
 //! `roster events`: past changes and their reasons.
 
 use clap::ValueEnum;
-use roster_client::{EventsRequest, Order, Page, Revision};
+use roster_client::{Client, EventsRequest, Order, Page, Revision};
 
 use crate::event_lines::{HEADER, name, row};
 use crate::output::{CommandError, Output, Target, note, print, print_json, print_name};
@@ -66,9 +66,13 @@ enum OrderArg {
 
 impl Events {
     pub async fn run(self) -> Result<(), CommandError> {
+        self.target.read(async |client| self.show(client).await).await
+    }
+
+    async fn show(&self, client: &Client) -> Result<(), CommandError> {
         let output = self.target.output;
         let style = self.target.style();
-        let mut pages = self.target.client()?.events(self.request());
+        let mut pages = client.events(self.request());
         let mut header = (output.is_table() && style.headers).then_some(HEADER);
         let mut reported = Vec::new();
         while let Some(page) = pages.next_page().await? {
@@ -81,17 +85,17 @@ impl Events {
         Ok(())
     }
 
-    fn request(self) -> EventsRequest {
+    fn request(&self) -> EventsRequest {
         EventsRequest {
-            app: self.app,
-            instance: self.instance,
-            by: self.by,
-            locks: self.lock,
-            elections: self.election,
-            kinds: self.kind,
-            reasons: self.reason,
-            since: self.since,
-            until: self.until,
+            app: self.app.clone(),
+            instance: self.instance.clone(),
+            by: self.by.clone(),
+            locks: self.lock.clone(),
+            elections: self.election.clone(),
+            kinds: self.kind.clone(),
+            reasons: self.reason.clone(),
+            since: self.since.clone(),
+            until: self.until.clone(),
             order: match self.order {
                 OrderArg::Asc => Order::Ascending,
                 OrderArg::Desc => Order::Descending,

@@ -19,6 +19,9 @@ pub struct Health {
     /// Check only whether each node's process is alive, even if it cannot serve requests
     #[arg(long)]
     live: bool,
+    /// Check only whether each node has data for readers and is not drained, even without a leader
+    #[arg(long, conflicts_with = "live")]
+    stale: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -28,7 +31,9 @@ impl Health {
     pub async fn run(self) -> Result<(), CommandError> {
         let connection = self.target.connection()?;
         let endpoints = connection.nodes();
-        let asked = endpoints.iter().map(|node| ask(connection.at(node.clone()), self.live));
+        let check = Call::get(if self.live { "/livez" } else { "/readyz" }.into());
+        let check = if self.stale { check.query("stale", true) } else { check };
+        let asked = endpoints.iter().map(|node| ask(connection.at(node.clone()), check.clone()));
         let answers = join_all(asked).await;
         let mut table = self.target.table(&["NODE", "HEALTH"]);
         for (endpoint, answer) in endpoints.iter().zip(&answers) {
@@ -51,10 +56,16 @@ impl Health {
     }
 }
 
-/// Asks one node whether it is ready, or only whether it is alive.
-pub(super) async fn ask(node: Connection, live: bool) -> Result<(), Error> {
+/// Returns whether the process of at least one node answers.
+pub(super) async fn is_any_alive(connection: &Connection) -> bool {
+    let nodes = connection.nodes().into_iter();
+    let asked = nodes.map(|node| ask(connection.at(node), Call::get("/livez".into())));
+    join_all(asked).await.iter().any(Result::is_ok)
+}
+
+/// Sends a health check to one node.
+pub(super) async fn ask(node: Connection, check: Call) -> Result<(), Error> {
     let options =
         Options { call_timeout: NODE_TIMEOUT, retry_timeout: Duration::ZERO, ..Options::default() };
-    let path = if live { "/livez" } else { "/readyz" };
-    node.client_with(options)?.send(Call::get(path.into())).await.map(drop)
+    node.client_with(options)?.send(check).await.map(drop)
 }

@@ -4,7 +4,7 @@
 mod register;
 
 use roster_client::{
-    Action, Call, Error, Event, EventsRequest, Incarnation, Item, WatchRequest, path,
+    Action, Call, Client, Error, Event, EventsRequest, Incarnation, Item, WatchRequest, path,
 };
 use serde_json::{Value, json};
 
@@ -328,7 +328,9 @@ impl List {
         // filter a watch by `-q` or `--state`, so with these, read the whole list again after each
         // change.
         match self.paging.follow.watch && self.q.is_none() && self.state.is_none() {
-            true => self.follow(request).await,
+            true => {
+                self.target.read(async |client| self.follow(client, request.clone()).await).await
+            }
             false => {
                 let source = source(&self.target, call);
                 let source = Source { limit: self.paging.limit(), ..source };
@@ -339,8 +341,8 @@ impl List {
 
     /// Shows the initial state and all changes from a watch. This needs little memory, however many
     /// instances there are.
-    async fn follow(&self, request: WatchRequest) -> Result<(), CommandError> {
-        let mut watch = self.target.client()?.watch(request);
+    async fn follow(&self, client: &Client, request: WatchRequest) -> Result<(), CommandError> {
+        let mut watch = client.watch(request);
         let mut table = self.target.table(&COLUMNS);
         shutdown::until_signal(async {
             loop {
@@ -445,7 +447,10 @@ impl Show {
     async fn show(&self) -> Result<(), CommandError> {
         let call = Call::get(self.which.path(&[])?);
         if self.target.output.is_table() && !self.follow.watch {
-            return self.describe(call).await;
+            return self
+                .target
+                .read(async |client| self.describe(client, call.clone()).await)
+                .await;
         }
         let (app, _) = self.which.key()?;
         let kinds = vec!["instance".into()];
@@ -455,8 +460,8 @@ impl Show {
     }
 
     /// Shows the instance's row, its metadata, and any drain or maintenance that an operator set.
-    async fn describe(&self, call: Call) -> Result<(), CommandError> {
-        let instance: Value = self.target.client()?.send(call).await?.json()?;
+    async fn describe(&self, client: &Client, call: Call) -> Result<(), CommandError> {
+        let instance: Value = client.send(call).await?.json()?;
         let mut table = self.target.table(&COLUMNS);
         row(&mut table, &instance);
         let mut text = table.text();

@@ -80,10 +80,18 @@ impl Source<'_> {
     /// Prints the current objects. With `--watch`, then prints the objects that change; `request`
     /// selects the events that trigger a new read.
     pub async fn show(self, follow: Follow, request: WatchRequest) -> Result<(), CommandError> {
-        let client = self.target.client()?;
+        self.target.read(async |client| self.show_with(client, follow, request.clone()).await).await
+    }
+
+    async fn show_with(
+        &self,
+        client: &Client,
+        follow: Follow,
+        request: WatchRequest,
+    ) -> Result<(), CommandError> {
         let mut table = self.target.table(self.columns);
         if !follow.watch {
-            return self.print(&client, &mut table).await;
+            return self.print(client, &mut table).await;
         }
         let mut known = BTreeMap::new();
         let read = async || {
@@ -92,15 +100,14 @@ impl Source<'_> {
                 all.extend(items);
                 true
             };
-            let revision =
-                each_page(&client, &self.call, self.items, self.name, None, each).await?;
+            let revision = each_page(client, &self.call, self.items, self.name, None, each).await?;
             Ok((all, revision))
         };
         // Reading a single object fails once it is deleted. Treat that error as an empty list, so
         // that the object's row is shown as deleted.
         let show =
             |now: Result<_, _>| self.show_changes(&mut table, &mut known, now.unwrap_or_default());
-        show_each(&client, request, read, show).await
+        show_each(client, request, read, show).await
     }
 
     /// Prints all objects, page by page.
@@ -254,17 +261,31 @@ pub(super) async fn show_and_watch(
     call: Call,
     show: impl Fn(&Answer) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
-    let client = target.client()?;
-    if !follow.watch {
-        return show(&client.send(call).await?);
-    }
+    let run = async |client: &Client| {
+        if follow.watch {
+            show_each_answer(target, client, request.clone(), &call, &show).await
+        } else {
+            show(&client.send(call.clone()).await?)
+        }
+    };
+    target.read(run).await
+}
+
+/// Shows the answer to `call`, and again whenever it changes.
+async fn show_each_answer(
+    target: &Target,
+    client: &Client,
+    request: WatchRequest,
+    call: &Call,
+    show: impl Fn(&Answer) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
     let read = async || {
         let answer = client.send(call.clone()).await?;
         let revision = answer.revision;
         Ok((answer, revision))
     };
     let mut shown: Option<Result<_, String>> = None;
-    show_each(&client, request, read, |answer: Result<Answer, Error>| {
+    show_each(client, request, read, |answer: Result<Answer, Error>| {
         let now = answer.as_ref().map(|answer| answer.body.clone());
         let now = now.map_err(|error| error.code().to_owned());
         if shown.as_ref() == Some(&now) {

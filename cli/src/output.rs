@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::connection::{Connection, ConnectionOptions};
 use crate::event_lines::{escaped, escaped_json};
+use crate::health::is_any_alive;
 use crate::table::{Table, TableStyle};
 
 #[derive(Debug, clap::Args)]
@@ -79,6 +80,45 @@ impl Target {
     ) -> Result<(), CommandError> {
         let answer = self.client()?.send(call).await?;
         print_answer(self.output, &answer, name, || Ok(text(answer.json()?)))
+    }
+
+    /// Like [`Self::send`], for a call that only reads. See [`Self::read`].
+    pub async fn show<T: DeserializeOwned>(
+        &self,
+        call: Call,
+        name: &str,
+        text: impl Fn(T) -> String,
+    ) -> Result<(), CommandError> {
+        self.read(async |client| {
+            let answer = client.send(call.clone()).await?;
+            print_answer(self.output, &answer, name, || Ok(text(answer.json()?)))
+        })
+        .await
+    }
+
+    /// Runs `show`, which only reads and prints. If that fails although a node is running, as it
+    /// does without a leader, says so and runs it again with stale reads. The exit code remains
+    /// that of the failure, so that no script takes old data for current (invariant S3).
+    pub async fn read(
+        &self,
+        show: impl AsyncFn(&Client) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
+        let client = self.client()?;
+        let error = match show(&client).await {
+            Err(CommandError::Client(e)) if e.is_retryable() && code_of(&e) == UNAVAILABLE => e,
+            result => return result,
+        };
+        if !is_any_alive(&self.connection()?).await {
+            return Err(error.into());
+        }
+        note(&error.to_string());
+        note("reading the memory of a node instead; what follows may be outdated");
+        match show(&client.stale()).await {
+            Ok(()) | Err(CommandError::OutputClosed | CommandError::AlreadyPrinted(_)) => {}
+            Err(CommandError::Client(second)) => note(&second.to_string()),
+            Err(other) => return Err(other),
+        }
+        Err(CommandError::AlreadyPrinted(error))
     }
 }
 

@@ -239,20 +239,20 @@ fn percent(part: f64) -> String {
 impl Lookup {
     async fn run(self) -> Result<(), CommandError> {
         if self.local {
-            return self.compute().await;
+            return self.target.read(async |client| self.compute(client).await).await;
         }
         let mut body = json!({"keys": self.keys});
         if let Some(replicas) = self.replicas {
             body["replicas"] = replicas.into();
         }
         let call = Call::post(ring_path(&self.app, &["owners"])?).json(&body)?;
-        self.target.send(call, &self.app, |found| self.text(found)).await
+        self.target.show(call, &self.app, |found| self.text(found)).await
     }
 
     /// Fetches the ring and computes the keys' owners in this process, for `--local`.
-    async fn compute(&self) -> Result<(), CommandError> {
+    async fn compute(&self, client: &Client) -> Result<(), CommandError> {
         let named = self.replicas.map(replicas_within_limits).transpose()?;
-        let view: RingView = self.target.client()?.ring(&self.app).await?;
+        let view: RingView = client.ring(&self.app).await?;
         let replicas = named.map_or(view.replicas(), usize::from);
         let results = self.keys.iter().map(|key| {
             let owners = view.owners(key.as_bytes(), replicas);
@@ -307,7 +307,7 @@ impl Simulate {
         }
         let call = Call::post(ring_path(&self.app, &["simulate"])?).json(&body)?;
         let text = |simulated| simulated_text(&self.target, &simulated);
-        self.target.send(call, &self.app, text).await
+        self.target.show(call, &self.app, text).await
     }
 }
 

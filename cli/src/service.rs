@@ -57,7 +57,11 @@ impl Service {
 
 impl List {
     async fn run(self) -> Result<(), CommandError> {
-        let rows = self.rows(&self.target.client()?).await?;
+        self.target.read(async |client| self.show(client).await).await
+    }
+
+    async fn show(&self, client: &Client) -> Result<(), CommandError> {
+        let rows = self.rows(client).await?;
         match self.target.output {
             Output::Json => rows.iter().try_for_each(|(key, row)| print_json(&as_json(key, row))),
             Output::Name => {

@@ -443,7 +443,7 @@ impl Plan {
     async fn run(self) -> Result<(), CommandError> {
         let body = json!({"join": self.join, "leave": self.leave});
         let call = Call::post(set_path(&self.set, &["plan"])?).json(&body)?;
-        self.target.send(call, &self.set, |plan| plan_text(&self.target, &plan)).await
+        self.target.show(call, &self.set, |plan| plan_text(&self.target, &plan)).await
     }
 }
 

@@ -155,10 +155,12 @@ impl TokenCommands {
     pub async fn run(self) -> Result<(), CommandError> {
         match self.what {
             TokenCommand::Create(create) => create.run().await,
-            TokenCommand::List(target) => list(&target).await,
+            TokenCommand::List(target) => {
+                target.read(async |client| list(client, &target).await).await
+            }
             TokenCommand::Show(Named { name, target }) => {
                 let rows = |token| rows(&target, &[token]);
-                target.send(Call::get(token_path(&name)?), name.as_str(), rows).await
+                target.show(Call::get(token_path(&name)?), name.as_str(), rows).await
             }
             TokenCommand::Update(update) => update.run().await,
             TokenCommand::Rotate(rotate) => rotate.run().await,
@@ -174,12 +176,12 @@ fn token_path(name: &TokenName) -> Result<String, Error> {
     path(&["v1", "tokens", name.as_str()])
 }
 
-async fn list(target: &Target) -> Result<(), CommandError> {
+async fn list(client: &Client, target: &Target) -> Result<(), CommandError> {
     #[derive(Deserialize)]
     struct Tokens {
         tokens: Vec<TokenView>,
     }
-    let answer = target.client()?.send(Call::get("/v1/tokens".into())).await?;
+    let answer = client.send(Call::get("/v1/tokens".into())).await?;
     if target.output == Output::Name {
         return answer
             .json::<Tokens>()?

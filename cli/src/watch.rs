@@ -41,29 +41,29 @@ pub struct Watch {
 impl Watch {
     pub async fn run(self) -> Result<(), CommandError> {
         let (output, style) = (self.target.output, self.target.style());
-        let mut watch = self.target.client()?.watch(self.request());
-        shutdown::until_signal(async {
-            if output.is_table() && style.headers {
-                print(HEADER)?;
-            }
+        if output.is_table() && style.headers {
+            print(HEADER)?;
+        }
+        shutdown::until_signal(self.target.read(async |client| {
+            let mut watch = client.watch(self.request());
             loop {
                 let item = watch.next().await?;
                 show(&item, output, style.colours)?;
                 report(&item);
             }
-        })
+        }))
         .await
     }
 
     /// Builds the request. If some changes are no longer stored, a watch without --from starts
     /// again from the current state. With --from it fails, since the user wants every change.
-    fn request(self) -> WatchRequest {
+    fn request(&self) -> WatchRequest {
         WatchRequest {
-            apps: self.app,
-            locks: self.lock,
-            elections: self.election,
-            kinds: self.kind,
-            filter: self.filter,
+            apps: self.app.clone(),
+            locks: self.lock.clone(),
+            elections: self.election.clone(),
+            kinds: self.kind.clone(),
+            filter: self.filter.clone(),
             restart: self.from.is_none(),
             from: self.from,
             ..WatchRequest::default()

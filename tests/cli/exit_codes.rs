@@ -3,8 +3,9 @@
 
 use futures::future::join_all;
 use serde_json::json;
+use tempfile::NamedTempFile;
 
-use crate::run::{Cluster, ended};
+use crate::run::{Cluster, Running, ended, out};
 use crate::scripted::{Action, Scripted, endpoints, unused_address};
 
 /// All client commands, with valid arguments.
@@ -196,6 +197,84 @@ async fn a_cluster_without_a_majority_gives_5_and_a_conflict_4() {
     for part in ["writes fail", "node 1 at ", "node 2 at ", "connection refused or closed"] {
         assert!(shown.out.contains(part), "{part}: {shown:?}");
     }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn without_a_leader_commands_that_only_read_show_old_data_and_say_so() {
+    const NOTE: &str = "what follows may be outdated";
+    let cluster = Cluster::start(3).await;
+    let (endpoints, last) = (cluster.endpoints(), &cluster.nodes[2]);
+    let words = |command: &'static str| command.split(' ').collect::<Vec<_>>();
+    let document = NamedTempFile::new().expect("a file");
+    std::fs::write(&document, r#"{"limit": 77}"#).expect("it is written");
+    let document = document.path().to_str().expect("text");
+    let session = out(&words("session create --name holder --ttl 10m -o name"), last).await;
+    for command in [
+        words("instance register pay old --ttl 10m"),
+        words("instance register fetchers worker --ttl 10m"),
+        words("ring create pay"),
+        words("shards create set --workers fetchers --apps pay --shards-per-worker 5 --max 3"),
+        vec!["token", "create", "ci", "--grant", "read *"],
+        vec!["app", "document", "put", "pay", "flow", document],
+        vec!["lock", "acquire", "db", "--session", session.trim()],
+        // This read waits until the node has all of the above.
+        words("app list"),
+    ] {
+        out(&command, last).await;
+    }
+    cluster.kill(0);
+    cluster.kill(1);
+    // A write fails only after the last node's lease as a leader has ended.
+    assert_eq!(ended(&words("app put mail"), last).await.code, Some(5));
+
+    let reads = [
+        ("app list", "pay"),
+        ("app show pay", "pay"),
+        ("app documents pay", "flow"),
+        ("app document show pay flow", "77"),
+        ("instance list", "old"),
+        ("instance list pay -o wide", "old"),
+        ("instance show pay old", "old"),
+        ("instance show pay old -o json", "old"),
+        ("session list", "holder"),
+        ("ring show pay", "old"),
+        ("ring lookup pay key", "old"),
+        ("ring lookup pay key --local", "old"),
+        ("ring simulate pay", "old"),
+        ("shards sets", "set"),
+        ("shards show set", "fetchers"),
+        ("shards list set", "pay/old"),
+        ("shards workers set", "worker"),
+        ("shards plan set", "worker"),
+        ("shards scaling set", "worker"),
+        ("lock list", "db"),
+        ("lock show db", "db"),
+        ("election list", "ELECTION"),
+        ("cluster evictions show", "self-preservation"),
+        ("token list", "ci"),
+        ("token show ci", "ci"),
+        ("service list", "Binary"),
+        ("events", "old"),
+    ];
+    let reads = join_all(reads.map(async |(command, shown)| {
+        let ended = ended(&words(command), &endpoints).await;
+        let is_right = ended.code == Some(5) && ended.out.contains(shown);
+        (!is_right || !ended.error.contains(NOTE)).then_some((command, ended))
+    }));
+    let watches = ["watch", "instance list --watch", "ring show pay --watch"];
+    let watches = join_all(watches.map(async |command| {
+        Running::start(&words(command), &endpoints).line_with("old").await;
+    }));
+    let others = ["app show absent", "instance drain pay old", "app delete pay --cascade"];
+    let others = join_all(others.map(async |command| ended(&words(command), &endpoints).await));
+    let (reads, _, others) = tokio::join!(reads, watches, others);
+    let wrong: Vec<_> = reads.into_iter().flatten().collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    // Old data does not prove that an app is absent, and no change is based on it.
+    let others: Vec<_> = others.iter().map(|end| (end.code, end.error.contains(NOTE))).collect();
+    assert_eq!(others, [(Some(5), true), (Some(5), false), (Some(5), false)]);
+    out(&words("health --stale"), last).await;
     cluster.stop().await;
 }
 

@@ -123,7 +123,7 @@ struct Settings {
 
 async fn show(target: &Target) -> Result<(), CommandError> {
     let call = Call::get(PATH.into());
-    target.send(call, EVICTIONS, |status| status_text(&status, target.style())).await
+    target.show(call, EVICTIONS, |status| status_text(&status, target.style())).await
 }
 
 fn status_text(status: &Status, style: TableStyle) -> String {

@@ -165,6 +165,7 @@ impl Client {
         let only = Self {
             endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),
             member_refresh: Arc::new(MemberRefreshTimer::new(false)),
+            is_stale: false,
             ..self.clone()
         };
         let timeouts =

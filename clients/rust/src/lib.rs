@@ -176,6 +176,8 @@ pub struct Client {
     member_refresh: Arc<MemberRefreshTimer>,
     authorization: Arc<Authorization>,
     options: Arc<Options>,
+    /// See [`Client::stale`].
+    is_stale: bool,
 }
 
 impl Client {
@@ -214,7 +216,16 @@ impl Client {
             member_refresh: Arc::new(MemberRefreshTimer::new(learns)),
             authorization,
             options: Arc::new(options),
+            is_stale: false,
         })
+    }
+
+    /// Returns a client for reads and watches that a node answers from its own memory, even without
+    /// a leader. The answers may be old, and lack the times of heartbeats, which only the leader
+    /// knows. Nodes refuse writes from this client.
+    #[must_use]
+    pub fn stale(&self) -> Self {
+        Self { is_stale: true, ..self.clone() }
     }
 
     /// Returns the time limits of a call that may be retried on other nodes.

@@ -255,6 +255,10 @@ impl Client {
     /// at every node, returns the most informative failure with a summary of the others; a node's
     /// refusal ranks above a failed connection. [`Error::outcome`] covers all attempts.
     pub async fn send(&self, mut call: Call) -> Result<Answer, Error> {
+        if self.is_stale {
+            call.query.retain(|(name, _)| !["consistency", "heartbeats"].contains(name));
+            call = call.query("consistency", "stale");
+        }
         let timeouts = self.timeouts_of(&call);
         let mut failover = Failover::new(self, timeouts);
         loop {

@@ -372,7 +372,7 @@ impl WatchConnection {
         if self.request.restart {
             call = call.query("restart", "initial-state");
         }
-        if self.request.stale {
+        if self.request.stale || self.client.is_stale {
             call = call.query("consistency", "stale");
         }
         call
