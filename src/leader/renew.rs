@@ -756,63 +756,63 @@ mod tests {
     }
 
     proptest! {
-            /// A heartbeat renews the instance that has its name in the replicated state. This holds
-            /// even while the lease table lags behind that state, or a new leader is still filling it.
-            #[test]
-            fn a_heartbeat_renews_only_the_session_of_the_live_instance(
-                actions in prop::collection::vec(action(), 1..60),
-            ) {
-                let mut leader = Leader::new();
-                let (mut named, mut to_fill) = (None, Vec::new());
-                // The heartbeat times are this large so that they are later than all registrations,
-                // which take their times from the real clock.
-                for (now, action) in (1..).map(|turn| turn * 1_000_000).zip(actions) {
-                    let command = match action {
-                        Action::Register { name, on_named, takeover } => {
-                            register(NAMES[name], named.filter(|_| on_named), takeover)
-                        }
-                        Action::Deregister(name) => deregister(NAMES[name]),
-                        Action::OpenNamed => open_named(),
-                        Action::CloseNamed => match named.take() {
-                            Some(session) => Command::CloseSession(CloseSession { session }),
-                            None => continue,
-                        },
-                        Action::Heartbeat { name, sent } => {
-                            leader.heartbeats_as_expected(name, sent, true, now)?;
-                            continue;
-                        }
-                        Action::Lead => {
-                            leader.leases = Leases::new();
-                            leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
-                            leader.table.set_revision(leader.version().revision());
-                            let sessions = leader.catalog.sessions();
-                            to_fill = sessions.map(|(id, known)| (id, known.clone())).collect();
-                            continue;
-                        }
-                        Action::Fill(count) => {
-                            let some = to_fill.drain(..count.min(to_fill.len()));
-                            let some: Vec<_> = some.collect();
-                            let some = some.iter().map(|(id, known)| (*id, known));
-    fill(&leader.table, &leader.catalog, some);
-                            if to_fill.is_empty() {
-                                leader.table.finish_filling();
-                            }
-                            continue;
-                        }
-                    };
-                    let Ok(change) = leader.publish(&command) else { continue };
-                    if let Command::OpenSession(_) = command {
-                        named = leader.catalog.sessions().map(|(id, _)| id).last();
+        /// A heartbeat renews the instance that has its name in the replicated state. This holds
+        /// even while the lease table lags behind that state, or a new leader is still filling it.
+        #[test]
+        fn a_heartbeat_renews_only_the_session_of_the_live_instance(
+            actions in prop::collection::vec(action(), 1..60),
+        ) {
+            let mut leader = Leader::new();
+            let (mut named, mut to_fill) = (None, Vec::new());
+            // The heartbeat times are this large so that they are later than all registrations,
+            // which take their times from the real clock.
+            for (now, action) in (1..).map(|turn| turn * 1_000_000).zip(actions) {
+                let command = match action {
+                    Action::Register { name, on_named, takeover } => {
+                        register(NAMES[name], named.filter(|_| on_named), takeover)
                     }
-                    for name in 0..NAMES.len() {
-                        leader.heartbeats_as_expected(name, SentIncarnation::Any, false, now + name as u64)?;
+                    Action::Deregister(name) => deregister(NAMES[name]),
+                    Action::OpenNamed => open_named(),
+                    Action::CloseNamed => match named.take() {
+                        Some(session) => Command::CloseSession(CloseSession { session }),
+                        None => continue,
+                    },
+                    Action::Heartbeat { name, sent } => {
+                        leader.heartbeats_as_expected(name, sent, true, now)?;
+                        continue;
                     }
-                    leader.notify_leases(change);
-                    if to_fill.is_empty() {
-                        let own = leader.catalog.sessions().filter(|(_, known)| known.is_private());
-                        prop_assert_eq!(leader.table.named_len(), own.count());
+                    Action::Lead => {
+                        leader.leases = Leases::new();
+                        leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
+                        leader.table.set_revision(leader.version().revision());
+                        let sessions = leader.catalog.sessions();
+                        to_fill = sessions.map(|(id, known)| (id, known.clone())).collect();
+                        continue;
                     }
+                    Action::Fill(count) => {
+                        let some = to_fill.drain(..count.min(to_fill.len()));
+                        let some: Vec<_> = some.collect();
+                        let some = some.iter().map(|(id, known)| (*id, known));
+                        fill(&leader.table, &leader.catalog, some);
+                        if to_fill.is_empty() {
+                            leader.table.finish_filling();
+                        }
+                        continue;
+                    }
+                };
+                let Ok(change) = leader.publish(&command) else { continue };
+                if let Command::OpenSession(_) = command {
+                    named = leader.catalog.sessions().map(|(id, _)| id).last();
+                }
+                for name in 0..NAMES.len() {
+                    leader.heartbeats_as_expected(name, SentIncarnation::Any, false, now + name as u64)?;
+                }
+                leader.notify_leases(change);
+                if to_fill.is_empty() {
+                    let own = leader.catalog.sessions().filter(|(_, known)| known.is_private());
+                    prop_assert_eq!(leader.table.named_len(), own.count());
                 }
             }
         }
+    }
 }

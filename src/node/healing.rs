@@ -25,7 +25,7 @@ use super::raft_node::RaftNode;
 use super::start_error::StartError;
 use crate::config::ClusterList;
 use crate::leader::named;
-use crate::raft::bootstrap::probe_member;
+use crate::raft::bootstrap::{RESTORE_ADVICE, probe_member};
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{LogEnd, ProbeAnswer};
 
@@ -131,7 +131,7 @@ pub async fn resolve_doubt(node: &Arc<Node>, running: &RaftNode) -> Result<(), S
         }
         // The lost part of the log may have had new voters.
         for newer in answers.all.values().filter(|answer| answer.members_at > own_index) {
-            needed.extend(newer.members.keys().filter(|id| **id != own));
+            needed.extend(newer.voters.iter().filter(|id| **id != own));
             members.extend(newer.members.clone());
         }
         let end_of = |id: &NodeId| answers.all.get(id)?.log_end;
@@ -145,7 +145,7 @@ pub async fn resolve_doubt(node: &Arc<Node>, running: &RaftNode) -> Result<(), S
         node.report_refused(format!(
             "the end of this node's Raft log was lost, and may have had acknowledged writes. So the \
              node does not vote until the others have a leader, or until it has heard from {}. Start \
-             them. If their disks are lost, see \"Two of three nodes are lost\" in docs/operations.md",
+             them. If their disks are lost, {RESTORE_ADVICE}",
             named(&needed.iter().copied().filter(|id| end_of(id).is_none()).collect())
         ));
         sleep(PROBE_EVERY).await;

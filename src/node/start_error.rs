@@ -4,7 +4,7 @@ use roster_storage::disk::DiskError;
 
 use super::identity::IdentityError;
 use crate::config::ConfigError;
-use crate::raft::bootstrap::BootstrapError;
+use crate::raft::bootstrap::{BootstrapError, RESTORE_ADVICE};
 
 /// Reason why a node did not start or stopped by itself. The exit code is never 0.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ pub enum StartError {
     #[error(
         "{0}. The node takes no part with this disk, and its data was left as it is. Start the other \
          nodes, then this one again: it heals itself once they have a leader. If too few of them \
-         are left for that, move the data folder away and restore a backup (docs/operations.md)"
+         are left for that, {RESTORE_ADVICE}"
     )]
     Unfit(String),
     /// The node was removed from the cluster, and can return only as a new node.

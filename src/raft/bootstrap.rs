@@ -267,8 +267,7 @@ async fn create_cluster(node: &Arc<Node>, answers: &Answers) -> Result<(), Boots
         node.report_refused(format!(
             "the nodes of --cluster have empty disks, but node {caller} calls them as members of \
              cluster {cluster_id}, so they create no new one. If that cluster has a leader, start \
-             them with --replace-disk and --join. If not, stop all its nodes, back up node {caller} \
-             with `roster backup --data-dir`, and start these nodes again with --restore"
+             them with --replace-disk and --join. If not, {RESTORE_ADVICE}"
         ));
         return Ok(());
     }

@@ -222,7 +222,7 @@ async fn does_not_start(cluster: &mut Cluster, file: &Path, problem: &str) {
     let (status, log) = cluster.ends(1, ENDS_WITHIN).await;
     assert!(!status.success());
     let error = log.lines().last().unwrap_or_default();
-    for word in [&file.display().to_string(), problem, "ove the data folder away"] {
+    for word in [&file.display().to_string(), problem, "move all data folders away"] {
         assert!(error.contains(word), "{word:?} is not in: {error}");
     }
 }
