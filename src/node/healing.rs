@@ -59,8 +59,8 @@ impl Answers {
 /// replaces the old one. `problem` says what is wrong with the disk. Raft must not run.
 ///
 /// # Errors
-/// [`StartError::Unfit`] if no leader has a majority without this node. The files are then left
-/// where they are.
+/// [`StartError::Unfit`] if no leader has a majority without this node, and
+/// [`StartError::Removed`] if the node is no member any more. The files are then left where they are.
 pub async fn heal(node: &Arc<Node>, problem: String) -> Result<(), StartError> {
     let config = &node.config;
     let mut members = listed_members(node);
@@ -68,7 +68,11 @@ pub async fn heal(node: &Arc<Node>, problem: String) -> Result<(), StartError> {
     let deadline = silent_since + WAITS_FOR_LEADER + config.election_timeout * ELECTION_TIMEOUTS;
     while members.keys().any(|id| *id != config.node_id) && Instant::now() < deadline {
         let answers = probe_all(node, &members).await;
-        if let Some(leader) = answers.leader(silent_since).filter(|it| knows_address(it, node)) {
+        if let Some(leader) = answers.leader(silent_since) {
+            if !knows_address(leader, node) {
+                let why = format!("{problem}. And the cluster has removed or moved this node");
+                return Err(StartError::Removed(why));
+            }
             let list = leader.members.iter().map(|(id, member)| (*id, member.peer.clone()));
             let id = node.identity().cluster_id().to_owned();
             let former = FormerCluster { id, members: ClusterList(list.collect()) };

@@ -2,6 +2,7 @@
 //! file that caused them. A port that is in use stops the start early, when only the data folder
 //! and its identity file have been written.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,7 @@ use roster_registry::access::SessionKey;
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
-use roster_storage::disk::{Backup, Disk, FirstState, LOG_DIR, LogOptions};
+use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
 use roster_storage::version::{LoadProgress, Observer, Version};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -442,7 +443,7 @@ async fn open_disk(
 ) -> Result<OpenedDisk, StartError> {
     let folder = node.data.path().to_owned();
     let log_dir = folder.join(LOG_DIR);
-    if node.identity().log_begun && is_empty(&log_dir) {
+    if node.identity().log_begun && is_empty(&log_dir)? {
         return Err(StartError::Unfit(format!(
             "{} is missing: it had the Raft log",
             log_dir.display()
@@ -497,8 +498,13 @@ async fn open_disk(
     Ok(OpenedDisk { disk, leases, watches })
 }
 
-fn is_empty(dir: &Path) -> bool {
-    std::fs::read_dir(dir).map_or(true, |mut entries| entries.next().is_none())
+/// Returns whether a folder is empty or missing. Fails if it cannot be listed, which is no damage.
+fn is_empty(dir: &Path) -> Result<bool, DiskError> {
+    match std::fs::read_dir(dir) {
+        Ok(mut entries) => Ok(entries.next().is_none()),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(true),
+        Err(source) => Err(DiskError::Io { doing: "list", path: dir.into(), source }),
+    }
 }
 
 async fn start_raft(

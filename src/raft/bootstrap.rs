@@ -184,14 +184,14 @@ pub async fn probe_member(node: &Arc<Node>, id: NodeId, member: &PeerNode) -> Op
 }
 
 /// Returns the cluster id and the answer of a node that belongs to a cluster, if there is one.
-/// Prefers answers that list the members, then answers that name a leader.
+/// Prefers the answer with the newest membership, then answers that name a leader.
 fn existing_cluster<'a>(node: &Node, answers: &'a Answers) -> Option<(&'a str, &'a ProbeAnswer)> {
     let former = node.identity().returns_to;
     answers
         .values()
         .filter_map(|answer| Some((answer.cluster_id.as_deref()?, answer)))
         .filter(|(id, _)| former.as_ref().is_none_or(|former| former.id == *id))
-        .max_by_key(|(_, answer)| (!answer.members.is_empty(), answer.leader.is_some()))
+        .max_by_key(|(_, answer)| (answer.members_at, answer.leader.is_some()))
 }
 
 /// Probes all other nodes on the `--cluster` list, and returns the answers of those that respond.

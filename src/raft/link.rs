@@ -258,7 +258,7 @@ impl Link {
                 self.link_context.refusals.record(format!("{self} refuses this node: {why}"));
             }
             StatusCode::GONE => {
-                self.link_context.removal.report(Dismissal::Removed(why.to_string()))
+                self.link_context.removal.report(Dismissal::Removed(why.to_string()));
             }
             _ => {}
         }

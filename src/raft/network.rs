@@ -33,7 +33,7 @@ use tokio::time::timeout;
 
 use super::link::{CallError, Link, Protocol};
 use super::peers::{Peers, Purpose};
-use super::rpc::{Append, SnapshotHead, path};
+use super::rpc::{Append, LogEnd, SnapshotHead, path};
 use crate::logging::repeated_problem::RepeatedProblem;
 
 /// Minimum time limit for a peer to append a batch of entries. openraft suggests its much shorter
@@ -81,16 +81,16 @@ impl ReportedCommit {
 /// An acknowledgement counts only within its term: a later leader may replace the entry. Clones
 /// share it.
 #[derive(Clone, Debug, Default)]
-struct Acknowledged(Arc<Mutex<BTreeMap<String, (Vote, Option<LogId>)>>>);
+struct Acknowledged(Arc<Mutex<BTreeMap<String, LogEnd>>>);
 
 impl Acknowledged {
     fn by(&self, node: &PeerNode, vote: Vote) -> Option<LogId> {
-        self.0.lock().get(&node.disk_id).filter(|(at, _)| *at == vote)?.1
+        self.0.lock().get(&node.disk_id).filter(|end| end.vote == vote)?.last
     }
 
     fn record(&self, node: &PeerNode, vote: Vote, entry: Option<LogId>) {
         if entry > self.by(node, vote) {
-            self.0.lock().insert(node.disk_id.clone(), (vote, entry));
+            self.0.lock().insert(node.disk_id.clone(), LogEnd { vote, last: entry });
         }
     }
 }

@@ -29,7 +29,7 @@ pub struct PeerTiming {
     /// The zero of this node's clock.
     started: Instant,
     reports: Mutex<BTreeMap<NodeId, Report>>,
-    /// Derived from `own_lease` and `reports`, so that heartbeats need no lock.
+    /// See [`Self::shortest_lease`]. Atomic, so that heartbeats need no lock.
     shortest_lease_ms: AtomicU64,
 }
 
@@ -61,8 +61,18 @@ impl PeerTiming {
     }
 
     /// Returns the shortest election timeout of this node and of all members that have answered it.
+    /// It does not rise within a term: a member's earlier acknowledgements keep their shorter lease.
     pub fn shortest_lease(&self) -> Duration {
         Duration::from_millis(self.shortest_lease_ms.load(Ordering::Acquire))
+    }
+
+    /// Forgets the election timeouts that members have since replaced by longer ones. Call it when
+    /// this node becomes the leader.
+    pub fn begin_term(&self) {
+        let reports = self.reports.lock();
+        let leases = reports.values().map(|report| report.lease_ms);
+        let shortest = leases.fold(millis(self.own_lease), u64::min);
+        self.shortest_lease_ms.store(shortest, Ordering::Release);
     }
 
     /// Returns the time after which a write counts as held up.
@@ -85,9 +95,7 @@ impl PeerTiming {
         };
         let mut reports = self.reports.lock();
         reports.insert(member, Report { lease_ms, clock_ms, received: Instant::now() });
-        let leases = reports.values().map(|report| report.lease_ms);
-        let shortest = leases.fold(millis(self.own_lease), u64::min);
-        self.shortest_lease_ms.store(shortest, Ordering::Release);
+        self.shortest_lease_ms.fetch_min(lease_ms, Ordering::AcqRel);
     }
 
     /// Dates a call by the clock of the called member. The date is early by the time that the
@@ -142,12 +150,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_relies_on_the_shortest_election_timeout_that_a_member_has_now() {
+    async fn a_leader_relies_on_the_shortest_election_timeout_of_its_term() {
         let leader = node(5_000);
         leader.record(2, &answer_of(&node(250)));
         leader.record(3, &answer_of(&node(8_000)));
         assert_eq!(leader.shortest_lease(), Duration::from_millis(250));
         leader.record(2, &answer_of(&node(8_000)));
+        assert_eq!(leader.shortest_lease(), Duration::from_millis(250));
+        leader.begin_term();
         assert_eq!(leader.shortest_lease(), Duration::from_secs(5));
     }
 

@@ -65,6 +65,7 @@ pub async fn send_heartbeats(leader: Arc<Leader>, raft: Raft, timing: Arc<PeerTi
     let lead = |term| {
         let (leader, raft, timing) = (&leader, &raft, &timing);
         async move {
+            timing.begin_term();
             // An error means that Raft has stopped.
             while leader.term() == Some(term) && raft.trigger().heartbeat().await.is_ok() {
                 sleep(timing.shortest_lease() / HEARTBEATS_PER_ELECTION_TIMEOUT).await;

@@ -82,6 +82,41 @@ async fn a_node_with_a_zeroed_sector_stops_without_a_majority_and_heals_itself_w
     history.check(&cluster).await;
 }
 
+#[tokio::test]
+async fn a_node_that_cannot_list_its_log_does_not_take_that_for_damage() {
+    let mut cluster = three_nodes().start().await;
+    cluster.stop(3).await;
+    let (log, moved) = (cluster.data_dir(3).join("log"), cluster.data_dir(3).join("moved"));
+    fs::rename(&log, &moved).expect("it is moved");
+    fs::write(&log, "no folder").expect("it is written");
+    cluster.start(3, &[]);
+    let (_, error) = cluster.ends(3, READY_WITHIN).await;
+    assert!(error.contains("cannot list"), "{error}");
+
+    fs::remove_file(&log).expect("it is removed");
+    fs::rename(&moved, &log).expect("it is moved back");
+    cluster.start(3, &[]);
+    cluster.ready().await;
+    assert!(!cluster.data_dir(3).join("set-aside").exists());
+}
+
+#[tokio::test]
+async fn a_removed_node_with_a_damaged_disk_does_not_return() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    register(&client, 3, &History::new(), "pay").await;
+    cluster.stop(3).await;
+    let at = client.at(1);
+    until("the node is removed", READY_WITHIN, async || {
+        at.delete("/v1/cluster/nodes/3?shrink=true").await
+    })
+    .await;
+    zero_a_sector(&newest_log_file(cluster.data_dir(3)));
+    cluster.start(3, &[]);
+    let (status, log) = cluster.ends(3, READY_WITHIN).await;
+    assert!(status.code() == Some(2) && log.contains("has removed or moved this node"), "{log}");
+}
+
 /// After a power failure, a node may not know how far its log was synced.
 #[tokio::test]
 async fn a_node_that_cannot_tell_damage_from_a_torn_write_does_not_vote_by_its_log() {

@@ -1,11 +1,9 @@
 //! Reads a chunk (one file of the Raft log) record by record, and decides whether the first
-//! unreadable record is a torn write or damage.
+//! unreadable record is certainly a torn write.
 //!
-//! A power failure can tear the end of the newest chunk: the file is cut short, or has sectors that
-//! were never written and read as zeros. Everything else is damage to acknowledged data.
-//!
-//! A record that is cut short was never acknowledged, since an fsync makes the file's length
-//! durable, too. Sectors of zeros prove nothing: a failing disk returns them for synced data.
+//! A power failure can tear the end of the newest chunk. If the file is cut short, the record was
+//! never acknowledged, since an fsync makes the file's length durable, too. Any other unreadable
+//! record proves nothing: a sector that was never written looks like one that a failing disk lost.
 
 use std::io;
 
@@ -15,16 +13,8 @@ use raft_log::codeq::config::{CodeqConfig, Crc32fast};
 
 use super::codec::LogTypes;
 
-/// The size of a disk sector, which is written entirely or not at all.
-const SECTOR_BYTES: usize = 512;
-
 /// The size of the fields before an entry's body: type, log id, payload kind and payload length.
 const ENTRY_HEAD_BYTES: usize = 4 + 16 + 5;
-
-/// A record that begins with at least this many zero bytes counts as not completely written. A
-/// valid record begins with at most 11: a Raft vote has 4 in its type field, then up to 7 in its
-/// term.
-const ZEROS_AT_START_MIN: usize = 13;
 
 /// The size of a record's checksum: a u64 with the CRC in its lower half.
 const CHECKSUM_BYTES: usize = 8;
@@ -40,17 +30,9 @@ const TYPE_MAX: u8 = 5;
 pub(super) struct Failure {
     /// The offset of the record in the file, in bytes.
     pub offset: usize,
-    pub verdict: Verdict,
+    /// True if the file ends within the record.
+    pub is_cut_short: bool,
     pub error: io::Error,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// An incomplete write, which was never acknowledged.
-    CutShort,
-    /// Either an incomplete write, or damage.
-    Zeroed,
-    Damaged,
 }
 
 /// Reads all records and returns the first unreadable one.
@@ -61,8 +43,9 @@ pub(super) fn scan(bytes: &[u8]) -> Option<Failure> {
         match read_record(&mut rest) {
             Ok(()) => offset = bytes.len() - rest.len(),
             Err(error) => {
-                let end = bytes.len() - rest.len();
-                return Some(Failure { offset, verdict: judge(bytes, offset, end, &error), error });
+                let is_cut_short =
+                    error.kind() == io::ErrorKind::UnexpectedEof && is_cut_short(&bytes[offset..]);
+                return Some(Failure { offset, is_cut_short, error });
             }
         }
     }
@@ -72,35 +55,6 @@ pub(super) fn scan(bytes: &[u8]) -> Option<Failure> {
 /// Reads one record and advances `rest` past the bytes read, even if it fails.
 fn read_record(rest: &mut &[u8]) -> io::Result<()> {
     RaftLogRecord::<LogTypes>::decode(rest).map(|_| ())
-}
-
-fn judge(bytes: &[u8], start: usize, end: usize, error: &io::Error) -> Verdict {
-    if holds_unwritten_sector(bytes, start, end) || begins_in_old_sector(bytes, start) {
-        Verdict::Zeroed
-    } else if error.kind() == io::ErrorKind::UnexpectedEof && is_cut_short(&bytes[start..]) {
-        Verdict::CutShort
-    } else {
-        Verdict::Damaged
-    }
-}
-
-/// Returns whether a sector that overlaps the record is all zeros. A partial sector at the end of
-/// the file counts too.
-fn holds_unwritten_sector(bytes: &[u8], start: usize, end: usize) -> bool {
-    let first = start / SECTOR_BYTES * SECTOR_BYTES;
-    (first..end.max(start + 1)).step_by(SECTOR_BYTES).any(|sector| {
-        let whole = &bytes[sector..bytes.len().min(sector + SECTOR_BYTES)];
-        whole.iter().all(|b| *b == 0)
-    })
-}
-
-/// Returns whether the record's first sector has only zeros from the record's `start` to the
-/// sector's end. If so, the sector was last written for the previous record, and this record's
-/// write never reached it.
-fn begins_in_old_sector(bytes: &[u8], start: usize) -> bool {
-    let sector_end = (start / SECTOR_BYTES + 1) * SECTOR_BYTES;
-    let begin = &bytes[start..bytes.len().min(sector_end)];
-    begin.len() >= ZEROS_AT_START_MIN && begin.iter().all(|b| *b == 0)
 }
 
 /// Returns whether `rest`, the end of a file, is really one truncated record. A flipped bit in the

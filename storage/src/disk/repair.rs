@@ -8,9 +8,9 @@
 //! is written. But if the newest chunk has no complete first record, that sync may not have
 //! happened, so the chunk before it can be torn, too.
 //!
-//! Nothing is removed that [`Synced`] knows to be durable. Zeros beyond that position may still be
-//! damage. Their removal leaves the file `IN_DOUBT`, which stays until the node has made sure that
-//! it lacks nothing.
+//! Nothing is removed that [`Synced`] knows to be durable. An unreadable record beyond that position
+//! may still be damage, unless it is cut short. Its removal leaves the file `IN_DOUBT`, which stays
+//! until the node has made sure that it lacks nothing.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, fadvise};
 
-use super::log_scan::{self, Failure, Verdict};
+use super::log_scan::{self, Failure};
 use super::synced::Synced;
 use super::{DiskError, fsync_dir};
 
@@ -46,8 +46,8 @@ pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
     let (mut torn, mut end) = (Vec::new(), 0);
     while let Some(chunk) = chunks.pop() {
         let bytes = read_from_disk(&chunk).map_err(DiskError::io("read", &chunk))?;
-        let tail = torn_tail(&chunk, &bytes)?;
-        let whole = tail.map_or(bytes.len(), |(offset, _)| offset);
+        let tail = torn_tail(&bytes);
+        let whole = tail.as_ref().map_or(bytes.len(), |tail| tail.offset);
         let begin = position_of(&chunk).unwrap_or(0);
         torn.extend(tail.map(|tail| (chunk, bytes, tail)));
         if whole > 0 {
@@ -57,20 +57,19 @@ pub(super) fn prepare(folder: &Path) -> Result<Vec<Repair>, DiskError> {
     }
     let synced = Synced::read(folder)?;
     if end < synced {
-        let what = format!("{} bytes that were synced", synced - end);
+        let lost = format!("{} bytes that were synced", synced - end);
         return Err(match torn.last() {
-            Some((chunk, _, (offset, _))) => {
-                DiskError::damaged(chunk, *offset as u64, format!("{what} cannot be read"))
+            Some((chunk, _, Failure { offset, error, .. })) => {
+                let what = format!("{lost} cannot be read ({error})");
+                DiskError::damaged(chunk, *offset as u64, what)
             }
-            None => DiskError::missing(folder, format!("the last {what}")),
+            None => DiskError::missing(folder, format!("the last {lost}")),
         });
     }
-    if torn.iter().any(|(.., (_, verdict))| *verdict == Verdict::Zeroed) {
+    if torn.iter().any(|(.., tail)| !tail.is_cut_short) {
         write_synced(&folder.join(IN_DOUBT), &[], OpenOptions::new().create(true).truncate(true))?;
     }
-    torn.iter()
-        .map(|(chunk, bytes, (offset, _))| set_aside(folder, chunk, bytes, *offset))
-        .collect()
+    torn.iter().map(|(chunk, bytes, tail)| set_aside(folder, chunk, bytes, tail.offset)).collect()
 }
 
 /// Reads a file from the disk instead of the page cache. After a failed fsync, Linux keeps the data
@@ -84,18 +83,12 @@ fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the offset and the kind of the incomplete write at the end of a log file, or `None` if
-/// there is none.
-fn torn_tail(chunk: &Path, bytes: &[u8]) -> Result<Option<(usize, Verdict)>, DiskError> {
-    match log_scan::scan(bytes) {
-        // No record is broken. But an empty file counts as torn: the node crashed before it wrote
-        // the first record.
-        None => Ok(bytes.is_empty().then_some((0, Verdict::CutShort))),
-        Some(Failure { verdict: Verdict::Damaged, offset, error }) => {
-            Err(DiskError::damaged(chunk, offset as u64, error))
-        }
-        Some(Failure { verdict, offset, .. }) => Ok(Some((offset, verdict))),
-    }
+/// Returns the first unreadable record of a log file. An empty file counts as cut short: the node
+/// crashed before it wrote the first record.
+fn torn_tail(bytes: &[u8]) -> Option<Failure> {
+    let empty =
+        || Failure { offset: 0, is_cut_short: true, error: io::Error::other("it is empty") };
+    log_scan::scan(bytes).or_else(|| bytes.is_empty().then(empty))
 }
 
 /// Finds the first unreadable record in any log file, to explain why the log cannot be opened.
