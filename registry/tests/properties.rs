@@ -98,13 +98,17 @@ fn check_numbers(record: &Value, began_after: Revision) {
 }
 
 /// Returns whether the answer says that nothing changed.
-fn refused(outcome: &Outcome) -> bool {
+fn refused(command: &Command, outcome: &Outcome) -> bool {
     match &outcome.result {
         Err(_) | Ok(Reply::Done) => true,
         Ok(Reply::Evicted { ended, .. }) => *ended == 0,
         Ok(Reply::Suspected { changed, .. }) => *changed == 0,
         Ok(Reply::Released(each)) => each.iter().all(Result::is_err),
-        Ok(Reply::LeftQueue(QueueExit::Holds { .. } | QueueExit::NotQueued)) => true,
+        Ok(Reply::LeftQueue(QueueExit::NotQueued)) => true,
+        // Without `if_acquired`, the answer tells the token, and the lock request records that.
+        Ok(Reply::LeftQueue(QueueExit::Holds { .. })) => {
+            matches!(command, Command::LeaveQueue(c) if c.if_acquired)
+        }
         Ok(Reply::Rebalanced { changed }) => *changed == 0,
         Ok(Reply::RingPut { epoch, .. } | Reply::RingCompacted { epoch }) => {
             *epoch != outcome.revision
@@ -452,7 +456,7 @@ proptest! {
             let (_, due) = ticked.apply(step.at, Command::Tick);
             let (outcome, events) = apply(&mut world.catalog, &step);
             let replayed = outcome.revision != step.at.revision;
-            if refused(&outcome) || replayed {
+            if refused(&step.command, &outcome) || replayed {
                 prop_assert_eq!(events, due, "{:?}: {}", step.command, outcome);
                 let hashes = (hash_without_clock(&ticked), hash_without_clock(&world.catalog));
                 prop_assert_eq!(hashes.0, hashes.1, "{:?}: {}", step.command, outcome);

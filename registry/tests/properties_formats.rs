@@ -476,11 +476,11 @@ fn the_bytes_of_locks_and_their_hash() {
     insta::assert_snapshot!(lines_of(records), @r"
     \x81\xa9LockQueue\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa8revision\x0b
     \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa5value\x86\xa2by\x82\xa7session\x03\xa5owner\xa0\xa4mode\xa6Shared\xa5value\xa0\xa5since\n\xadfencing_token\n\xaclast_request\t
-    \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa5value\x86\xa2by\x82\xa7session\x03\xa5owner\xa1x\xa4mode\xa9Exclusive\xa5value\xa0\xa5since\x0b\xadfencing_token\xc0\xaclast_request\t
+    \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa5value\x87\xa2by\x82\xa7session\x03\xa5owner\xa1x\xa4mode\xa9Exclusive\xa5value\xa0\xa5since\x0b\xadfencing_token\xc0\xaclast_request\t\xabis_repeated\xc3
     \x81\xa9LockQueue\x82\xa4lock\x82\xa4kind\xa8Election\xa4name\xa6backup\xa8revision\x0c
     \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa8Election\xa4name\xa6backup\xa5value\x86\xa2by\x82\xa7session\x03\xa5owner\xa0\xa4mode\xa9Exclusive\xa5value\xab10.0.0.1:80\xa5since\x0c\xadfencing_token\x0c\xaclast_request\t
     ");
-    insta::assert_snapshot!(catalog.state_hash(), @"5828133920430777880");
+    insta::assert_snapshot!(catalog.state_hash(), @"6157460058914643806");
 }
 
 #[test]

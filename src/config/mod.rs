@@ -423,11 +423,12 @@ mod tests {
     ];
 
     /// Settings that are off by default, so [`EXAMPLE`] shows sample values instead of defaults.
-    const OFF_BY_DEFAULT: [&str; 7] = [
+    const OFF_BY_DEFAULT: [&str; 8] = [
         "certs",
         "join",
         "listen_plain",
         "restore",
+        "restore_grace",
         "sentinel_dead",
         "sentinel_hide_app",
         "sentinel_remove_app",

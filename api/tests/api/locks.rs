@@ -366,9 +366,10 @@ async fn a_lock_is_released_if_the_client_disconnects_before_the_answer() {
 #[tokio::test]
 async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
     let server = with_sessions(1).await;
+    server.registry.answers_slowly.store(true, Ordering::Relaxed);
     let mut asking = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
     assert!(poll!(&mut asking).is_pending());
-    assert_eq!(server.registry.written(), 1, "the request is not written yet");
+    assert_eq!(queue(&server, "backup"), (1, 0), "it holds the lock, but is not told yet");
     drop(asking);
     // The three writes are the session, the lock request and the end of the lock request.
     eventually(|| server.registry.written() == 3).await;
@@ -378,6 +379,7 @@ async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
 #[tokio::test]
 async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
     let server = with_sessions(1).await;
+    server.registry.answers_slowly.store(true, Ordering::Relaxed);
     server.registry.delay_next.store(true, Ordering::Relaxed);
     let mut asking = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
     assert!(poll!(&mut asking).is_pending());
@@ -391,20 +393,15 @@ async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
 
 #[tokio::test]
 async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() {
-    let server = with_sessions(2).await;
-    for lock in ["backup", "other"] {
-        acquired_token(&acquire(&server, lock, json!({"session": "1"})).await);
-    }
+    let server = with_sessions(1).await;
+    acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
+    server.registry.answers_slowly.store(true, Ordering::Relaxed);
     let mut again = Box::pin(acquire(&server, "backup", json!({"session": "1", "wait": "1m"})));
     assert!(poll!(&mut again).is_pending());
     drop(again);
-    eventually(|| server.registry.written() == 5).await;
-    // The test must wait for the server's cleanup after the disconnect above, but that cleanup has
-    // no visible effect. So disconnect a waiter of another lock, and wait until it has left the
-    // queue: its cleanup starts later and finishes later.
-    drop(queued(&server, "other", json!({"session": "2", "wait": "1m"})).await);
-    eventually(|| queue(&server, "other") == (1, 0)).await;
-    assert_eq!((queue(&server, "backup"), server.registry.written()), ((1, 0), 7));
+    // The four writes are the session, both requests, and the withdrawal of the second one.
+    eventually(|| server.registry.written() == 4).await;
+    assert_eq!(queue(&server, "backup"), (1, 0));
 }
 
 #[tokio::test]
@@ -602,6 +599,7 @@ async fn a_candidate_that_disconnects_stays_in_the_queue_until_its_session_ends(
     assert!(poll!(&mut waiting).is_pending());
     eventually(|| server.registry.written() == 4).await;
     drop(waiting);
+    server.registry.answers_slowly.store(true, Ordering::Relaxed);
     let mut on_its_way = Box::pin(campaign(&server, "main", json!({"session": "2", "value": "b"})));
     assert!(poll!(&mut on_its_way).is_pending());
     drop(on_its_way);

@@ -38,14 +38,20 @@ fn warnings(cluster: &Cluster, node: u64, of: &str) -> usize {
 #[tokio::test]
 async fn a_node_with_the_data_of_another_cluster_does_not_vote_and_reports_why() {
     let mut cluster = three_nodes().start().await;
-    let mut foreign = three_nodes().start().await;
-    let own_id = cluster.client().at(1).node().await.expect("its status").cluster_id;
-    let foreign_id = foreign.client().at(1).node().await.expect("its status").cluster_id;
-    let (own_id, foreign_id) = (own_id.expect("an id"), foreign_id.expect("an id"));
-    foreign.kill_all();
+    let id_of = async |cluster: &Cluster| {
+        cluster.client().at(1).node().await.expect("its status").cluster_id.expect("an id")
+    };
+    let (foreign_id, foreign) = (id_of(&cluster).await, cluster.data_dir(2).with_extension("old"));
+    cluster.kill_all();
+    fs::rename(cluster.data_dir(2), &foreign).expect("it is moved");
+    cluster.wipe(1);
+    cluster.wipe(3);
+    cluster.start_all();
+    cluster.ready().await;
+    let own_id = id_of(&cluster).await;
     cluster.kill(2);
     cluster.wipe(2);
-    fs::rename(foreign.data_dir(2), cluster.data_dir(2)).expect("it is moved");
+    fs::rename(foreign, cluster.data_dir(2)).expect("it is moved");
     cluster.start(2, &[]);
     let client = cluster.client();
     wait_for_reason(&client, 2, &["cluster: this node refuses node", &own_id, &foreign_id]).await;

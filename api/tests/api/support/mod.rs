@@ -63,6 +63,8 @@ pub struct SingleNode {
     /// told that the outcome is unknown.
     pub delay_next: AtomicBool,
     pub delayed: Mutex<Option<Command>>,
+    /// If set, commands take effect at once, but their callers must wait a moment for the outcome.
+    pub answers_slowly: AtomicBool,
     /// Number of commands that failed.
     pub failed: AtomicU64,
     pub not_ready: AtomicBool,
@@ -203,13 +205,8 @@ fn log_id(index: u64) -> LogId {
     serde_json::from_value(text).expect("a log id")
 }
 
-#[async_trait]
-impl Registry for SingleNode {
-    async fn propose(
-        &self,
-        command: Command,
-        author: Option<Author>,
-    ) -> Result<Outcome, Unavailable> {
+impl SingleNode {
+    fn append(&self, command: Command, author: Option<Author>) -> Result<Outcome, Unavailable> {
         if self.written() as u64 >= self.fail_after.load(Ordering::Relaxed) {
             self.check().inspect_err(|_| {
                 self.failed.fetch_add(1, Ordering::Relaxed);
@@ -236,6 +233,21 @@ impl Registry for SingleNode {
         self.log.grown.notify_waiters();
         self.commands.lock().push(command);
         Ok(outcome)
+    }
+}
+
+#[async_trait]
+impl Registry for SingleNode {
+    async fn propose(
+        &self,
+        command: Command,
+        author: Option<Author>,
+    ) -> Result<Outcome, Unavailable> {
+        let outcome = self.append(command, author);
+        if self.answers_slowly.load(Ordering::Relaxed) {
+            tokio::task::yield_now().await;
+        }
+        outcome
     }
 
     async fn raise_level(
