@@ -7,6 +7,8 @@ use std::time::Duration;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::ports;
 use cluster_tests::wait::until;
+use futures::future::join_all;
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::{three_nodes, wait_until_voter};
@@ -207,4 +209,40 @@ async fn a_drained_node_is_resumed() {
     let advice = advised(&cluster, "this node is drained").await;
     run(&cluster, &quoted(&advice, "roster node resume")).await;
     is_mended(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn shards_without_a_worker_get_one_that_is_resumed() {
+    let mut cluster = with_an_instance().await;
+    let client = cluster.client();
+    let at = client.at(1);
+    at.register("work", "w", "10m").await.expect("registered");
+    run(&cluster, &["roster", "instance", "drain", "work", "w"]).await;
+    let set = json!({"workers": "work", "apps": ["pay"]});
+    at.put("/v1/shard-sets/poll", &set).await.expect("created");
+    advised(&cluster, "back into service (roster instance resume)").await;
+    run(&cluster, &["roster", "instance", "resume", "work", "w"]).await;
+    until("the shard is assigned", READY_WITHIN, async || {
+        let set = at.get("/v1/shard-sets/poll").await.expect("read").json();
+        if set["counts"]["assigned"] == 1 { Ok(()) } else { Err(set) }
+    })
+    .await;
+    is_mended(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn instances_that_are_really_gone_are_evicted_on_request() {
+    let cluster = three_nodes().set("--self-preservation-evict-within", "24h").start().await;
+    let client = cluster.client();
+    let (at, ids) = (client.at(1), Vec::from_iter((0..40).map(|i| format!("i{i}"))));
+    join_all(ids.iter().map(|id| at.register("gone", id, "5s"))).await;
+    let advice = advised(&cluster, "If they are really gone").await;
+    let command = quoted(&advice, "roster cluster evictions allow").into_iter();
+    let command: Vec<_> = command.map(|word| if word == "APP" { "gone" } else { word }).collect();
+    run(&cluster, &command).await;
+    until("all are evicted", READY_WITHIN, async || {
+        let (_, listed) = at.list("gone").await.expect("listed");
+        if listed.is_empty() { Ok(()) } else { Err(listed.len()) }
+    })
+    .await;
 }
