@@ -143,6 +143,30 @@ def test_a_host_name_in_the_common_name_alone_is_refused(tmp_path: Path) -> None
             Client(endpoint, ca_file=str(certificate)).session("3")
 
 
+@pytest.mark.parametrize("trusted", ["root", "intermediate"])
+def test_any_ca_of_the_chain_is_enough(tmp_path: Path, trusted: str) -> None:
+    def create(name: str, issuer: str, *extensions: str) -> None:
+        command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split()
+        command += ["-subj", f"/CN={name}", "-out", f"{name}.crt", "-keyout", f"{name}.key"]
+        command += ["-CA", f"{issuer}.crt", "-CAkey", f"{issuer}.key"] if issuer else []
+        command += [part for extension in extensions for part in ("-addext", extension)]
+        subprocess.run(command, cwd=tmp_path, check=True)
+
+    create("root", "")
+    create("intermediate", "root")
+    create("sibling", "root")
+    create("node", "intermediate", "basicConstraints=CA:FALSE", "subjectAltName=IP:127.0.0.1")
+    chain = tmp_path / "chain.crt"
+    chain.write_text("".join((tmp_path / f"{n}.crt").read_text() for n in ("node", "intermediate")))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(chain, tmp_path / "node.key")
+    with ScriptedServer(lambda _: Reply(SESSION), tls=tls) as node:
+        client = Client(node.endpoint, ca_file=str(tmp_path / f"{trusted}.crt"))
+        assert client.session("3") == SESSION
+        with pytest.raises(Untrusted):
+            Client(node.endpoint, ca_file=str(tmp_path / "sibling.crt")).session("3")
+
+
 def test_a_repr_does_not_show_the_secret_of_a_session() -> None:
     session = "3.secret"
     values = [

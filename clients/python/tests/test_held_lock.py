@@ -110,6 +110,18 @@ def test_an_error_of_the_block_is_not_replaced() -> None:
                 raise KeyError
 
 
+def test_an_interrupted_release_closes_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*arguments: Any, **named: Any) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Client, "release_lock", interrupt)
+    with ScriptedServer(Node()) as server:
+        lock = client_of(server).lock("l")
+        with pytest.raises(KeyboardInterrupt):
+            lock.release()
+        assert not lock.is_safe() and server.received("DELETE")
+
+
 def test_a_lock_that_is_not_free_in_time_leaves_no_session() -> None:
     node = Node()
     node.answers = {

@@ -37,8 +37,8 @@ _PAGE = 10_000
 
 
 class Client:
-    """A client of one cluster. Threads may share it. A process that forks must create it after the
-    fork.
+    """A client of one cluster. Threads may share it. A forked child may use it, and gets
+    connections of its own.
 
     - ``endpoints``: the API addresses of the nodes, as a list or separated by commas:
       ``"host1:7401,host2:7402"``, or ``"https://host1:7401,https://host2:7402"`` for TLS. If a node

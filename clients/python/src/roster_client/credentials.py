@@ -27,6 +27,9 @@ _ADVICE = {
 # OpenSSL's error reasons when the server answers with something other than TLS.
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
+# OpenSSL's flag that trusts an intermediate CA without its root. Python 3.9 has no name for it.
+_PARTIAL_CHAIN = 0x80000
+
 
 def tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
     """Returns a TLS context that trusts the CAs in the PEM file ``ca_file``, or the system's CAs if
@@ -39,6 +42,9 @@ def tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
             f"cannot read the CA certificates of ca_file {ca_file!r}: {error}"
         ) from error
     context.hostname_checks_common_name = False
+    # Accept what nodes accept. Python's defaults do not: before 3.13 they need a root CA, and since
+    # then extensions that certificates made with plain `openssl` commands lack.
+    context.verify_flags = ssl.VerifyFlags(ssl.VERIFY_X509_TRUSTED_FIRST | _PARTIAL_CHAIN)
     return context
 
 

@@ -21,6 +21,7 @@ from .errors import (
     StaleFencingToken,
     Unavailable,
 )
+from .forks import PerProcess, Process
 from .heartbeat_schedule import INTERVAL_SECONDS_MIN, HeartbeatSchedule
 
 if TYPE_CHECKING:
@@ -52,22 +53,19 @@ class KeptSession:
     The *lease* is the time during which this process can rely on the session. It starts when the
     last acknowledged heartbeat was *sent*, and lasts four fifths of the TTL, so that it ends before
     the session can expire. Once the lease has run out, the thread stops sending heartbeats for
-    good."""
+    good.
+
+    A forked child gets a session and a thread of its own when it first reads :attr:`id`. Until then
+    it has no lease, and nothing to close."""
 
     def __init__(self, client: Client, *, ttl: Optional[float] = None, name: str = "") -> None:
-        self._client = client
-        sent_at = lease_now()
-        opened = client.open_session(ttl=ttl, name=name)
-        self.id = opened.session
+        self._own = PerProcess(lambda: _ProcessSession(client, ttl, name))
+        self._own.get()
+
+    @property
+    def id(self) -> str:
         """The full id of the session. Keep it secret: anybody who knows it can use the session."""
-        self._safe_until = sent_at + opened.ttl * (1 - _MARGIN)
-        self._schedule = HeartbeatSchedule(opened.heartbeat_interval)
-        # Called after each heartbeat. Returns false if the lock that needs this session is lost.
-        self._check: Callable[[], bool] = lambda: True
-        self._stop = threading.Event()
-        self._lost = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="roster-session", daemon=True)
-        self._thread.start()
+        return self._own.get().id
 
     def is_safe(self) -> bool:
         """Returns whether the session certainly exists."""
@@ -76,32 +74,20 @@ class KeptSession:
     def safe_for(self) -> float:
         """Returns how many seconds :meth:`is_safe` stays true without another acknowledged
         heartbeat; 0 if it is already false."""
-        return 0.0 if self._lost.is_set() else max(0.0, self._safe_until - lease_now())
+        own = self._own.existing()
+        return 0.0 if own is None else own.safe_for()
 
     def wait_lost(self, timeout: Optional[float] = None) -> bool:
         """Waits until the session may have ended or is closed, and returns true. Returns false if
         ``timeout`` seconds pass first."""
-        until = math.inf if timeout is None else lease_now() + timeout
-        # The heartbeat thread may notice the end of the lease late, so poll the lease instead of
-        # relying on `_lost` alone.
-        while self.is_safe():
-            left = until - lease_now()
-            if left <= 0:
-                break
-            self._lost.wait(min(left, self.safe_for(), _CHECK_INTERVAL_SECONDS))
-        return not self.is_safe()
+        own = self._own.existing()
+        return own is None or own.wait_lost(timeout)
 
     def close(self) -> None:
         """Closes the session. If no node answers, the session is left to expire."""
-        self._stop.set()
-        if threading.current_thread() is not self._thread:
-            self._thread.join()
-        try:
-            self._client.close_session(self.id)
-        except NotFound:
-            pass
-        except RosterError as error:
-            _log.warning("a session stays open until it expires: %s", error)
+        own = self._own.existing()
+        if own is not None:
+            own.close()
 
     def __enter__(self) -> KeptSession:
         return self
@@ -113,6 +99,55 @@ class KeptSession:
         trace: Optional[TracebackType],
     ) -> None:
         self.close()
+
+
+class _ProcessSession:
+    """The session and the thread that a :class:`KeptSession` has in one process."""
+
+    def __init__(self, client: Client, ttl: Optional[float], name: str) -> None:
+        self._client = client
+        self.process = Process()
+        sent_at = lease_now()
+        opened = client.open_session(ttl=ttl, name=name)
+        self.id = opened.session
+        self._safe_until = sent_at + opened.ttl * (1 - _MARGIN)
+        self._schedule = HeartbeatSchedule(opened.heartbeat_interval)
+        # Called after each heartbeat. Returns false if the lock that needs this session is lost.
+        self.check: Callable[[], bool] = lambda: True
+        self._stop = threading.Event()
+        self._lost = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="roster-session", daemon=True)
+        self._thread.start()
+
+    def is_safe(self) -> bool:
+        return self.safe_for() > 0
+
+    def safe_for(self) -> float:
+        if self._lost.is_set() or not self.process.is_current:
+            return 0.0
+        return max(0.0, self._safe_until - lease_now())
+
+    def wait_lost(self, timeout: Optional[float]) -> bool:
+        until = math.inf if timeout is None else lease_now() + timeout
+        # The heartbeat thread may notice the end of the lease late, so poll the lease instead of
+        # relying on `_lost` alone.
+        while self.is_safe():
+            left = until - lease_now()
+            if left <= 0:
+                break
+            self._lost.wait(min(left, self.safe_for(), _CHECK_INTERVAL_SECONDS))
+        return not self.is_safe()
+
+    def close(self) -> None:
+        self._stop.set()
+        if threading.current_thread() is not self._thread:
+            self._thread.join()
+        try:
+            self._client.close_session(self.id)
+        except NotFound:
+            pass
+        except RosterError as error:
+            _log.warning("a session stays open until it expires: %s", error)
 
     def _run(self) -> None:
         try:
@@ -152,7 +187,7 @@ class KeptSession:
         self._safe_until = sent_at + renewed.ttl * (1 - _MARGIN)
         self._schedule.answered(renewed.heartbeat_interval, lease_now() - sent_at)
         try:
-            return self._check()
+            return self.check()
         except RosterError:
             return True
 
@@ -163,7 +198,9 @@ class HeldLock:
 
     **Stop the work** when :meth:`is_safe` returns false: the cluster may give the lock to the next
     waiter soon. Send the ``fencing_token`` along with every external side effect, so that its
-    receiver can refuse a former holder."""
+    receiver can refuse a former holder.
+
+    A forked child does not hold the lock, and cannot release it."""
 
     def __init__(
         self,
@@ -176,28 +213,29 @@ class HeldLock:
         self.fencing_token = fencing_token
         """The revision in which the lock was acquired. Later holders have a larger one."""
         self._release: Optional[Callable[[], None]] = release
-        session._check = is_held
+        self._holder = session._own.get()
+        self._holder.check = is_held
 
     def is_safe(self) -> bool:
         """Returns whether this process can rely on holding the lock. If an operator breaks the
         lock, this becomes false within a heartbeat interval."""
-        return self.session.is_safe()
+        return self._holder.is_safe()
 
     def safe_for(self) -> float:
         """Returns how many seconds :meth:`is_safe` stays true without another acknowledged
         heartbeat."""
-        return self.session.safe_for()
+        return self._holder.safe_for()
 
     def wait_lost(self, timeout: Optional[float] = None) -> bool:
         """Waits until the lock may be lost or is released, and returns true. Returns false if
         ``timeout`` seconds pass first. Meant for a thread that then stops the work."""
-        return self.session.wait_lost(timeout)
+        return self._holder.wait_lost(timeout)
 
     def release(self) -> None:
         """Releases the lock and closes its session. Raises :class:`LockLost` if another process may
         have held the lock meanwhile. Further calls do nothing."""
         release, self._release = self._release, None
-        if release is None:
+        if release is None or not self._holder.process.is_current:
             return
         lost: Optional[RosterError] = None
         try:
@@ -206,7 +244,9 @@ class HeldLock:
             lost = error
         except RosterError as error:
             lost = None if self.is_safe() else error
-        self.session.close()
+        finally:
+            # Also after an interruption, such as `eventlet.Timeout`: the heartbeats must end.
+            self._holder.close()
         if lost is not None:
             raise LockLost(
                 "the lock was lost before its release, so another process may have worked at the "

@@ -22,6 +22,7 @@ from .errors import (
     PreconditionFailed,
     RosterError,
 )
+from .forks import Process
 from .heartbeat_schedule import INTERVAL_SECONDS_MIN, HeartbeatSchedule
 from .models import Registered, Registration
 from .transport import Call, json_body, path
@@ -74,6 +75,8 @@ class Ended(enum.Enum):
     or stop one of them. :attr:`KeepAlive.error` names the other process."""
     REFUSED = "refused"
     """The cluster refuses this instance; see :attr:`KeepAlive.error`."""
+    FORKED = "forked"
+    """This process is a forked child, and the instance is its parent's. Register another id."""
 
 
 class _AckedEpoch(NamedTuple):
@@ -105,6 +108,7 @@ class KeepAlive:
       the lease with them. This process learns of it with its next heartbeat at the latest.
     - If the instance expires, it is registered again with its present data, including changes by
       others, unless another process has registered the id by then.
+    - A forked child has no lease (:attr:`Ended.FORKED`), and cannot end the parent's registration.
 
     **Exclusive work** is allowed only while :meth:`is_safe` returns true. That period is the lease.
     It starts when the last acknowledged heartbeat was *sent* and ends ``margin`` seconds before the
@@ -128,6 +132,7 @@ class KeepAlive:
         margin: Optional[float] = None,
     ) -> None:
         self._client = client
+        self._process = Process()
         self._registration = registration
         self._margin = margin
         self._lock = threading.Lock()
@@ -173,7 +178,7 @@ class KeepAlive:
     @property
     def ended(self) -> Optional[Ended]:
         """The reason why heartbeats have ended; ``None`` while they continue."""
-        return self._ended
+        return self._ended if self._process.is_current else Ended.FORKED
 
     @property
     def stable_epochs(self) -> Mapping[str, int]:
@@ -197,6 +202,8 @@ class KeepAlive:
                 f"an instance of {own!r} is not on the ring of {app!r} and cannot ack its epochs; "
                 "use the KeepAlive of an instance of that app"
             )
+        if not self._process.is_current:
+            return
         with self._lock:
             if self._acked_epoch is not None and epoch <= self._acked_epoch.epoch:
                 return
@@ -212,21 +219,25 @@ class KeepAlive:
         """Returns the incarnation, the number that identifies the instance's current registration,
         while :meth:`is_safe` is true; otherwise ``None``."""
         lease = self._lease
-        return lease.incarnation if lease_now() < lease.safe_until else None
+        safe = self._process.is_current and lease_now() < lease.safe_until
+        return lease.incarnation if safe else None
 
     def safe_for(self) -> float:
         """Returns for how many more seconds :meth:`is_safe` stays true without another acknowledged
         heartbeat; 0 if it is already false."""
-        return max(0.0, self._lease.safe_until - lease_now())
+        return max(0.0, self._lease.safe_until - lease_now()) if self._process.is_current else 0.0
 
     def wait_ended(self, timeout: Optional[float] = None) -> Optional[Ended]:
         """Waits until heartbeats have ended and returns the reason; ``None`` after ``timeout``."""
-        self._done.wait(timeout)
-        return self._ended
+        if self._process.is_current:
+            self._done.wait(timeout)
+        return self.ended
 
     def stop(self) -> None:
         """Stops the heartbeats, so that the instance expires. Returns once no heartbeat is in
         flight."""
+        if not self._process.is_current:
+            return
         self._stop.set()
         self._wake.set()
         self._set_lease(self._lease)
@@ -239,7 +250,7 @@ class KeepAlive:
 
         Raises a :class:`RosterError` if the instance may still be registered; it expires then."""
         self.stop()
-        if self._ended is Ended.REPLACED:
+        if self.ended in (Ended.REPLACED, Ended.FORKED):
             return
         known = self._registered
         try:
@@ -302,6 +313,8 @@ class KeepAlive:
             self._wake.clear()
             if self._stop.is_set():
                 return Ended.STOPPED
+            if not self._process.is_current:
+                return Ended.FORKED
             sent_at = lease_now()
             ended = self._heartbeat(sent_at)
             if ended is not None:

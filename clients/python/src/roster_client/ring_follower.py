@@ -8,6 +8,7 @@ import time
 from typing import TYPE_CHECKING, Callable, List, Optional
 
 from .errors import RosterError
+from .forks import PerProcess, Process
 from .ring import RingView
 from .transport import Backoff
 
@@ -34,6 +35,9 @@ class RingFollower:
     and while the app has no ring.
 
     Callbacks run in the follower's thread, after ``view`` is replaced. Their exceptions are logged.
+
+    A forked child gets a thread of its own when it first uses the follower. Until that thread has
+    an answer, the view is the parent's last one.
     """
 
     def __init__(
@@ -44,7 +48,7 @@ class RingFollower:
         on_change: Optional[OnChange] = None,
         wait: float = 10.0,
     ) -> None:
-        self.view: Optional[RingView] = None
+        self._view: Optional[RingView] = None
         self.error: Optional[RosterError] = None
         """The error of the last poll; ``None`` after a success. While it is set, the view may be
         outdated."""
@@ -53,10 +57,26 @@ class RingFollower:
         self._wait = wait
         self._epoch = -1
         self._callbacks: List[OnChange] = [on_change] if on_change else []
-        self._changed = threading.Condition()
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"roster-ring-{app}", daemon=True)
+        self._following = PerProcess(self._follow)
+        self._following.get()
+
+    def _follow(self) -> threading.Condition:
+        """Starts the thread of this process. Returns the condition that it notifies of changes."""
+        name = f"roster-ring-{self._app}"
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
+        return threading.Condition()
+
+    @property
+    def _changed(self) -> threading.Condition:
+        return self._following.get()
+
+    @property
+    def view(self) -> Optional[RingView]:
+        """The newest known ring."""
+        self._following.get()
+        return self._view
 
     def on_change(self, callback: OnChange) -> None:
         """Adds a callback for new views. It gets ``None`` if the ring was deleted."""
@@ -82,8 +102,8 @@ class RingFollower:
             self._changed.notify_all()
 
     def _run(self) -> None:
-        backoff = Backoff(1)
-        while not self._stopped.is_set():
+        backoff, process = Backoff(1), Process()
+        while process.is_current and not self._stopped.is_set():
             started_at = time.monotonic()
             try:
                 changed = self._poll()
@@ -116,7 +136,7 @@ class RingFollower:
 
     def _replace_view(self, view: Optional[RingView]) -> None:
         with self._changed:
-            self.view = view
+            self._view = view
             self._changed.notify_all()
             callbacks = self._callbacks
         for callback in callbacks:

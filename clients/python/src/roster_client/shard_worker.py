@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Callable, Dict, List, Optional, Protocol, Sequence, Set, Tuple
 
 from .errors import Outcome, RosterError, Unavailable
+from .forks import Process
 from .models import Released, WorkerView
 from .transport import Backoff
 
@@ -96,6 +97,8 @@ class ShardWorker:
     If ``start`` raises, the shard counts as not started; if ``stop`` raises, it counts as running
     and is not released. Both are retried, and each type of exception is logged once per shard until
     a call succeeds.
+
+    The shards stay with the process that created the worker. In a forked child it runs none.
     """
 
     def __init__(
@@ -112,6 +115,7 @@ class ShardWorker:
         self.error: Optional[RosterError] = None
         """The failure of the last call to the cluster; ``None`` after a success."""
         self._client = client
+        self._process = Process()
         self._name = name
         self._worker = worker
         self._start_shard = start
@@ -141,6 +145,8 @@ class ShardWorker:
     @property
     def running(self) -> Dict[str, int]:
         """The shards that this worker is working on, with their fencing tokens."""
+        if not self._process.is_current:
+            return {}
         with self._lock:
             return dict(self._running)
 
@@ -149,15 +155,20 @@ class ShardWorker:
         shards until it deregisters (:meth:`KeepAlive.leave`). Raises :class:`RuntimeError` if your
         callback for stopping a shard fails. That shard's work may still be running, so call this
         method again before the worker deregisters."""
+        if not self._process.is_current:
+            return
         self._stopped.set()
         with self._lock:
             self._stop_all()
             if self._running:
                 raise RuntimeError(f"the work on these shards has not stopped: {list(self._running)}")
 
+    def _is_active(self) -> bool:
+        return self._process.is_current and not self._stopped.is_set()
+
     def _watch_lease(self) -> None:
         """Stops all work when the lease ends, even while :meth:`_follow` waits for the cluster."""
-        while not self._stopped.is_set():
+        while self._is_active():
             with self._lock:
                 if self._lease.safe_incarnation() == self._incarnation:
                     # The lease is valid. Reset the backoff of failed `stop` calls, so that all
@@ -185,7 +196,7 @@ class ShardWorker:
         """Long-polls the list of this worker's shards, and starts and stops work to match it."""
         backoff = Backoff(1)
         index: Optional[int] = None
-        while not self._stopped.is_set():
+        while self._is_active():
             # Note the worker's current registration (incarnation) before the poll. The answer is
             # valid only for that registration.
             incarnation = self._lease.safe_incarnation()
@@ -196,6 +207,8 @@ class ShardWorker:
             started_at = time.monotonic()
             try:
                 view = self._poll(incarnation, index)
+                if not self._process.is_current:
+                    return
                 complete = self._apply(view, incarnation)
                 self.error = None
             except RosterError as error:
@@ -307,7 +320,7 @@ class ShardWorker:
             if shard in self._running:
                 return self._running[shard] == fencing_token
             safe = self._incarnation == incarnation == self._lease.safe_incarnation()
-            if self._stopped.is_set() or not safe:
+            if not (self._is_active() and safe):
                 return False
             # Record the shard before calling `start`, which may itself stop this worker.
             self._running[shard] = fencing_token

@@ -12,6 +12,7 @@ import functools
 import json
 import math
 import random
+import re
 import socket
 import ssl
 import threading
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Dict, Iterable, List, Mapping, Optional, Sequence, Tuple, Type, Union
 
 import urllib3
-from urllib3.connection import HTTPConnection, HTTPSConnection
+from urllib3.connection import HTTPConnection
 from urllib3.exceptions import (
     ConnectTimeoutError,
     HTTPError,
@@ -41,6 +42,7 @@ from .errors import (
     Untrusted,
     refusal,
 )
+from .forks import PerProcess, Process
 from .heartbeat_schedule import RETRY_AFTER_SECONDS_MAX
 
 # Maximum number of endpoints. A longer list is a mistake.
@@ -97,6 +99,12 @@ _MEMBERS_TIMEOUT_SECONDS = 5.0
 # Maximum size of a response, which is larger than any page that nodes return.
 _ANSWER_BYTES_MAX = 256 * 1024 * 1024
 
+# Responses are read in parts of this size.
+_PART_BYTES = 64 * 1024
+
+# A host name, an IPv4 address, or an IPv6 address with an optional zone.
+_HOST = re.compile(r"[\w.-]+|[0-9a-f.]*:[0-9a-f:.]+(%[\w.-]+)?")
+
 Query = Sequence[Tuple[str, Union[str, bytes, int]]]
 
 
@@ -126,9 +134,10 @@ class Cancellation:
     call only. If :meth:`cancel` comes before the call starts, nothing is sent."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        # No lock is needed: `cancel` and `connected` each set their field before they read the
+        # other one, so at least one of them sees both.
         self._cancelled = False
-        self._socket: Optional[socket.socket] = None
+        self._connection: Optional[Tuple[Process, socket.socket]] = None
 
     @property
     def is_cancelled(self) -> bool:
@@ -136,17 +145,18 @@ class Cancellation:
 
     def cancel(self) -> None:
         """Ends the call if it has not ended yet."""
-        with self._lock:
-            self._cancelled = True
-            if self._socket is not None:
-                _shut_down(self._socket)
+        self._cancelled = True
+        if self._connection is not None:
+            process, connection = self._connection
+            # A shutdown in a forked child would end the parent's call.
+            if process.is_current:
+                _shut_down(connection)
 
     def connected(self, connection: socket.socket) -> None:
         """Records the connection of the call."""
-        with self._lock:
-            self._socket = connection
-            if self._cancelled:
-                _shut_down(connection)
+        self._connection = (Process(), connection)
+        if self._cancelled:
+            _shut_down(connection)
 
 
 def _shut_down(connection: socket.socket) -> None:
@@ -237,7 +247,8 @@ class Answer:
 
 
 class Node:
-    """The address of a node or load balancer, with its connection pools."""
+    """The address of a node or load balancer, with its connection pools. Each process has its own
+    pools: two that shared a connection would read each other's answers."""
 
     def __init__(
         self, text: str, tls: Optional[ssl.SSLContext], ca_file: Optional[str], token: Token
@@ -248,8 +259,9 @@ class Node:
         self._ca_file = ca_file
         self._token = token
         self._new_pool = functools.partial(_pool, host, port, tls)
+        self.drop_idle_connections()
         try:
-            self.drop_idle_connections()
+            self._pool.get()
         except LocationValueError as error:
             raise InvalidRequest(f"endpoint {text!r} is not HOST:PORT ({error})") from error
 
@@ -289,6 +301,7 @@ class Node:
                 redirect=False,
                 timeout=limits,
                 preload_content=False,
+                enforce_content_length=True,
             )
         except (HTTPError, OSError) as error:
             failure = self.no_answer(call, error)
@@ -314,18 +327,19 @@ class Node:
             return Unavailable(f"{self.name}: the call was cancelled", outcome=outcome)
         why = str(error)
         if isinstance(error, NewConnectionError):
-            why = why.removeprefix(f"{error.conn}: ")
+            # The text begins with a description of the connection object.
+            why = why.partition(": ")[2]
         kind = Untrusted if is_untrusted(error.__cause__) else Unavailable
         return kind(f"{self.name}: no answer: {why}", outcome=outcome, retryable=True)
 
     def close(self) -> None:
-        self._pool.close()
-        self._wait_pool.close()
+        self._pool.get().close()
+        self._wait_pool.get().close()
 
     def drop_idle_connections(self) -> None:
         """Makes the next calls open new connections. Calls in flight keep theirs."""
-        self._pool = self._new_pool()
-        self._wait_pool = self._new_pool(_RecentConnection)
+        self._pool = PerProcess(self._new_pool)
+        self._wait_pool = PerProcess(functools.partial(self._new_pool, _RecentConnection))
 
     def _pool_of(self, call: Call) -> urllib3.HTTPConnectionPool:
         """Returns the connection pool for a call. An idle connection may have died silently, which
@@ -337,7 +351,7 @@ class Node:
             return self._new_pool(_cancellable(call.cancellation))
         if not call.repeatable:
             return self._new_pool()
-        return self._wait_pool if call.wait > 0 else self._pool
+        return (self._wait_pool if call.wait > 0 else self._pool).get()
 
     def _refusal(self, call: Call, response: urllib3.BaseHTTPResponse) -> RosterError:
         if response.status < 400:
@@ -353,8 +367,12 @@ class Node:
         return error
 
     def _read(self, call: Call, response: urllib3.BaseHTTPResponse) -> bytes:
+        body = bytearray()
         try:
-            body = response.read(_ANSWER_BYTES_MAX + 1)
+            for part in response.stream(_PART_BYTES):
+                body += part
+                if len(body) > _ANSWER_BYTES_MAX:
+                    break
         except (HTTPError, OSError) as error:
             response.close()
             raise self.no_answer(call, error) from error
@@ -363,22 +381,28 @@ class Node:
             detail = f"{self.name}: the response exceeds the limit of {_ANSWER_BYTES_MAX} bytes"
             raise UnexpectedAnswer(detail, outcome=Outcome.UNKNOWN)
         response.release_conn()
-        return body
+        return bytes(body)
 
 
 class _Connection(HTTPConnection):
     """A connection, with or without TLS. A failed handshake is reported like a refused connection,
     since no request was sent."""
 
+    tls: Optional[ssl.SSLContext] = None
+
     def connect(self) -> None:
         try:
             super().connect()
+            if self.tls is not None:
+                # urllib3's own handshake differs between its versions: 1.26 cannot have the context
+                # check an IP address.
+                self.sock = self.tls.wrap_socket(self.sock, server_hostname=self.host)
         except OSError as error:
             raise NewConnectionError(self, handshake_failure(error)) from error
 
 
 class _RecentConnection(_Connection):
-    """A connection that the pool reuses only within ``_RECENT_SECONDS`` of its last answer."""
+    """A connection that is reused only within ``_RECENT_SECONDS`` of its last answer."""
 
     _answered_at = -math.inf
 
@@ -387,9 +411,11 @@ class _RecentConnection(_Connection):
         self._answered_at = time.monotonic()
         return response
 
-    @property
-    def is_connected(self) -> bool:
-        return time.monotonic() < self._answered_at + _RECENT_SECONDS and super().is_connected
+    def request(self, *arguments: Any, **named: Any) -> None:
+        if time.monotonic() >= self._answered_at + _RECENT_SECONDS:
+            # The request opens a closed connection anew.
+            self.close()
+        super().request(*arguments, **named)
 
 
 def _cancellable(cancellation: Cancellation) -> Type[_Connection]:
@@ -418,19 +444,15 @@ def _pool(
     tls: Optional[ssl.SSLContext],
     connections: Type[_Connection] = _Connection,
 ) -> urllib3.HTTPConnectionPool:
-    options: Dict[str, Any] = {
-        "maxsize": _CONNECTIONS_KEPT,
-        "block": False,
-        "retries": False,
-        "socket_options": _socket_options(),
-    }
-    if tls is None:
-        pool = urllib3.HTTPConnectionPool(host, port, **options)
-        pool.ConnectionCls = connections
-        return pool
-    pool = urllib3.HTTPSConnectionPool(host, port, ssl_context=tls, **options)
-    # Add TLS to the class `connections`: derive a class from it and urllib3's `HTTPSConnection`.
-    pool.ConnectionCls = type(connections.__name__, (connections, HTTPSConnection), {})
+    pool = urllib3.HTTPConnectionPool(
+        host,
+        port,
+        maxsize=_CONNECTIONS_KEPT,
+        block=False,
+        retries=False,
+        socket_options=_socket_options(),
+    )
+    pool.ConnectionCls = type(connections.__name__, (connections,), {"tls": tls})
     return pool
 
 
@@ -454,6 +476,8 @@ def _address(text: str) -> Tuple[str, int]:
         raise wrong(f"is not HOST:PORT ({error})") from error
     if scheme not in ("", "http", "https") or not host or not port or parts.path not in ("", "/"):
         raise wrong("is not HOST:PORT")
+    if not _HOST.fullmatch(host):
+        raise wrong("is not HOST:PORT (the host has an invalid character)")
     return host, port
 
 
@@ -503,7 +527,7 @@ class Transport:
         self._learned: List[Node] = []
         self._node_timeout_min = node_timeout_min
         self._current = self.nodes[0]
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
         # The time of the next refresh of the cluster's member list. A client with a token but no
         # TLS never reads that list, so the token goes unencrypted only to configured addresses.
         self._next_reading = math.inf if tls is None and self.token.headers else 0.0
@@ -515,7 +539,7 @@ class Transport:
     def leave(self, failed: Node) -> Node:
         """Returns the node after ``failed`` and makes it the preferred node, unless another call
         has already moved the preference away from ``failed``."""
-        with self._lock:
+        with self._lock.get():
             index = self.nodes.index(failed) + 1 if failed in self.nodes else 0
             following = self.nodes[index % len(self.nodes)]
             if self._current is failed:
@@ -526,7 +550,7 @@ class Transport:
         """Adds the nodes learned from the cluster's member list to ``nodes``. Called when no
         configured address has answered. Returns the node to ask next: one that was added, or else
         ``following``."""
-        with self._lock:
+        with self._lock.get():
             if not self._learned or self.nodes is not self._configured:
                 return following
             self.nodes = [*self._configured, *self._learned]
@@ -557,7 +581,7 @@ class Transport:
         returns_to = None
         if self.nodes is not self._configured:
             returns_to = next((node for node in self._configured if _answers(node)), None)
-        with self._lock:
+        with self._lock.get():
             # If no member has answered now, keep those that answered earlier.
             self._learned = learned or self._learned
             if returns_to:

@@ -30,6 +30,7 @@ from .errors import (
     Untrusted,
     forbidden_detail,
 )
+from .forks import Process
 from .transport import SERVED_SECONDS, Backoff, Call, Cancellation, Query, Transport, node_count
 
 _NDJSON = "application/x-ndjson"
@@ -259,7 +260,7 @@ def _event_of(message: Dict[str, Any]) -> Event:
 class Watch:
     """Every change, once and in order: an iterator of :class:`Event`. After a broken connection it
     resumes on the next node. One thread iterates. Any thread may :meth:`close` the watch, which
-    ends the iteration.
+    ends the iteration. A forked child continues on a connection of its own.
 
     Iterating raises the errors that the watch cannot recover from:
 
@@ -291,6 +292,8 @@ class Watch:
         # arrives. A second such report in a row ends the watch.
         self._forbidden = False
         self._response: Optional[urllib3.BaseHTTPResponse] = None
+        # The process that may use `_response`.
+        self._process = Process()
         self._connected_at = 0.0
         self._lines: Iterator[bytes] = iter(())
         self._closed = threading.Event()
@@ -307,6 +310,9 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
+        if not self._process.is_current:
+            self._process, self._response, self._lines = Process(), None, iter(())
+            self._state.broken()
         while not self._closed.is_set():
             if self._ready:
                 return self._deliver(self._ready.popleft())
