@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from dataclasses import dataclass, replace
-from typing import Callable, Dict, List, Optional, Set, Tuple
+from typing import Callable, Dict, Optional, Set, Tuple
 
 import tooz
 from tooz import coordination
@@ -33,7 +33,8 @@ class Membership:
 
 class CoordinatorState:
     """The session of a coordinator between its start and stop, the groups that it has joined, and
-    the locks whose acquisition had an unknown outcome. Threads may share it.
+    the locks whose acquisition had an unknown outcome. Threads may share it. It belongs to one
+    process, and opens its session when that is first needed.
 
     Methods raise both tooz's errors and :class:`RosterError`."""
 
@@ -48,13 +49,14 @@ class CoordinatorState:
         # Guards all fields below. Code that also needs the driver's `_watch_lock` must take that
         # lock first.
         self._lock = threading.RLock()
-        self._session = open_session()
+        self._session: Optional[Session] = None
         self._memberships: Dict[bytes, Membership] = {}
         self._not_rejoined: Set[bytes] = set()
         # For each group, the number (incarnation) of this coordinator's latest registration in it.
         # A member with the same id but another number belongs to another process.
         self._incarnations: Dict[bytes, int] = {}
-        self._uncertain_locks: List[Tuple[str, Session, str]] = []
+        # Changed without `_lock`, so that a caller that was interrupted need not wait for it.
+        self._uncertain_locks: Set[Tuple[str, Session, str]] = set()
 
     # Session
 
@@ -72,14 +74,27 @@ class CoordinatorState:
         """Closes the session, and with it everything that belongs to it, within ``timeout``
         seconds."""
         with self._lock:
-            session, self._memberships, self._uncertain_locks = self._session, {}, []
-        session.close(timeout)
+            session, self._memberships, self._uncertain_locks = self._session, {}, set()
+        if session is not None:
+            session.close(timeout)
 
     def session(self) -> Session:
         """Returns the current session. Raises :class:`ToozError` once :meth:`stop` was called."""
         if self._is_stopped:
             raise not_started()
-        return self._session
+        return self._session or self._first_session()
+
+    def _first_session(self) -> Session:
+        # Threads do not queue up behind one that waits for an unavailable cluster.
+        if not self._lock.acquire(timeout=CALL_SECONDS):
+            raise Unavailable("no node has opened a session in time", code="timeout")
+        try:
+            if self._is_stopped:
+                raise not_started()
+            self._session = self._session or self._open_session()
+            return self._session
+        finally:
+            self._lock.release()
 
     def heartbeat(self) -> Session:
         """Renews the session and returns it. If it was lost, opens another one and joins the groups
@@ -308,8 +323,7 @@ class CoordinatorState:
 
     def release_later(self, lock: str, session: Session, owner: str) -> None:
         """Releases a lock, or leaves its queue, with the next heartbeat."""
-        with self._lock:
-            self._uncertain_locks.append((lock, session, owner))
+        self._uncertain_locks.add((lock, session, owner))
 
     def _release_uncertain_locks(self) -> None:
         """Releases the locks that were passed to :meth:`release_later`. If a release fails, the
@@ -318,18 +332,19 @@ class CoordinatorState:
             return
         until = time.monotonic() + CALL_SECONDS
         failed: Optional[RosterError] = None
-        with self._lock:
-            uncertain, self._uncertain_locks = self._uncertain_locks, []
-        for lock, session, owner in uncertain:
+        # A lock stays in the set until it is released, because this call may be interrupted.
+        for uncertain in list(self._uncertain_locks):
+            if failed is not None and time.monotonic() >= until:
+                break
+            lock, session, owner = uncertain
             try:
-                if failed is None or time.monotonic() < until:
+                with contextlib.suppress(StaleFencingToken, NotFound):
                     self.client.leave_lock_queue(lock, session.id, owner)
-                    continue
-            except (StaleFencingToken, NotFound):
-                continue
             except RosterError as error:
                 failed = failed or error
-            self.release_later(lock, session, owner)
+                continue
+            session.forget(owner)
+            self._uncertain_locks.discard(uncertain)
         if failed is not None:
             raise failed
 

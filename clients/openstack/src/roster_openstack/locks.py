@@ -7,13 +7,14 @@ import math
 import threading
 import time
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, List, Optional, Union
 
 import tooz
 from tooz import coordination, locking
 
 from roster_client import NotFound, Outcome, RosterError, StaleFencingToken
+from roster_client.forks import PerProcess
 
 from . import lock_wait
 from .encoding import printable, to_bytes
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from .tooz_driver import RosterDriver
 
 
-@dataclass(frozen=True)
+@dataclass
 class Acquisition:
     """One successful acquisition of a lock."""
 
@@ -35,18 +36,27 @@ class Acquisition:
     thread: int
     """The id of the thread that acquired the lock. :meth:`RosterLock.release` prefers the calling
     thread's own acquisition."""
+    given_up: bool = False
+    """True once a release has begun. The lock may be free from then on, even if that call fails."""
+
+
+@dataclass
+class _Acquisitions:
+    """The acquisitions of a lock object in one process, the oldest first."""
+
+    all: List[Acquisition] = field(default_factory=list)
+    mutex: threading.Lock = field(default_factory=lambda: threading.Lock())
 
 
 class RosterLock(locking.Lock):
     """A named lock, which any number of threads may use. It is held until it is released, the
-    coordinator stops, or the session is lost."""
+    coordinator stops, or the session is lost. A forked child does not hold its parent's lock."""
 
     def __init__(self, driver: RosterDriver, name: bytes) -> None:
         super().__init__(name)
         self._driver = driver
         self._lock_name = driver.ids.group(to_bytes(name))
-        self._acquisitions: List[Acquisition] = []
-        self._mutex = threading.Lock()
+        self._acquisitions = PerProcess(_Acquisitions)
 
     @property
     def fencing_token(self) -> Optional[int]:
@@ -75,16 +85,19 @@ class RosterLock(locking.Lock):
         seconds = _seconds_to_wait(blocking, timeout)
         owner = uuid.uuid4().hex
         until = None if seconds is None else _now() + seconds
-        with translated(), self._driver.kept_alive(seconds):
+        with translated():
             acquisition = self._acquire(owner, shared, until)
         if acquisition is None:
             return False
-        with self._mutex:
+        held = self._acquisitions.get()
+        with held.mutex:
             # An exclusive lock proves that all earlier acquisitions have ended, so forget those of
             # this thread. Keep those of other threads: otherwise a late `release` by such a thread
             # would fall back to the new acquisition and release it.
-            kept = [a for a in self._acquisitions if shared or a.thread != acquisition.thread]
-            self._acquisitions = [*kept, acquisition]
+            ended = [a for a in held.all if not shared and a.thread == acquisition.thread]
+            held.all.append(acquisition)
+        for earlier in ended:
+            self._forget(earlier)
         return True
 
     def _acquire(self, owner: str, shared: bool, until: Optional[float]) -> Optional[Acquisition]:
@@ -92,8 +105,10 @@ class RosterLock(locking.Lock):
             session = self._driver.session()
             lock_owner = LockOwner(self._driver.client, self._lock_name, session, owner, shared)
             try:
+                self._driver.keep_alive_for(session, owner)
                 acquired = lock_wait.acquire(lock_owner, until)
                 if acquired is None:
+                    session.forget(owner)
                     return None
                 if not session.is_safe():
                     # The session, and the lock with it, may have expired before the response
@@ -107,6 +122,8 @@ class RosterLock(locking.Lock):
             except BaseException as error:
                 if not isinstance(error, RosterError) or error.outcome is Outcome.UNKNOWN:
                     self._driver.release_later(self._lock_name, session, owner)
+                else:
+                    session.forget(owner)
                 raise
 
     def __enter__(
@@ -126,12 +143,13 @@ class RosterLock(locking.Lock):
         releases the oldest acquisition of another thread. Returns false, and changes nothing, if
         this object does not hold the lock or has lost it.
 
-        If the request to the cluster fails, raises the error, and retries the release with the next
-        successful heartbeat."""
+        If the request to the cluster fails or is interrupted, raises the error, and retries the
+        release with the next successful heartbeat."""
         acquisition = self._to_release()
         if acquisition is None:
             return False
         try:
+            acquisition.given_up = True
             with translated():
                 self._driver.client.release_lock(
                     self._lock_name,
@@ -139,7 +157,7 @@ class RosterLock(locking.Lock):
                     session=acquisition.session.id,
                     owner=acquisition.owner,
                 )
-        except tooz.ToozError as error:
+        except BaseException as error:
             if not isinstance(error.__cause__, StaleFencingToken):
                 # Retry the release with the next heartbeat. Callers such as Cinder only log the
                 # error, so the lock would otherwise stay held for as long as the session lives.
@@ -189,23 +207,27 @@ class RosterLock(locking.Lock):
         return self.acquired
 
     def _newest(self, safe: bool = True) -> Optional[Acquisition]:
-        with self._mutex:
-            for acquisition in reversed(self._acquisitions):
-                if not safe or acquisition.session.is_safe():
+        held = self._acquisitions.get()
+        with held.mutex:
+            for acquisition in reversed(held.all):
+                if not acquisition.given_up and (not safe or acquisition.session.is_safe()):
                     return acquisition
         return None
 
     def _to_release(self) -> Optional[Acquisition]:
-        with self._mutex:
+        held = self._acquisitions.get()
+        with held.mutex:
             this_thread = threading.get_ident()
-            own = [a for a in self._acquisitions if a.thread == this_thread]
+            own = [a for a in held.all if a.thread == this_thread]
             if own:
                 return own[-1]
-            return self._acquisitions[0] if self._acquisitions else None
+            return next((a for a in held.all if not a.given_up), None)
 
     def _forget(self, acquisition: Acquisition) -> None:
-        with self._mutex:
-            self._acquisitions = [a for a in self._acquisitions if a is not acquisition]
+        acquisition.session.forget(acquisition.owner)
+        held = self._acquisitions.get()
+        with held.mutex:
+            held.all = [a for a in held.all if a is not acquisition]
 
 
 def _seconds_to_wait(blocking: Union[bool, float], timeout: Optional[float]) -> Optional[float]:

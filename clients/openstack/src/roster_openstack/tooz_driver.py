@@ -7,6 +7,8 @@ Everything of one coordinator (memberships, locks, candidacies) belongs to one s
   capabilities, and becomes a candidate again. Its locks are lost, which ``acquired`` and
   ``is_still_owner()`` of each lock report.
 - Threads may share a coordinator, and so may green threads.
+- A forked child gets its own connections, session and heart when it first uses the coordinator. The
+  parent keeps its memberships, locks and leaderships.
 """
 
 from __future__ import annotations
@@ -16,12 +18,14 @@ import logging
 import random
 import threading
 import time
+from dataclasses import dataclass
 from typing import Any, Callable, Dict, Iterator, List, Optional, Set, TypeVar, Union
 
 import tooz
 from tooz import coordination, partitioner, utils
 
 from roster_client import Client, NotFound, RosterError
+from roster_client.forks import PerProcess
 from roster_client.transport import node_count
 
 from .coordinator_state import CoordinatorState, not_started
@@ -54,6 +58,17 @@ _JITTER = 0.1
 # Minimum time for closing the session, even if `stop` has used up its time limit waiting for a
 # heartbeat in flight.
 _CLOSE_SECONDS_MIN = 0.3
+
+
+@dataclass
+class _ProcessState:
+    """The part of a coordinator that a forked child must not share with its parent."""
+
+    watch_lock: threading.RLock
+    """Guards the known state of groups and elections: ``_watched``, ``_elections``, and tooz's
+    ``_group_members`` and hooks. Held while callbacks run."""
+    state: Optional[CoordinatorState] = None
+    """The client, session and memberships. ``None`` until the first start; kept after a stop."""
 
 
 class RosterDriver(
@@ -96,12 +111,33 @@ class RosterDriver(
         super().__init__(to_bytes(member_id), parsed_url, options)
         self._settings = parse_url(parsed_url, utils.collapse(options))
         self.ids = Ids(self._settings.namespace)
-        # The client, session and memberships. None until the first start; kept after a stop.
-        self._state: Optional[CoordinatorState] = None
         self._stop_until = 0.0
-        # Guards the known state of groups and elections: _watched, _elections, and tooz's
-        # _group_members and hooks. Held while callbacks run.
-        self._watch_lock = threading.RLock()
+        self._has_heart = False
+        self._process = PerProcess(self._begin_in_process)
+        self._process.get()
+
+    # Forks
+
+    def _begin_in_process(self) -> _ProcessState:
+        """Runs at the first use in each process. In a child of a process that had started the
+        coordinator, replaces the threads and the session."""
+        process = _ProcessState(threading.RLock())
+        if self._started:
+            self._executor = utils.ProxyExecutor.build(type(self).__name__, self._options)
+            self._executor.start()
+            process.state = self._new_state()
+            self.heart = coordination.Heart(self)
+            if self._has_heart:
+                self.heart.start()
+        return process
+
+    @property
+    def _state(self) -> Optional[CoordinatorState]:
+        return self._process.get().state
+
+    @property
+    def _watch_lock(self) -> threading.RLock:
+        return self._process.get().watch_lock
 
     # Start and stop
 
@@ -113,27 +149,31 @@ class RosterDriver(
             if not was_started:
                 self._executor.stop()
             raise
+        self._has_heart = start_heart
 
     def _start(self) -> None:
         super()._start()
         settings = self._settings
         with translated():
-            client = Client(
+            self._client = Client(
                 settings.endpoints,
                 timeout=CALL_SECONDS,
                 node_timeout_min=_NODE_SECONDS_MIN,
                 ca_file=settings.ca_file,
                 token_file=settings.token_file,
             )
-            groups = Groups(client, self.ids, _node_timeout(settings))
+            state = self._new_state()
             try:
-                self._state = CoordinatorState(
-                    client, groups, self._member_id, lambda: self._open_session(client)
-                )
+                state.session()
             except BaseException:
-                client.close()
+                self._client.close()
                 raise
-        self._groups = groups
+        self._process.get().state = state
+
+    def _new_state(self) -> CoordinatorState:
+        """Returns a state without a session, memberships or candidacies. Sends no request."""
+        client = self._client
+        self._groups = groups = Groups(client, self.ids, _node_timeout(self._settings))
         # After a stop and a new start, keep watching the same groups. Marking them as changed makes
         # the next `run_watchers` report what happened in between.
         watched_before = self._watched.members if self._group_members else {}
@@ -141,6 +181,7 @@ class RosterDriver(
         self._watched.members = watched_before
         self._watched.changed = dict.fromkeys(watched_before)
         self._elections = Elections(client, self.ids, self._member_id)
+        return CoordinatorState(client, groups, self._member_id, lambda: self._open_session(client))
 
     def _open_session(self, client: Client) -> Session:
         return Session(client, self._settings.timeout, f"tooz {encode(self._member_id)[:200]}")
@@ -214,7 +255,8 @@ class RosterDriver(
     def session(self) -> Session:
         """Returns the present session. Raises :class:`ToozError` if the coordinator is not
         started."""
-        return self._started_state().session()
+        with translated():
+            return self._started_state().session()
 
     def heartbeat(self) -> float:
         """Renews the session. If it was lost, opens a new one and joins the groups again. Returns
@@ -245,31 +287,11 @@ class RosterDriver(
                 raise
             return action(self.replace_session(session))
 
-    @contextlib.contextmanager
-    def kept_alive(self, seconds: Optional[float]) -> Iterator[None]:
-        """Sends heartbeats during a wait of up to ``seconds`` (``None`` for no limit), unless
-        tooz's heartbeat thread does so or the wait is short."""
-        interval = self.session().heartbeat_interval
-        is_long = seconds is None or seconds > interval
-        if not is_long or self.heart.is_alive():
-            yield
-            return
-        over = threading.Event()
-
-        def send_heartbeats() -> None:
-            pause = interval
-            while not over.wait(pause):
-                try:
-                    pause = self.heartbeat() / _TOOZ_INTERVAL_PARTS
-                except tooz.ToozError as error:
-                    LOG.warning("A heartbeat during a wait failed: %s", error)
-                    pause = random.uniform(0.5, 1.5)
-
-        threading.Thread(target=send_heartbeats, name="roster-wait", daemon=True).start()
-        try:
-            yield
-        finally:
-            over.set()
+    def keep_alive_for(self, session: Session, owner: str) -> None:
+        """Sends heartbeats while an owner waits for a lock or holds it, unless tooz's heartbeat
+        thread does so."""
+        if not self.heart.is_alive():
+            session.keep_for(owner, self.heartbeat)
 
     # Groups
 
@@ -294,7 +316,7 @@ class RosterDriver(
         return self._submit(self._started_groups().list_groups)
 
     def _started_groups(self) -> Groups:
-        self.session()
+        self._started_state()
         return self._groups
 
     # Members
@@ -545,7 +567,7 @@ class RosterDriver(
     def get_leader(  # type: ignore[override]
         self, group_id: Union[str, bytes]
     ) -> coordination.CoordinatorResult[Optional[bytes]]:
-        self.session()
+        self._started_state()
         return self._submit(self._elections.leader, to_bytes(group_id))
 
     def _run_elections(self, until: Optional[float]) -> List[Any]:

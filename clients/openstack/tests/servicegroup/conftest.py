@@ -128,9 +128,9 @@ class Nova:
         self.closed = True
         for each in self._processes:
             self.kill(each)
-        for shared in list(process_state._states.values()):
+        for shared in list(process_state._states.get().values()):
             shared.close()
-        process_state.reset()
+        process_state._states.get().clear()
         self.conf.reset()
 
 

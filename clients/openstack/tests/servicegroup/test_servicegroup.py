@@ -212,7 +212,7 @@ def start_two_processes(nova: Nova, host: str) -> Any:
     old, old_api = service(), nova.driver
     old_api.join(host, "compute", old)
     kept = process_state.shared(old_api._settings)
-    process_state.reset()
+    process_state._states.get().clear()
     new = service()
     nova.driver.join(host, "compute", new)
     return old, new, kept

@@ -27,12 +27,14 @@ class Coordinators:
         self.client = Client(endpoint)
         self._created: List[RosterDriver] = []
 
-    def __call__(self, member: Any = None, **options: Any) -> RosterDriver:
+    def __call__(
+        self, member: Any = None, start_heart: bool = False, **options: Any
+    ) -> RosterDriver:
         driver = coordination.get_coordinator(
             f"roster://{self.endpoint}/", member or fresh("member"), **options
         )
         assert isinstance(driver, RosterDriver)
-        driver.start()
+        driver.start(start_heart)
         self._created.append(driver)
         return driver
 

@@ -14,7 +14,7 @@ from tooz import coordination
 from roster_client import Client, Outcome, Unavailable
 from roster_openstack import lock_wait
 
-from ..cluster import needs_cluster, wait_for
+from ..cluster import TIMEOUT_SECONDS, needs_cluster, wait_for
 from .coordinators import Coordinators, Requests, coordinators, fresh, requests
 
 __all__ = ["coordinators", "requests"]
@@ -114,6 +114,60 @@ def test_the_session_is_renewed_during_a_wait_without_a_heartbeat_thread(
     assert waiter.session().id == session
 
 
+def test_a_held_lock_is_renewed_without_a_heartbeat_thread_until_its_release(
+    coordinators: Coordinators,
+) -> None:
+    # networking-generic-switch starts no heart, and does not wait for its locks.
+    driver, idle, group = coordinators(timeout=5), coordinators(timeout=6), fresh("group")
+    observer = coordinators(timeout=3600)
+    lock = driver.get_lock(fresh("lock"))
+    assert lock.acquire(blocking=False)
+    driver.join_group_create(group)
+    idle.join_group(group).get()
+    wait_for(lambda: idle._member_id not in observer.get_members(group).get(), "an expiry")
+    assert lock.is_still_owner()
+    assert lock.release()
+    wait_for(lambda: not observer.get_members(group).get(), "the end of the heartbeats")
+
+
+class Interruption(BaseException):
+    """Like ``eventlet.Timeout`` and ``KeyboardInterrupt``, this is not an ``Exception``."""
+
+
+def interrupt(*arguments: Any, **named: Any) -> None:
+    raise Interruption
+
+
+@pytest.mark.parametrize("start_heart", [True, False])
+def test_an_interrupted_release_is_completed(
+    coordinators: Coordinators, monkeypatch: pytest.MonkeyPatch, start_heart: bool
+) -> None:
+    driver, name = coordinators(start_heart=start_heart, timeout=5), fresh("lock")
+    lock = driver.get_lock(name)
+    assert lock.acquire()
+    with monkeypatch.context() as patched, pytest.raises(Interruption):
+        patched.setattr(Client, "release_lock", interrupt)
+        lock.release()
+    assert driver.get_lock(name).acquire(timeout=TIMEOUT_SECONDS)
+    assert not lock.acquired
+
+
+def test_an_interrupted_heartbeat_leaves_its_releases_to_the_next_one(
+    coordinators: Coordinators, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver, name = coordinators(timeout=3600), fresh("lock")
+    lock = driver.get_lock(name)
+    assert lock.acquire()
+    with monkeypatch.context() as patched:
+        patched.setattr(Client, "release_lock", interrupt)
+        patched.setattr(Client, "leave_lock_queue", interrupt)
+        for call in (lock.release, driver.heartbeat):
+            with pytest.raises(Interruption):
+                call()
+    driver.heartbeat()
+    assert driver.get_lock(name).acquire(blocking=False)
+
+
 def test_threads_that_share_a_lock_object_release_their_own_acquisitions(
     coordinators: Coordinators,
 ) -> None:
@@ -199,7 +253,8 @@ def test_a_stop_ends_a_wait(coordinators: Coordinators) -> None:
 def test_a_lock_whose_acquisition_had_an_unknown_outcome_is_released(
     coordinators: Coordinators, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    driver, name = coordinators(), fresh("lock")
+    # The timeout is so long that the only heartbeat is that of this test.
+    driver, name = coordinators(timeout=3600), fresh("lock")
     lock = driver.get_lock(name)
     acquire = Client.acquire_lock
     broken = Unavailable("the connection broke", outcome=Outcome.UNKNOWN, retryable=True)

@@ -17,8 +17,8 @@ def test_the_interval_has_jitter(monkeypatch: pytest.MonkeyPatch) -> None:
     session: Any = SimpleNamespace(heartbeat_interval=INTERVAL)
     state: Any = SimpleNamespace(is_stopped=False, heartbeat=lambda: session)
     monkeypatch.setattr(RosterDriver, "_started_state", lambda self: state)
+    monkeypatch.setattr(RosterDriver, "_state", state)
     driver = object.__new__(RosterDriver)
-    driver._state = state
     # tooz waits only half of the time that `heartbeat()` returns.
     pauses = [driver.heartbeat() / 2 for _ in range(200)]
     assert INTERVAL * 0.9 <= min(pauses) < INTERVAL * 0.97

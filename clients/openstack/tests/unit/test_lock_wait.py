@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from typing import Any, Callable, Dict, Iterator, List, Optional
 
@@ -119,6 +118,9 @@ class Driver:
             def is_safe(self) -> bool:
                 return driver.safe
 
+            def forget(self, owner: str) -> None:
+                pass
+
         return FakeSession()
 
     def replace_session(self, lost: Session) -> Session:
@@ -128,9 +130,8 @@ class Driver:
     def release_later(self, lock: str, session: Session, owner: str) -> None:
         self.uncertain_locks += 1
 
-    @contextlib.contextmanager
-    def kept_alive(self, seconds: Optional[float]) -> Iterator[None]:
-        yield
+    def keep_alive_for(self, session: Session, owner: str) -> None:
+        pass
 
 
 def lock_of(driver: Driver) -> RosterLock:

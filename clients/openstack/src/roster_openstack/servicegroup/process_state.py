@@ -11,6 +11,7 @@ import threading
 from typing import Callable, Dict, Optional, TypeVar
 
 from roster_client import Client, Registration
+from roster_client.forks import PerProcess
 
 from .group import TIMES_TIMEOUT_SECONDS, Group, HeartbeatTimes
 from .options import Settings
@@ -102,28 +103,12 @@ class ProcessState:
             return known[name]
 
 
-_lock = threading.Lock()
-_states: Dict[Settings, ProcessState] = {}
+_states: PerProcess[Dict[Settings, ProcessState]] = PerProcess(dict)
 
 
 def shared(settings: Settings) -> ProcessState:
     """Returns the shared state for these settings.
 
     Raises :class:`roster_client.InvalidRequest` if an address or a file is invalid."""
-    state = _states.get(settings)
-    if state is not None:
-        return state
-    with _lock:
-        if settings not in _states:
-            _states[settings] = ProcessState(settings)
-        return _states[settings]
-
-
-def reset() -> None:
-    """Drops all state, as in a new process."""
-    global _lock, _states
-    # The lock is replaced too, because another thread may have held it when the process forked.
-    _lock, _states = threading.Lock(), {}
-
-
-os.register_at_fork(after_in_child=reset)
+    states = _states.get()
+    return states.get(settings) or states.setdefault(settings, ProcessState(settings))
