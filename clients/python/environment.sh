@@ -24,7 +24,10 @@ trap 'exit 130' HUP INT TERM
 mkdir "$work/clients"
 cp -R "$here/../python" "$here/../openstack" "$work/clients"
 source "$here/../../cluster-tests/python.sh"
-create_python "$work" "$work/clients/$(basename "$here")[test]"
+packages=("$work/clients/$(basename "$here")[test]")
+# roster-openstack needs roster-client, which is not on a package index.
+[[ $here == */python ]] || packages+=("$work/clients/python")
+create_python "$work" "${packages[@]}"
 
 if [[ -n $roster ]]; then
     # The election timeout is long enough that a busy machine causes no elections.
