@@ -17,6 +17,8 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.KeyStore;
 import java.util.Base64;
+import java.util.Collections;
+import java.util.List;
 import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
 import org.junit.jupiter.api.Test;
@@ -62,23 +64,39 @@ class NodesTest {
         }
     }
 
+    /** Adds a key and its certificate to a key store. */
+    private static void certify(Path keys, String name, String... options) throws Exception {
+        String keytool = Path.of(System.getProperty("java.home"), "bin", "keytool").toString();
+        ProcessBuilder builder = new ProcessBuilder(keytool, "-genkeypair", "-alias", name, "-keyalg", "EC", "-dname",
+            "CN=" + name, "-storetype", "PKCS12", "-storepass", "secret", "-keystore", keys.toString());
+        builder.command().addAll(List.of(options));
+        assertEquals(0,
+            builder.redirectErrorStream(true).redirectOutput(ProcessBuilder.Redirect.DISCARD).start().waitFor());
+    }
+
     /** Starts a node with a new certificate, and writes its CA to a file. */
     private static HttpsServer startCertified(int port, Path keys, Path caFile) throws Exception {
-        String keytool = Path.of(System.getProperty("java.home"), "bin", "keytool").toString();
-        Process process = new ProcessBuilder(keytool, "-genkeypair", "-alias", "node", "-keyalg", "EC", "-dname",
-            "CN=node", "-ext", "san=ip:127.0.0.1", "-storetype", "PKCS12", "-storepass", "secret", "-keystore",
-            keys.toString()).redirectErrorStream(true).redirectOutput(ProcessBuilder.Redirect.DISCARD).start();
-        assertEquals(0, process.waitFor());
+        certify(keys, "node", "-ext", "san=ip:127.0.0.1");
+        return start(port, keys, "node", caFile);
+    }
+
+    /** Starts a node with the key "node" of a key store, and writes the certificate {@code trusted} to a file. */
+    private static HttpsServer start(int port, Path keys, String trusted, Path caFile) throws Exception {
         KeyStore store = KeyStore.getInstance("PKCS12");
         try (InputStream in = Files.newInputStream(keys)) {
             store.load(in, "secret".toCharArray());
+        }
+        String ca = Base64.getMimeEncoder().encodeToString(store.getCertificate(trusted).getEncoded());
+        Files.writeString(caFile, "-----BEGIN CERTIFICATE-----\n" + ca + "\n-----END CERTIFICATE-----\n");
+        for (String name : Collections.list(store.aliases())) {
+            if (!name.equals("node")) {
+                store.deleteEntry(name);
+            }
         }
         KeyManagerFactory managers = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
         managers.init(store, "secret".toCharArray());
         SSLContext context = SSLContext.getInstance("TLS");
         context.init(managers.getKeyManagers(), null, null);
-        String ca = Base64.getMimeEncoder().encodeToString(store.getCertificate("node").getEncoded());
-        Files.writeString(caFile, "-----BEGIN CERTIFICATE-----\n" + ca + "\n-----END CERTIFICATE-----\n");
 
         HttpsServer node = HttpsServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), port), 0);
         node.setHttpsConfigurator(new HttpsConfigurator(context));
@@ -102,6 +120,21 @@ class NodesTest {
             node.stop(0);
             node = startCertified(node.getAddress().getPort(), folder.resolve("second"), caFile);
             assertEquals(200, nodes.send("GET", "/", 2_000).status);
+        } finally {
+            node.stop(0);
+        }
+    }
+
+    @Test
+    void a_ca_file_with_only_the_issuing_intermediate_is_enough(@TempDir Path folder) throws Exception {
+        Path keys = folder.resolve("keys");
+        certify(keys, "root", "-ext", "bc:c");
+        certify(keys, "intermediate", "-ext", "bc:c", "-signer", "root");
+        certify(keys, "node", "-ext", "san=ip:127.0.0.1", "-signer", "intermediate");
+        Path caFile = folder.resolve("ca.crt");
+        HttpsServer node = start(0, keys, "intermediate", caFile);
+        try {
+            assertEquals(200, new Nodes(address(node), null, caFile.toString()).send("GET", "/", 20_000).status);
         } finally {
             node.stop(0);
         }
