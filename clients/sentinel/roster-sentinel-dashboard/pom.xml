@@ -59,6 +59,7 @@
                 <filter>
                   <artifact>roster:roster-sentinel</artifact>
                   <includes>
+                    <include>roster/sentinel/AppliedRules.class</include>
                     <include>roster/sentinel/Credentials.class</include>
                     <include>roster/sentinel/Nodes*.class</include>
                     <include>roster/sentinel/RuleKind.class</include>

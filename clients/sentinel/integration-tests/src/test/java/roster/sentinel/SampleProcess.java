@@ -1,5 +1,6 @@
 package roster.sentinel;
 
+import static org.junit.jupiter.api.Assertions.assertEquals;
 import static roster.sentinel.TestCluster.eventually;
 
 import com.alibaba.csp.sentinel.node.metric.MetricNode;
@@ -109,6 +110,11 @@ final class SampleProcess implements AutoCloseable {
         URI uri = URI.create("http://" + id() + "/" + command);
         HttpRequest request = HttpRequest.newBuilder(uri).timeout(Duration.ofSeconds(3)).build();
         return HttpClient.newHttpClient().send(request, HttpResponse.BodyHandlers.ofString()).body();
+    }
+
+    /** Replaces the service's rules of one kind, as its own code would. The JSON may have single quotes. */
+    void loadRules(String kind, String rules) throws Exception {
+        assertEquals("success", command("setRules?type=" + kind + "&data=" + Nodes.encode(rules.replace('\'', '"'))));
     }
 
     /** Returns the service's logged calls of {@link #RESOURCE} per second, keyed by the second's timestamp in ms. */

@@ -84,6 +84,17 @@ class ServiceTest {
         }
     }
 
+    @Test
+    void rules_that_the_code_of_a_service_loads_later_give_way_to_the_document() throws Exception {
+        cluster.putDocument("cart", "flow", "[{'resource':'checkout','count':7}]".replace('\'', '"'));
+        try (SampleProcess service = new SampleProcess("cart", cluster.nodes())) {
+            service.loadRules("flow", "[{'resource':'checkout','count':1000}]");
+            // Any document ends the long poll, which would otherwise last for 20 s.
+            cluster.putDocument("cart", "other", "0");
+            eventually("the saved rule is back", Duration.ofSeconds(40), () -> limit(service) == 7);
+        }
+    }
+
     private static int limit(SampleProcess service) throws Exception {
         return ((JSONObject) JSON.parseArray(service.command("getRules?type=flow")).get(0)).getIntValue("count");
     }

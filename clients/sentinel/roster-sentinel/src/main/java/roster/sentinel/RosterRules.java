@@ -10,12 +10,15 @@ import com.alibaba.csp.sentinel.log.RecordLog;
 import com.alibaba.csp.sentinel.util.AppNameUtil;
 import com.alibaba.fastjson.JSON;
 import com.alibaba.fastjson.JSONObject;
+import java.util.EnumSet;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.Set;
 
 /**
  * Reads the Sentinel rules of this process's app from Roster and applies them, at start and after every change. Rules
- * that Sentinel could not use are logged, and the last good ones of their kind stay.
+ * that Sentinel could not use are logged, and the last good ones of their kind stay. If the process replaces the
+ * rules, as its own code may do after Sentinel has started, they are applied again when the long poll next returns.
  *
  * <p>Sentinel runs this class automatically when it initializes. The rules go through the same command
  * handlers that dashboards use, so a kind of rule works whenever its Sentinel module is on the class path.
@@ -23,6 +26,8 @@ import java.util.Map;
 @InitOrder(Integer.MIN_VALUE)
 public final class RosterRules implements InitFunc {
     private final Map<String, Long> revisions = new HashMap<>();
+    /** The kinds whose latest document could be applied. */
+    private final Set<RuleKind> applied = EnumSet.noneOf(RuleKind.class);
 
     @Override
     public void init() {
@@ -43,13 +48,23 @@ public final class RosterRules implements InitFunc {
             JSONObject document = (JSONObject) item;
             RuleKind kind = RuleKind.of(document.getString("name"));
             Long revision = document.getLong("revision");
-            if (kind != null && !revision.equals(revisions.put(kind.document, revision))) {
+            if (kind == null) {
+                continue;
+            }
+            boolean isNew = !revision.equals(revisions.put(kind.document, revision));
+            if (isNew || applied.contains(kind) && isReplaced(kind, document)) {
                 apply(kind, document);
             }
         }
     }
 
-    private static void apply(RuleKind kind, JSONObject document) {
+    private static boolean isReplaced(RuleKind kind, JSONObject document) {
+        CommandHandler<?> handler = CommandHandlerProvider.getInstance().namedHandlers().get(kind.getCommand);
+        Object rules = handler.handle(new CommandRequest().addParam("type", kind.document)).getResult();
+        return !AppliedRules.match(kind, JSON.toJSONString(document.get("value")), rules.toString());
+    }
+
+    private void apply(RuleKind kind, JSONObject document) {
         try {
             String rules = kind.parse(JSON.toJSONString(document.get("value"))).toJSONString();
             CommandHandler<?> handler = CommandHandlerProvider.getInstance().namedHandlers().get(kind.setCommand);
@@ -63,7 +78,9 @@ public final class RosterRules implements InitFunc {
             if (!result.isSuccess()) {
                 throw new IllegalStateException(result.getException());
             }
+            applied.add(kind);
         } catch (Exception e) {
+            applied.remove(kind);
             RecordLog.warn("[Roster] New " + kind.document + " rules cannot be applied, the last good ones stay. "
                 + "Changed by " + document.getString("by") + " at " + document.getString("changed_at"), e);
         }

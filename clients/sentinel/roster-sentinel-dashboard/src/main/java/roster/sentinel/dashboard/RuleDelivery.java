@@ -1,7 +1,6 @@
 package roster.sentinel.dashboard;
 
 import com.alibaba.csp.sentinel.command.CommandConstants;
-import com.alibaba.fastjson.JSON;
 import java.util.Collection;
 import java.util.EnumMap;
 import java.util.Map;
@@ -10,6 +9,7 @@ import java.util.concurrent.Executor;
 import java.util.stream.Collectors;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
+import roster.sentinel.AppliedRules;
 import roster.sentinel.RuleKind;
 
 /**
@@ -100,7 +100,7 @@ final class RuleDelivery {
      */
     void check(Assigned machine) {
         machine.isRecognized |= machine.log.provesIdentity();
-        noticeRestart(machine);
+        compare(machine);
         if (adoptRules && !machine.isAdopted && machines.lastHeartbeat(machine) > machine.assignedAt) {
             machine.isAdopted = true;
             adopt(machine);
@@ -145,21 +145,21 @@ final class RuleDelivery {
     }
 
     /**
-     * Detects a restart, which most of Sentinel's transports do not report. If the machine returns an empty list for a
-     * kind of rule that was delivered to it, all its rules are delivered again.
+     * Has those rules delivered again that differ from their document. This also detects a restart, which most of
+     * Sentinel's transports do not report, and after which a machine has no rules or those of its own code.
      */
-    private void noticeRestart(Assigned machine) {
-        for (RuleKind kind : RuleKind.values()) {
+    private void compare(Assigned machine) {
+        machine.applied.forEach((kind, revision) -> {
             Rules.Document document = rules.known(kind, machine.app());
-            if (document != null && machine.applied.containsKey(kind) && !document.text.equals("[]")) {
-                client.rules(machine.address(), kind).thenAcceptAsync(text -> {
-                    if (JSON.parseArray(text).isEmpty()) {
-                        machine.applied.clear();
-                    }
-                }, thread);
+            if (document == null || document.revision != revision || machine.sending.contains(kind)) {
                 return;
             }
-        }
+            client.rules(machine.address(), kind).thenAcceptAsync(text -> {
+                if (!AppliedRules.match(kind, document.text, text)) {
+                    machine.applied.remove(kind, document.revision);
+                }
+            }, thread);
+        });
     }
 
     /** Saves the machine's rules in Roster, for each kind for which the app has no document yet. */
