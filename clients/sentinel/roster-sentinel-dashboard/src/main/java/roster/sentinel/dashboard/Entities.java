@@ -15,12 +15,17 @@ import com.alibaba.csp.sentinel.slots.block.flow.FlowRule;
 import com.alibaba.csp.sentinel.slots.block.flow.param.ParamFlowRule;
 import com.alibaba.csp.sentinel.slots.system.SystemRule;
 import com.alibaba.fastjson.JSON;
+import com.alibaba.fastjson.JSONArray;
 import com.alibaba.fastjson.JSONObject;
 import com.alibaba.fastjson.serializer.SerializerFeature;
 import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
 import java.security.MessageDigest;
 import java.security.NoSuchAlgorithmException;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
 import roster.sentinel.RuleKind;
 
@@ -28,6 +33,13 @@ import roster.sentinel.RuleKind;
 final class Entities {
     /** The largest id. JavaScript cannot represent all larger numbers exactly. */
     private static final long ID_MAX = (1L << 53) - 1;
+    /** For each list within a rule, the field that names its items. */
+    private static final Map<String, String> ITEM_NAMES = new HashMap<>();
+
+    static {
+        ITEM_NAMES.put("paramFlowItemList", "object");
+        ITEM_NAMES.put("predicateItems", "pattern");
+    }
 
     private Entities() {
     }
@@ -67,11 +79,61 @@ final class Entities {
             : entity.toRule();
         JSONObject json = JSON.parseObject(JSON.toJSONString(rule, SerializerFeature.MapSortField));
         json.remove("id");
+        addThreshold(kind, json);
+        return json;
+    }
+
+    /** Parses the rules that a machine reports, for a document. Unlike entities, they keep all of their fields. */
+    static JSONArray ofMachine(RuleKind kind, String text) {
+        JSONArray rules = JSON.parseArray(text);
+        rules.forEach(rule -> addThreshold(kind, (JSONObject) rule));
+        return rules;
+    }
+
+    private static void addThreshold(RuleKind kind, JSONObject rule) {
         if (kind == RuleKind.FLOW) {
             // Sentinel for Go reads the limit from this field, and without it blocks every call.
-            json.put("threshold", json.get("count"));
+            rule.put("threshold", rule.get("count"));
         }
-        return json;
+    }
+
+    /**
+     * Returns a saved rule with the changes that a user made on a page. The dashboard drops the fields that it does not
+     * know, or resets them, as it does {@code regex}. So only what differs from its view of the saved rule is a change.
+     *
+     * @param edited the result of {@link #write} for the entity from the page
+     */
+    static JSONObject edit(RuleKind kind, JSONObject saved, JSONObject edited) {
+        return merge(saved, write(kind, read(kind, "", null, null, saved)), edited);
+    }
+
+    private static JSONObject merge(JSONObject saved, JSONObject shown, JSONObject edited) {
+        JSONObject merged = new JSONObject(new LinkedHashMap<>(saved));
+        merged.keySet().removeIf(field -> shown.containsKey(field) && !edited.containsKey(field));
+        edited.forEach((field, value) -> {
+            Object old = saved.get(field);
+            if (old instanceof JSONObject && shown.get(field) instanceof JSONObject) {
+                merged.put(field, merge((JSONObject) old, shown.getJSONObject(field), (JSONObject) value));
+            } else if (old instanceof JSONArray && ITEM_NAMES.containsKey(field)) {
+                merged.put(field, mergeItems(ITEM_NAMES.get(field), (JSONArray) old, (JSONArray) value));
+            } else if (old == null || !value.equals(shown.get(field))) {
+                merged.put(field, value);
+            }
+        });
+        return merged;
+    }
+
+    /** Returns the edited items of a list, each with the further fields of the saved item of the same name. */
+    private static JSONArray mergeItems(String name, JSONArray saved, JSONArray edited) {
+        JSONArray merged = new JSONArray();
+        for (Object each : edited) {
+            JSONObject item = (JSONObject) each;
+            JSONObject old = saved.stream().map(JSONObject.class::cast)
+                .filter(other -> Objects.equals(other.getString(name), item.getString(name)))
+                .findFirst().orElse(item);
+            merged.add(new JSONObject(new LinkedHashMap<>(old)).fluentPutAll(item));
+        }
+        return merged;
     }
 
     /**

@@ -9,6 +9,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
 import java.util.function.Supplier;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
@@ -17,6 +18,7 @@ import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.web.context.request.RequestAttributes;
 import org.springframework.web.context.request.RequestContextHolder;
 import org.springframework.web.context.request.ServletRequestAttributes;
+import roster.sentinel.Nodes;
 import roster.sentinel.RuleKind;
 
 /**
@@ -101,17 +103,13 @@ final class RuleInterceptor implements BeanPostProcessor {
         if (saved != null) {
             return isAsync ? CompletableFuture.completedFuture(saved) : saved;
         }
+        // The dashboard's own answer is only shown: its entities lack fields, so the rules are read again for saving.
+        String address = Nodes.address((String) arguments[1], (Integer) arguments[2]);
+        Function<Object, CompletableFuture<Object>> remember = list -> list == null
+            ? CompletableFuture.completedFuture(null)
+            : rules.get().remember(kind, app, address).thenApply(done -> list);
         Object found = call.proceed();
-        return isAsync ? ((CompletableFuture<?>) found).thenApply(list -> remember(kind, app, list))
-            : remember(kind, app, found);
-    }
-
-    @SuppressWarnings("unchecked")
-    private Object remember(RuleKind kind, String app, Object entities) {
-        if (entities != null) {
-            rules.get().remember(kind, app, (List<RuleEntity>) entities);
-        }
-        return entities;
+        return isAsync ? ((CompletableFuture<?>) found).thenCompose(remember) : remember.apply(found).join();
     }
 
     private Object store(RuleKind kind, MethodInvocation call) throws Throwable {

@@ -10,6 +10,7 @@ import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
@@ -157,10 +158,9 @@ class Rules {
     }
 
     /** Remembers rules that exist only on a machine, so that a user's first change saves them to Roster, too. */
-    void remember(RuleKind kind, String app, List<? extends RuleEntity> entities) {
-        JSONArray rules = new JSONArray();
-        entities.forEach(entity -> rules.add(Entities.write(kind, entity)));
-        unsaved.put(Watch.key(app, kind.document), new Document(kind, app, rules));
+    CompletableFuture<Void> remember(RuleKind kind, String app, String address) {
+        return client.rules(address, kind).thenAccept(text ->
+            unsaved.put(Watch.key(app, kind.document), new Document(kind, app, Entities.ofMachine(kind, text))));
     }
 
     /** Sets the id of each rule in {@code entities}, computed from its content. The rules must belong to one app. */
@@ -212,7 +212,7 @@ class Rules {
         throw changed(null);
     }
 
-    /** Saves a rule: adds it if it has no id yet, and otherwise replaces the rule with that id. */
+    /** Saves a rule: adds it if it has no id yet, and otherwise changes the rule with that id. */
     void save(RuleKind kind, RuleEntity entity, String by) {
         JSONObject rule = Entities.write(kind, entity);
         Entities.number(rule);
@@ -224,7 +224,7 @@ class Rules {
                 return rules.add(rule);
             }
             int index = ids(kind, entity.getApp(), rules).indexOf(entity.getId());
-            return index >= 0 && rules.set(index, rule) != null;
+            return index >= 0 && rules.set(index, Entities.edit(kind, rules.getJSONObject(index), rule)) != null;
         });
         entity.setId(Entities.id(entity.getApp(), kind, Entities.normal(kind, rule), 1));
     }
@@ -236,9 +236,8 @@ class Rules {
     private void rememberMachine(RuleKind kind, RuleEntity entity) {
         String address = Nodes.address(entity.getIp(), entity.getPort());
         try {
-            JSONArray rules = kind.parse(client.rules(address, kind).get());
-            unsaved.put(Watch.key(entity.getApp(), kind.document), new Document(kind, entity.getApp(), rules));
-        } catch (InterruptedException | ExecutionException | IllegalArgumentException e) {
+            remember(kind, entity.getApp(), address).get();
+        } catch (InterruptedException | ExecutionException e) {
             throw new NotSaved("nothing was saved, because the rules that " + address + " has now cannot be read: "
                 + e.getMessage());
         }
@@ -336,8 +335,8 @@ class Rules {
     /** Saves the rules of a machine if the app has no document of this kind yet. */
     void adopt(RuleKind kind, String app, String text, String address) {
         try {
-            JSONArray rules = kind.parse(text);
-            if (!rules.isEmpty() && put(kind, app, text, 0, "adopted from " + address)) {
+            JSONArray rules = kind.parse(Entities.ofMachine(kind, text).toJSONString());
+            if (!rules.isEmpty() && put(kind, app, rules.toJSONString(), 0, "adopted from " + address)) {
                 LOG.info("Adopted {} {} rules of {} from {}", rules.size(), kind.document, app, address);
             }
         } catch (IOException | RuntimeException e) {

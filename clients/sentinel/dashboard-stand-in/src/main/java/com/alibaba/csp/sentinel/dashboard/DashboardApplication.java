@@ -3,6 +3,7 @@ package com.alibaba.csp.sentinel.dashboard;
 import com.alibaba.csp.sentinel.dashboard.client.SentinelApiClient;
 import com.alibaba.csp.sentinel.dashboard.datasource.entity.MetricEntity;
 import com.alibaba.csp.sentinel.dashboard.datasource.entity.rule.AuthorityRuleEntity;
+import com.alibaba.csp.sentinel.dashboard.datasource.entity.rule.FlowRuleEntity;
 import com.alibaba.csp.sentinel.dashboard.discovery.SimpleMachineDiscovery;
 import com.alibaba.csp.sentinel.dashboard.domain.Result;
 import com.alibaba.csp.sentinel.dashboard.repository.metric.MetricsRepository;
@@ -33,6 +34,8 @@ public class DashboardApplication {
     private SentinelApiClient client;
     @Autowired
     private InMemoryRuleRepositoryAdapter<AuthorityRuleEntity> rules;
+    @Autowired
+    private InMemoryRuleRepositoryAdapter<FlowRuleEntity> flowRules;
 
     public static void main(String[] args) {
         SpringApplication.run(DashboardApplication.class, args);
@@ -46,6 +49,18 @@ public class DashboardApplication {
     @GetMapping("/metric/queryByAppAndResource.json")
     Result<?> metrics(String app, String identity, long startTime, long endTime) {
         return Result.ofSuccess(metrics.queryByAppAndResourceBetween(app, identity, startTime, endTime));
+    }
+
+    @GetMapping("/v1/flow/rules")
+    Result<?> flowRules(String app, String ip, int port) {
+        return Result.ofSuccess(flowRules.saveAll(client.fetchFlowRuleOfMachine(app, ip, port)));
+    }
+
+    @PutMapping("/v1/flow/save.json")
+    Result<?> changeLimit(long id, double count) {
+        FlowRuleEntity rule = flowRules.findById(id);
+        rule.getRule().setCount(count);
+        return Result.ofSuccess(flowRules.save(rule));
     }
 
     @GetMapping("/authority/rules")

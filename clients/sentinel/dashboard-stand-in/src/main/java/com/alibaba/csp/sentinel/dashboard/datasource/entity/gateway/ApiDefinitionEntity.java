@@ -1,15 +1,16 @@
 package com.alibaba.csp.sentinel.dashboard.datasource.entity.gateway;
 
 import com.alibaba.csp.sentinel.adapter.gateway.common.api.ApiDefinition;
+import com.alibaba.csp.sentinel.adapter.gateway.common.api.ApiPathPredicateItem;
 import com.alibaba.csp.sentinel.dashboard.datasource.entity.rule.StandInEntity;
+import java.util.LinkedHashSet;
+import java.util.List;
 
 public class ApiDefinitionEntity extends StandInEntity<ApiDefinition> {
-    public static ApiDefinitionEntity fromApiDefinition(String app, String ip, Integer port, ApiDefinition rule) {
-        ApiDefinitionEntity entity = new ApiDefinitionEntity();
-        return entity.with(entity, app, ip, port, rule);
-    }
+    public String apiName;
+    public List<ApiPathPredicateItem> predicateItems;
 
     public ApiDefinition toApiDefinition() {
-        return getRule();
+        return new ApiDefinition(apiName).setPredicateItems(new LinkedHashSet<>(predicateItems));
     }
 }
