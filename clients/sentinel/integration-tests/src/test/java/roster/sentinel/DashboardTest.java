@@ -14,6 +14,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -123,6 +124,36 @@ class DashboardTest {
         service.restart();
         eventually("the rules are back", Duration.ofSeconds(30),
             () -> JSON.parseArray(service.command("getRules?type=authority")).size() == 3);
+    }
+
+    @Test
+    @Order(3)
+    void a_rule_for_a_pattern_stays_one_when_its_limit_is_changed_and_wins_over_the_code_of_a_service()
+        throws Exception {
+        SampleProcess service = services.get(0);
+        service.loadRules("flow", "[{'resource':'hel.*','regex':true,'count':3}]");
+        // The first change saves the machine's rule, and the second one changes the saved rule.
+        for (int limit : List.of(4, 5)) {
+            // A dashboard finds a rule by its id once its watch has delivered the last change.
+            eventually("the limit is changed", Duration.ofSeconds(40), () -> {
+                Object id = first.call("GET", "/v1/flow/rules?app=shop&ip=127.0.0.1&port=" + service.port, null)
+                    .getJSONArray("data").getJSONObject(0).get("id");
+                return first.call("PUT", "/v1/flow/save.json?id=" + id + "&count=" + limit, null)
+                    .getBooleanValue("success");
+            });
+            JSONObject saved = cluster.get("/v1/apps/shop/documents/flow").getJSONArray("value").getJSONObject(0);
+            assertTrue(saved.getBooleanValue("regex"), saved.toString());
+            assertEquals(limit, saved.getIntValue("threshold"));
+        }
+        Callable<Boolean> hasRule = () -> {
+            JSONObject rule = JSON.parseArray(service.command("getRules?type=flow")).getJSONObject(0);
+            return rule.getBooleanValue("regex") && rule.getIntValue("count") == 5;
+        };
+        eventually("the machine gets the rule", Duration.ofSeconds(40), hasRule);
+
+        // This is all that a dashboard sees of a restart between two of its polls.
+        service.loadRules("flow", "[{'resource':'hel.*','regex':true,'count':3}]");
+        eventually("the saved rule is back", Duration.ofSeconds(40), hasRule);
     }
 
     @Test
