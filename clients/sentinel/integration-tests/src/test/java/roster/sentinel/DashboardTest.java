@@ -167,7 +167,9 @@ class DashboardTest {
         assertTrue(first.send("GET", "/index.htm", null).body().contains("<script src=\"./roster.js\">"));
         assertEquals(3, JSON.parseArray(services.get(0).command("getRules?type=authority")).size());
 
-        JSONObject last = first.call("GET", "/roster/history?app=shop", null).getJSONArray("data").getJSONObject(1);
+        JSONObject last = first.call("GET", "/roster/history?app=shop", null).getJSONArray("data").stream()
+            .map(JSONObject.class::cast).filter(change -> change.getString("kind").equals("authority"))
+            .skip(1).findFirst().get();
         String restore = "/roster/restore?app=shop&kind=authority&revision=" + last.getString("revision");
         assertEquals(0, first.call("POST", restore, null).getIntValue("code"));
         assertEquals(3, second.authorityRules(services.get(0)).size());
