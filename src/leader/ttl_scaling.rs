@@ -627,7 +627,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(12))]
 
         /// For any heartbeat interval, the TTL scale settles at the smallest value that keeps the
-        /// calls within the configured rate, or one step above because of hysteresis.
+        /// calls within the configured rate, or one step above because of hysteresis. At the very
+        /// edge of the hysteresis, that last step may come at any time, but none is taken back.
         #[test]
         fn the_scale_settles_under_constant_demand(
             every in 1..=40u64,
@@ -638,10 +639,11 @@ mod tests {
             let limits = TtlScalingLimits { propagation_seconds: 400, scale_down_seconds: 450, ..LIMITS };
             let mut scaling = TtlScaling::new(limits, SCALES[begin]);
             let advertised = run(&mut scaling, 0..12_000, |_, advertised| calls(fleet.heartbeat(advertised)));
-            let (_, rest) = advertised.split_at(9_000);
-            prop_assert!(rest.iter().all(|advertised| *advertised == rest[0]), "it swings: {:?}", rest);
             let smallest = needed(percent_of_rate, UNSCALED, 100);
-            prop_assert!(rest[0] >= smallest, "{} does not do", rest[0]);
+            let unfit = advertised[9_000..].iter().find(|scale| !(smallest..=above(smallest)).contains(scale));
+            prop_assert_eq!(unfit, None, "{} would do", smallest);
+            let mut from_first_fall = advertised.windows(2).skip_while(|pair| pair[0] <= pair[1]);
+            prop_assert_eq!(from_first_fall.find(|pair| pair[0] < pair[1]), None, "it swings");
             if begin == 0 {
                 let most = *advertised.iter().max().expect("some");
                 prop_assert!(most <= above(smallest), "{} for {}", most, smallest);
