@@ -169,8 +169,10 @@ pub async fn watch_disk(node: Arc<Node>, running: Arc<RaftNode>) {
     loop {
         if is_in_doubt && running.candidacy.has_required_log() {
             let log = running.log.clone();
-            // After a failure, the doubt stays, and the next turn tries again.
             let ended = tokio::task::spawn_blocking(move || log.end_doubt()).await;
+            if let Ok(Err(error)) = &ended {
+                tracing::warn!(%error, "cannot record that the log is complete; trying again");
+            }
             is_in_doubt = !matches!(ended, Ok(Ok(())));
         }
         if running.leader_status.leader().is_none() {

@@ -119,8 +119,8 @@ impl Peer {
 /// Records that a member of a cluster expects an earlier disk of this node. A node that learns this
 /// creates no cluster (invariant S14).
 async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next: Next) -> Response {
-    let caller = Caller::of(request.headers());
     if peer.running().is_err()
+        && let caller = Caller::of(request.headers())
         && !caller.cluster.is_empty()
         && !caller.to_disk.is_empty()
         && caller.to_disk != peer.node.identity().disk_id
