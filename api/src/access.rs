@@ -19,7 +19,7 @@ use http::{Extensions, HeaderMap, HeaderValue};
 use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
 };
-use roster_registry::command::{ClearOverride, Command, LeaveQueue, Outcome, Refusal};
+use roster_registry::command::{Command, LeaveQueue, Outcome, Refusal};
 use roster_registry::events::{EventFilter, Kind, Kinds};
 use roster_registry::eviction::Scope;
 use roster_registry::names::{
@@ -533,15 +533,6 @@ impl GuardedRegistry {
     /// the caller's token was revoked since.
     pub async fn clean_up(&self, leave: LeaveQueue) -> Result<Outcome, ApiError> {
         Ok(self.registry.propose(Command::LeaveQueue(leave), None).await?)
-    }
-
-    /// Clears the state override of an instance that the caller is about to register, or has
-    /// deregistered. Eureka's clients expect overrides to end at these points, so the grant to
-    /// register (`join`) is enough.
-    pub async fn end_override(&self, clear: ClearOverride) -> Result<(), ApiError> {
-        self.check_grants(|grants| grants.require(Level::Join, clear.key.app.as_str()))?;
-        self.registry.propose(Command::ClearOverride(clear), None).await?;
-        Ok(())
     }
 
     /// Checks that the caller may read a subject.

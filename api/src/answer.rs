@@ -126,6 +126,12 @@ impl Answer {
     }
 }
 
+impl From<Response> for Answer {
+    fn from(response: Response) -> Self {
+        Self(response)
+    }
+}
+
 impl IntoResponse for Answer {
     fn into_response(self) -> Response {
         self.0

@@ -105,6 +105,11 @@ pub(crate) fn apps<'a>(
     one.into_iter().chain(all.into_iter().flatten())
 }
 
+/// Returns the number of an app's instances; 0 for an unknown app.
+pub(crate) fn instance_count(catalog: &Catalog, name: &AppName) -> usize {
+    catalog.app(name).map_or(0, |app| app.instances.len())
+}
+
 /// Appends a comma and `item` as JSON to an encoded list. Even the first item gets a comma, so that
 /// lists can be concatenated; `array` drops the leading one.
 pub(crate) fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {

@@ -13,8 +13,8 @@ use http::StatusCode;
 use roster_registry::catalog::{Catalog, Instance};
 use roster_registry::command::{Outcome, Refusal, Reply};
 use roster_registry::names::{
-    Incarnation, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision, SessionId,
-    ShardSetName,
+    Incarnation, InstanceId, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision,
+    SessionId, ShardSetName,
 };
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -350,6 +350,16 @@ impl ApiError {
             Code::UnknownRoute,
             "this node does not serve clients of Eureka; start it with --eureka",
         )
+    }
+
+    pub fn in_no_app(id: &InstanceId) -> Self {
+        Self::new(Code::UnknownInstance, format!("no app has a live instance \"{id}\""))
+    }
+
+    pub fn outdated_record(key: &InstanceKey) -> Self {
+        let InstanceKey { app, id } = key;
+        let detail = format!("instance \"{id}\" of app \"{app}\" is outdated; register it again");
+        Self::new(Code::UnknownInstance, detail)
     }
 
     pub fn method_not_allowed() -> Self {

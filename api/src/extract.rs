@@ -15,7 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http::HeaderMap;
-use http::header::{ACCEPT, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH};
+use http::header::{ACCEPT, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, ORIGIN};
 use http::request::Parts;
 use http_body::Body as _;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -43,6 +43,9 @@ pub(crate) struct App(pub AppName);
 
 /// `{app}` and `{id}` of the path.
 pub(crate) struct Key(pub InstanceKey);
+
+/// `{id}` of the path: an instance of any app.
+pub(crate) struct Id(pub InstanceId);
 
 /// `{app}` and `{name}` of the path.
 #[derive(Clone)]
@@ -92,6 +95,7 @@ from_path! {
         app: AppName::new(app).map_err(Invalid::name("app"))?,
         id: InstanceId::new(id).map_err(Invalid::name("id"))?,
     });
+    Id(id) = Self(InstanceId::new(id).map_err(Invalid::name("id"))?);
     DocumentKey(app, name) = Self {
         app: AppName::new(app).map_err(Invalid::name("app"))?,
         name: DocumentName::new(name).map_err(Invalid::name("name"))?,
@@ -486,6 +490,10 @@ fn kind_of(headers: &HeaderMap) -> Kind {
         Kind::Msgpack
     } else if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
         Kind::Form
+    } else if media_type.eq_ignore_ascii_case("text/plain") && !headers.contains_key(ORIGIN) {
+        // JavaScript's `fetch` gives this type to every string. A page of any site may send it
+        // without asking the server first, but its browser then adds `Origin`.
+        Kind::Json
     } else {
         Kind::Other
     }

@@ -30,6 +30,7 @@ mod retry_after;
 mod reused_addresses;
 mod routes;
 mod service;
+mod shared_answers;
 mod state;
 pub mod traffic;
 mod watch_stream;

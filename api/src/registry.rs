@@ -189,8 +189,8 @@ impl Exposition {
 pub enum IfBusy {
     /// Waits briefly if the queue is short, else fails with [`Unavailable::Overloaded`].
     Refuse,
-    /// Waits regardless of the queue's length. Meant for work on a response that is already being
-    /// streamed and can no longer be refused with an error status.
+    /// Waits regardless of the queue's length. Meant for short work, such as that on a response
+    /// that is already being streamed and can no longer be refused with an error status.
     Wait,
 }
 

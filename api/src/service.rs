@@ -129,7 +129,8 @@ where
                 request.extensions_mut().insert(*connection);
             }
             take_token_from_path(&mut request);
-            let uri = without_context_path(request.uri()).or_else(|| without_slash(request.uri()));
+            let uri =
+                without_context_path(request.uri()).or_else(|| plain_eureka_path(request.uri()));
             if let Some(uri) = uri {
                 *request.uri_mut() = uri;
             }
@@ -164,11 +165,13 @@ fn take_token_from_path<B>(request: &mut Request<B>) {
     }
 }
 
-/// Strips the trailing slash that some Eureka clients add to their paths. Returns `None` if the URI
-/// is not one of Eureka's or has no trailing slash.
-fn without_slash(uri: &Uri) -> Option<Uri> {
-    let path = uri.path().strip_suffix('/').filter(|path| path.starts_with(EUREKA_PATHS))?;
-    with_path(uri, path)
+/// Strips the `v2/` and the trailing slash that some Eureka clients add to their paths. Returns
+/// `None` if the URI is not one of Eureka's or has neither.
+fn plain_eureka_path(uri: &Uri) -> Option<Uri> {
+    let given = uri.path().strip_prefix(EUREKA_PATHS)?;
+    let plain = given.strip_prefix("v2/").unwrap_or(given);
+    let plain = plain.strip_suffix('/').unwrap_or(plain);
+    (plain != given).then(|| with_path(uri, &format!("{EUREKA_PATHS}{plain}")))?
 }
 
 /// Returns a URI with another path and the same query.

@@ -6,6 +6,7 @@ package main
 import (
 	"bytes"
 	"fmt"
+	"io"
 	"log"
 	"net"
 	"net/http"
@@ -59,6 +60,7 @@ func check(address string) error {
 		{"lists have the instances, their tags and their checks", lists},
 		{"watches report instances that come, change and die", watches},
 		{"a blocked query does not notice other apps", otherApps},
+		{"a change reaches all of many blocked queries", manyReaders},
 		{"registrations are refused with an explanation", refusals},
 	} {
 		if err := step.run(roster, client); err != nil {
@@ -70,7 +72,7 @@ func check(address string) error {
 }
 
 func lists(roster node, client *api.Client) error {
-	record := `{"ip":"10.0.0.1","port":8080,"weight":3,"metadata":{"traefik.enable":"true","blue":""}}`
+	record := `{"ip":"10.0.0.1","port":8080,"ttl":"1h","weight":3,"metadata":{"traefik.enable":"true","blue":""}}`
 	for _, id := range []string{"a", "b", "c"} {
 		if err := roster.call("PUT", "/v1/apps/cart/instances/"+id, record); err != nil {
 			return err
@@ -209,11 +211,51 @@ func otherApps(roster node, client *api.Client) error {
 			}
 			return nil
 		default:
-			if err := roster.call("PUT", "/v1/apps/other/instances/a", `{"ip":"10.0.0.2","port":1}`); err != nil {
+			if err := roster.call("PUT", "/v1/apps/other/instances/a", `{"ip":"10.0.0.2","port":1,"ttl":"1h"}`); err != nil {
 				return err
 			}
 		}
 	}
+}
+
+func manyReaders(roster node, client *api.Client) error {
+	const readers = 500
+	_, before, err := client.Health().Service("cart", "", false, nil)
+	if err != nil {
+		return err
+	}
+	results := make(chan error, readers)
+	for reader := range readers {
+		go func() {
+			blocking := api.QueryOptions{WaitIndex: before.LastIndex}
+			// The checks of all apps take another way through the node than the instances of one.
+			if reader%2 == 0 {
+				found, _, err := client.Health().Service("cart", "", false, &blocking)
+				if err == nil && len(found) != 4 {
+					err = fmt.Errorf("%d instances", len(found))
+				}
+				results <- err
+				return
+			}
+			_, all, err := client.Health().State("any", nil)
+			if err == nil {
+				_, _, err = client.Health().State("any", &api.QueryOptions{WaitIndex: all.LastIndex})
+			}
+			results <- err
+		}()
+	}
+	if err := eventually("all queries block", func() bool { return len(results) > 0 || roster.watchers() >= readers }); err != nil {
+		return err
+	}
+	if err := roster.call("PUT", "/v1/apps/cart/instances/d", `{"ip":"10.0.0.1","port":1}`); err != nil {
+		return err
+	}
+	for range readers {
+		if err := <-results; err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func refusals(_ node, client *api.Client) error {
@@ -244,6 +286,19 @@ func (n node) call(method, path, body string) error {
 		return fmt.Errorf("%s %s: %s", method, path, answer.Status)
 	}
 	return nil
+}
+
+// watchers returns the number of watches and blocked queries on the node.
+func (n node) watchers() (count int) {
+	answer, err := http.Get(n.base + "/metrics")
+	if err != nil {
+		return 0
+	}
+	defer answer.Body.Close()
+	metrics, _ := io.ReadAll(answer.Body)
+	_, value, _ := strings.Cut(string(metrics), "\nroster_watchers ")
+	_, _ = fmt.Sscan(value, &count)
+	return count
 }
 
 func eventually(what string, condition func() bool) error {

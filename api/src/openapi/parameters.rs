@@ -12,12 +12,13 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::schemas::{Name, Number, Replicas, SessionText, ShardText, ShortText, Tag, TokenText};
 use crate::extract::{
-    App, DocumentKey, Key, Lock, NodeNumber, Reading, Session, Set, SetWorker, Token, VALUES_MAX,
-    When,
+    App, DocumentKey, Id, Key, Lock, NodeNumber, Reading, Session, Set, SetWorker, Token,
+    VALUES_MAX, When,
 };
 use crate::filter::STATES;
 use crate::lists::{LIMIT_DEFAULT, LIMIT_MAX, Paging};
 use crate::long_poll::Poll;
+use crate::wire::eureka::STATUSES;
 use crate::wire::scalar::Millis;
 
 macro_rules! parameters {
@@ -40,6 +41,7 @@ macro_rules! params_of {
 params_of! {
     App [path::<Name>("app", "The app.")]
     Key [path::<Name>("app", "The app."), path::<Name>("id", "The instance.")]
+    Id [path::<Name>("id", "The instance.")]
     DocumentKey [path::<Name>("app", "The app."), path::<Name>("name", "The document.")]
     Session [path::<SessionText>("session", "The session.")]
     Set [path::<Name>("set", "The shard set.")]
@@ -103,15 +105,44 @@ parameters! {
     ConsulPoll [
         query("index", reference::<Number>(), "Answers when the list has changed after this `X-Consul-Index`, or unchanged when `wait` is over."),
         query("wait", reference::<Millis>(), "Maximum wait, at most 10m [default: 5m]."),
+        query("dc", text(), "The datacentre. There is only `dc1`."),
+    ]
+    /// The status of Consul's checks.
+    CheckStatus [
+        path::<ShortText>("state", "`passing`, `critical` or `any`. No check has another status."),
     ]
     /// Selects instances as Consul does.
     WhichServices [
         query("tag", several(text()), "Only instances with this tag: a metadata entry as `key=value`, or `key` if the value is empty. If repeated, with all of them."),
+    ]
+    /// Selects the instances whose check passes.
+    Passing [
         query("passing", text(), "Only instances that may be called, unless `false`."),
     ]
     /// The status that overrides a Eureka instance's self-reported status.
     EurekaStatus [
-        required(query("value", words(&["OUT_OF_SERVICE", "UP"]), "`UP` ends an earlier `OUT_OF_SERVICE`.")),
+        required(query("value", words(&STATUSES), "The new status.")),
+    ]
+    /// The status of a Eureka instance after its override has ended.
+    EurekaStatusAfter [
+        query("value", words(&STATUSES), "The status until the instance registers again [default: `UNKNOWN`, which makes it do so after its next heartbeat]."),
+    ]
+    /// The version of a Eureka client's own record.
+    EurekaDirty [
+        query("lastDirtyTimestamp", reference::<Number>(), "When the client last changed its record. A heartbeat with a later time than the registered one gets 404."),
+    ]
+    /// What Eureka's clients add to their heartbeats.
+    EurekaHeartbeat [
+        query("status", text(), "Has no effect, as in Eureka."),
+        query("overriddenstatus", text(), "Has no effect, as in Eureka."),
+    ]
+    /// The name by which Eureka's clients look for instances.
+    EurekaVip [
+        path::<Name>("vip", "The VIP address."),
+    ]
+    /// The other regions whose instances a Eureka client asks for.
+    EurekaRegions [
+        query("regions", words(&[""]), "Must be empty: Roster knows no other regions."),
     ]
     /// Selects the targets for Prometheus.
     WhichTargets [

@@ -1,18 +1,19 @@
 //! Reads of Consul's catalogue and health checks, at the paths that its clients expect.
 //!
-//! Parameters that mean nothing to Roster (`dc`, `ns`, `near`, `cached`) are ignored. Only `filter`
-//! is refused, because ignoring it would return instances that the client wants to exclude. Every
-//! list has an `X-Consul-Index` above 0, even if the request is not a blocking query, because
-//! several clients discard a list without an index.
+//! A parameter that narrows a list is honoured or refused, because ignoring it would return
+//! instances that the client wants to exclude. Every list has an `X-Consul-Index` above 0, even if
+//! the request is not a blocking query, because several clients discard a list without an index.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header::HeaderName;
+use http::request::Parts;
 use http::{HeaderValue, StatusCode, Uri};
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
@@ -23,20 +24,27 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
-use crate::discovery::{Endpoint, Member, array, cached_lists, object, push_item};
+use crate::background::YieldTimer;
+use crate::discovery::{
+    Endpoint, Member, apps, array, cached_lists, instance_count, object, push_item,
+};
 use crate::error::{ApiError, Invalid};
 use crate::extract::{App, LINEARIZABLE_READ, STALE_READ, form_pairs};
-use crate::filter::Wanted;
 use crate::foreign_paths::is_consul_path;
 use crate::lists::ListCache;
-use crate::long_poll::{Poll, changes_list, in_app, members_changed};
-use crate::openapi::parameters::{ConsulPoll, WhichServices};
-use crate::openapi::refusals::{FORBIDDEN, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED};
+use crate::long_poll::Poll;
+use crate::openapi::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices};
+use crate::openapi::refusals::{
+    FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
+};
+use crate::shared_answers::{Compression, Question};
 use crate::state::Api;
 use crate::wire::consul::{
-    AgentSelf, CatalogEntry, CheckEntry, DATACENTER, ServiceEntry, is_passing, tag,
+    AgentSelf, CatalogEntry, CheckEntry, DATACENTER, Indexes, NodeEntry, Service, ServiceEntry,
+    status, tag,
 };
-use crate::wire::scalar::{Millis, parse_millis};
+use crate::wire::scalar::{Millis, parse_millis, unix_ms};
+use crate::wire::sentinel::is_machine;
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
@@ -50,6 +58,9 @@ const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 /// client must not get a new one after every change.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// Maximum number of apps that are found by one name in different cases.
+const SPELLINGS_MAX: usize = 8;
+
 /// Caches of each app's encoded JSON, one for each kind of Consul list.
 struct ConsulLists {
     services: ListCache,
@@ -61,36 +72,39 @@ impl Default for ConsulLists {
     fn default() -> Self {
         Self {
             services: ListCache::new(|catalog, name, app| {
-                list::<ServiceEntry<'_>>(members(catalog, name, app))
+                list::<ServiceEntry<'_>>(services_of(catalog, name, app))
             }),
             checks: ListCache::new(|catalog, name, app| {
-                list::<CheckEntry<'_>>(members(catalog, name, app))
+                list::<CheckEntry<'_>>(services_of(catalog, name, app))
             }),
             tags: ListCache::new(encode_tags),
         }
     }
 }
 
-fn members<'a>(
+fn services_of<'a>(
     catalog: &'a Catalog,
     name: &'a AppName,
     app: &'a AppEntry,
-) -> impl Iterator<Item = Member<'a>> {
-    let instances = app.instances.iter();
-    instances.filter_map(move |(id, instance)| Member::of(catalog, name, id, instance))
+) -> impl Iterator<Item = Service<'a>> {
+    app.instances.iter().filter_map(move |(id, instance)| {
+        Some(Service::new(Member::of(catalog, name, id, instance)?, Indexes::of(catalog)))
+    })
 }
 
 /// Encodes instances as a fragment of a JSON array. `array` joins such fragments into a body.
-fn list<'a, T: Serialize + From<Member<'a>>>(members: impl Iterator<Item = Member<'a>>) -> Bytes {
+fn list<'a, T: Serialize + From<Service<'a>>>(
+    services: impl Iterator<Item = Service<'a>>,
+) -> Bytes {
     let mut list = Vec::new();
-    members.for_each(|member| push_item(&mut list, &T::from(member)));
+    services.for_each(|service| push_item(&mut list, &T::from(service)));
     list.into()
 }
 
 /// Encodes `"app":[tags]` with the Consul tags of all the app's instances. [`object`] joins these
 /// fragments. Returns no bytes for an app without instances, since Consul omits those.
 fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
-    let mut members = members(catalog, name, app).peekable();
+    let mut members = services_of(catalog, name, app).map(|service| service.member).peekable();
     if members.peek().is_none() {
         return Bytes::new();
     }
@@ -103,51 +117,86 @@ fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
 }
 
 /// The parameters of a query.
-#[derive(Default)]
 pub(super) struct Query {
-    poll: Option<Poll>,
-    /// An instance must have all of these tags.
-    tags: Vec<String>,
-    passing: bool,
+    /// The index of the answer that the client has, or 0 if the query does not block.
+    index: u64,
+    wait: Duration,
+    selection: Selection,
     is_stale: bool,
     is_consistent: bool,
+    compression: Compression,
+}
+
+/// The instances of a service that a client wants.
+#[derive(Debug, Default, PartialEq)]
+struct Selection {
+    /// An instance must have all of these tags, which are in lower case.
+    tags: Vec<String>,
+    passing: bool,
+}
+
+impl Selection {
+    fn matches(&self, member: &Member<'_>) -> bool {
+        let tags = || member.instance.profile.metadata().map(|own| tag(own).to_lowercase());
+        (!self.passing || status(member) == "passing")
+            && self.tags.iter().all(|wanted| tags().any(|own| own == *wanted))
+    }
+}
+
+/// Parses a flag as Go does. A flag without a value, such as `?passing`, counts as true.
+fn flag(name: &'static str, value: &str) -> Result<bool, Invalid> {
+    match value {
+        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+        _ => Err(Invalid::new(name, "must be true or false")),
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Query {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let Ok(compression) = Compression::from_request_parts(parts, state).await;
+        Ok(Self::of(&parts.uri, compression)?)
+    }
 }
 
 impl Query {
-    fn of(uri: &Uri) -> Result<Self, Invalid> {
-        let (mut query, mut index, mut wait) = (Self::default(), 0, WAIT);
+    fn of(uri: &Uri, compression: Compression) -> Result<Self, Invalid> {
+        let (mut index, mut wait, mut selection) = (0, WAIT, Selection::default());
+        let (mut is_stale, mut is_consistent) = (false, false);
         for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
-            // A flag without a value, such as `?passing`, counts as true.
-            let is_set = !["false", "0"].contains(&value.as_str());
-            match name.as_str() {
-                "index" => {
+            match (name.as_str(), value.as_str()) {
+                ("passing", value) => selection.passing = flag("passing", value)?,
+                ("stale", value) => is_stale = flag("stale", value)?,
+                ("consistent", value) => is_consistent = flag("consistent", value)?,
+                (_, "") | ("dc" | "datacenter", DATACENTER) | ("ns" | "partition", "default") => {}
+                // Only a linearizable read is sure to be new enough.
+                ("max_stale", _) => is_consistent = true,
+                ("index", value) => {
                     index = value.parse().map_err(|_| Invalid::new("index", "is not a number"))?;
                 }
-                "wait" => wait = parse_millis(&value).map_err(|why| Invalid::new("wait", why))?,
-                "tag" if !value.is_empty() => query.tags.push(value),
-                "passing" => query.passing = is_set,
-                "stale" => query.is_stale = is_set,
-                "consistent" => query.is_consistent = is_set,
-                "filter" => {
+                ("wait", value) => {
+                    wait = parse_millis(value).map_err(|why| Invalid::new("wait", why))?;
+                }
+                ("tag", value) => selection.tags.push(value.to_lowercase()),
+                ("dc" | "datacenter", _) => {
+                    let why = format!("must be {DATACENTER}: Roster has no other datacentre");
+                    return Err(Invalid::new("dc", why));
+                }
+                ("filter", _) => {
                     let why = "is not supported here; GET /v1/instances?filter= has one in CEL";
                     return Err(Invalid::new("filter", why));
+                }
+                ("node-meta" | "ns" | "partition" | "peer" | "sameness-group", _) => {
+                    let why = format!("has `{name}`, which Roster does not know; select by tag=");
+                    return Err(Invalid::new("query", why));
                 }
                 _ => {}
             }
         }
         let wait = Duration::from_millis(wait.0.min(WAIT_MAX.0));
-        query.poll = (index > 0).then(|| Poll::new(Revision(index), wait));
-        Ok(query)
-    }
-
-    fn matches(&self, member: &Member<'_>) -> bool {
-        let has =
-            |wanted: &String| member.instance.profile.metadata().any(|own| tag(own) == *wanted);
-        (!self.passing || is_passing(member)) && self.tags.iter().all(has)
-    }
-
-    fn is_all(&self) -> bool {
-        !self.passing && self.tags.is_empty()
+        Ok(Self { index, wait, selection, is_stale, is_consistent, compression })
     }
 
     async fn read(&self, api: &Api, subject: Subject<'_>) -> Result<Arc<Version>, ApiError> {
@@ -157,42 +206,149 @@ impl Query {
             (false, false) => api.read_even_without_leader(subject).await,
         }
     }
+
+    /// Returns what a blocking query waits for. Returns `None` if the query does not block, or if
+    /// its index is one of another cluster: the client then needs this cluster's list at once.
+    async fn poll(&self, api: &Api, subject: Subject<'_>) -> Result<Option<Poll>, ApiError> {
+        if self.index == 0 {
+            return Ok(None);
+        }
+        let reached = |version: &Version| {
+            let revision = Indexes::of(&version.catalog).revision(self.index);
+            revision.filter(|revision| *revision <= version.revision())
+        };
+        let revision = match reached(&api.registry.newest()) {
+            Some(revision) => Some(revision),
+            // The index may come from a node that is ahead of this one.
+            None => reached(&*api.read_even_without_leader(subject).await?),
+        };
+        Ok(revision.map(|revision| Poll::new(revision, self.wait)))
+    }
 }
 
-fn answer(api: &Api, index: Revision, body: Body) -> Answer {
+/// Returns a list with the `X-Consul-Index` of the revision `changed`.
+fn indexed(version: &Version, changed: Revision, body: Body) -> Answer {
+    Answer::json_body(body).header(INDEX, Indexes::of(&version.catalog).index(changed).into())
+}
+
+/// Adds the headers that tell how old a list may be. Without a leader, the last contact is taken to
+/// be the last change that this node has.
+fn dated(api: &Api, answer: Answer) -> Answer {
     let has_leader = api.registry.leader().is_some();
     let known_leader = HeaderValue::from_static(if has_leader { "true" } else { "false" });
-    Answer::json_body(body)
-        .header(INDEX, index.0.max(1).into())
-        .header(KNOWN_LEADER, known_leader)
-        .header(LAST_CONTACT, HeaderValue::from_static("0"))
+    let age_ms = || unix_ms().saturating_sub(api.registry.newest().catalog.clock().wall_ms).max(1);
+    let last_contact_ms = if has_leader { 0 } else { age_ms() };
+    answer.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
 }
 
-/// Answers with a list of an app's instances. The `X-Consul-Index` is the revision of the last
-/// change to these instances, so changes to other apps do not wake a blocking query.
-async fn of_app(
-    api: Api,
-    name: AppName,
-    uri: &Uri,
-    encode: fn(&Api, &Catalog, &AppName, &AppEntry, &Query) -> Bytes,
-) -> HandlerResult {
-    let query = Query::of(uri)?;
-    if let Some(poll) = query.poll {
-        let all = Wanted::default();
-        let known = |version: &Version, index| members_changed(version, &name, &all, index);
-        let interest = in_app(&name, [Kind::App, Kind::Instance], None);
-        api.await_change(poll, interest, |event| changes_list(event, &all), known).await?;
+/// Returns the names of the apps that equal `name` but for the case of their letters. It follows
+/// only the spellings with which the name of some app begins.
+fn spellings(catalog: &Catalog, name: &AppName) -> BTreeSet<AppName> {
+    let begins_a_name = |begin: &String| {
+        let Ok(name) = AppName::new(begin.clone()) else { return true };
+        let next = catalog.apps_after(Some(&name)).next();
+        catalog.app(&name).is_some()
+            || next.is_some_and(|(next, _)| next.as_str().starts_with(begin.as_str()))
+    };
+    let mut found = vec![String::new()];
+    for letter in name.as_str().chars() {
+        let cases = BTreeSet::from([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
+        let longer =
+            found.iter().flat_map(|begin| cases.iter().map(move |c| format!("{begin}{c}")));
+        found = longer.filter(begins_a_name).take(SPELLINGS_MAX).collect();
     }
-    let version = query.read(&api, Subject::from(&name)).await?;
-    // The state does not record when an app was deleted, so for a missing app, `X-Consul-Index` is
-    // the newest revision.
-    let changed = version.catalog.app(&name).map(|app| app.record.members_changed);
-    let (index, here) = (changed.unwrap_or(version.revision()), api.clone());
-    let list = api.run_in_background(async move {
-        let app = version.catalog.app(&name);
-        app.map(|app| encode(&here, &version.catalog, &name, app, &query)).unwrap_or_default()
-    });
-    Ok(answer(&api, index, array(vec![list.await?])))
+    found.into_iter().filter_map(|name| AppName::new(name).ok()).collect()
+}
+
+/// Returns the apps that make up the service `name` for this caller: those with this name in any
+/// case that it may read. The usual spellings are included even if no such app exists yet.
+fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
+    let mut names = spellings(&api.registry.newest().catalog, name);
+    let usual = [name.as_str().to_uppercase(), name.as_str().to_lowercase(), name.to_string()];
+    names.extend(usual.into_iter().filter_map(|name| AppName::new(name).ok()));
+    names.retain(|name| api.registry.authorize(Subject::from(name)).is_ok());
+    names
+}
+
+/// Returns the revision of the last change to the instances of some apps; `None` if none exists.
+fn last_change(catalog: &Catalog, names: &BTreeSet<AppName>) -> Option<Revision> {
+    names.iter().filter_map(|name| Some(catalog.app(name)?.record.members_changed)).max()
+}
+
+/// Returns whether an event changes a list of instances. A registration that repeats what is known
+/// does not.
+fn changes_instances(event: &Event) -> bool {
+    match event {
+        Event::InstancePut { now, before: Some(before), .. } => {
+            now.state != before.state || now.instance.profile != before.instance.profile
+        }
+        Event::AppPut { .. } => false,
+        _ => true,
+    }
+}
+
+/// The forms in which the instances of a service are listed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Form {
+    Health,
+    Catalog,
+    Checks,
+}
+
+/// Answers with a list of a service's instances. The `X-Consul-Index` is that of the last change to
+/// these instances, so changes to other apps do not wake a blocking query.
+async fn of_service(api: Api, name: AppName, query: Query, form: Form) -> HandlerResult {
+    let names = apps_of_service(&api, &name);
+    let readable = names.first().unwrap_or(&name).clone();
+    api.registry.authorize(Subject::from(&readable))?;
+    if let Some(poll) = query.poll(&api, Subject::from(&readable)).await? {
+        let known = |version: &Version, index| {
+            last_change(&version.catalog, &names).filter(|changed| *changed <= index)
+        };
+        let kinds = [Kind::App, Kind::Instance].into_iter().collect();
+        let interest = EventFilter { apps: Some(names.clone()), kinds, ..EventFilter::default() };
+        api.await_change(poll, interest, changes_instances, known).await?;
+    }
+    let version = query.read(&api, Subject::from(&readable)).await?;
+    let (names, selection) = (apps_of_service(&api, &name), query.selection);
+    let count = names.iter().map(|name| instance_count(&version.catalog, name)).sum();
+    let text = format!("consul {form:?} {names:?} {selection:?}");
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let lists = encode_service(&api, &version.catalog, &names, &selection, form);
+        // The state does not record when an app was deleted, so for a missing app, the index is
+        // that of the newest revision.
+        let changed = last_change(&version.catalog, &names).unwrap_or(version.revision());
+        Ok(indexed(&version, changed, array(lists)))
+    };
+    let question = Question::about(count, text, query.compression);
+    Ok(dated(&api, api.shared_answer(question, version, answer).await?))
+}
+
+fn encode_service(
+    api: &Api,
+    catalog: &Catalog,
+    names: &BTreeSet<AppName>,
+    selection: &Selection,
+    form: Form,
+) -> Vec<Bytes> {
+    let found = names.iter().filter_map(|name| catalog.app_entry(name));
+    let found: Vec<_> = found.filter(|(_, app)| !app.instances.is_empty()).collect();
+    // A service may be `pay` for Sentinel and `PAY` for Eureka. Only the latter takes its calls.
+    let is_whole = found.len() == 1;
+    let encode = |(name, app): (&AppName, &Arc<AppEntry>)| {
+        let wanted = services_of(catalog, name, app).filter(|Service { member, .. }| {
+            selection.matches(member) && (is_whole || !is_machine(member.instance))
+        });
+        match form {
+            Form::Health if is_whole && *selection == Selection::default() => {
+                api.cache::<ConsulLists>().services.encoded(catalog, name, app)
+            }
+            Form::Health => list::<ServiceEntry<'_>>(wanted),
+            Form::Catalog => list::<CatalogEntry<'_>>(wanted),
+            Form::Checks => list::<CheckEntry<'_>>(wanted),
+        }
+    };
+    found.into_iter().map(encode).collect()
 }
 
 /// Lists the instances of an app with their checks, in the format of Consul.
@@ -203,21 +359,14 @@ async fn of_app(
     path = "/v1/health/service/{app}",
     operation_id = "consulHealthService",
     tag = "consul",
-    params(App, ConsulPoll, WhichServices),
+    params(App, ConsulPoll, WhichServices, Passing),
     responses(
         (status = 200, description = "The instances.", body = Vec<ServiceEntry>),
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn health_service(api: Api, App(name): App, uri: Uri) -> HandlerResult {
-    of_app(api, name, &uri, |api, catalog, name, app, query| match query.is_all() {
-        true => api.cache::<ConsulLists>().services.encoded(catalog, name, app),
-        false => {
-            let members = members(catalog, name, app);
-            list::<ServiceEntry<'_>>(members.filter(|member| query.matches(member)))
-        }
-    })
-    .await
+pub(super) async fn health_service(api: Api, App(name): App, query: Query) -> HandlerResult {
+    of_service(api, name, query, Form::Health).await
 }
 
 /// Lists the instances of an app without their checks, in the format of Consul.
@@ -232,25 +381,47 @@ pub(super) async fn health_service(api: Api, App(name): App, uri: Uri) -> Handle
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn catalog_service(api: Api, App(name): App, uri: Uri) -> HandlerResult {
-    of_app(api, name, &uri, |_, catalog, name, app, query| {
-        let members = members(catalog, name, app);
-        list::<CatalogEntry<'_>>(members.filter(|member| query.matches(member)))
-    })
-    .await
+pub(super) async fn catalog_service(api: Api, App(name): App, mut query: Query) -> HandlerResult {
+    // Consul's catalogue knows nothing of health.
+    query.selection.passing = false;
+    of_service(api, name, query, Form::Catalog).await
 }
 
-/// Answers a query over all apps. `changes` selects the events that end a blocking query, `lists`
-/// selects the cache of per-app lists, and `joined` combines these lists into the body.
+/// Lists the checks of an app's instances, in the format of Consul.
+#[utoipa::path(
+    get,
+    path = "/v1/health/checks/{app}",
+    operation_id = "consulServiceChecks",
+    tag = "consul",
+    params(App, ConsulPoll),
+    responses(
+        (status = 200, description = "The checks.", body = Vec<CheckEntry>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(super) async fn checks_of_service(api: Api, App(name): App, query: Query) -> HandlerResult {
+    of_service(api, name, Query { selection: Selection::default(), ..query }, Form::Checks).await
+}
+
+/// The lists that cover all apps.
+#[derive(Debug)]
+enum Whole {
+    Services,
+    Nodes,
+    AllChecks,
+    /// The checks with this status.
+    Checks(String),
+}
+
+/// Answers a query over all apps. `changes` selects the events that end a blocking query.
 async fn of_all(
     api: Api,
-    uri: &Uri,
+    query: Query,
     changes: fn(&Event) -> bool,
-    lists: fn(&ConsulLists) -> &ListCache,
-    joined: fn(Vec<Bytes>) -> Body,
+    whole: Whole,
 ) -> HandlerResult {
-    let query = Query::of(uri)?;
-    if let Some(poll) = query.poll {
+    api.registry.authorize(Subject::Everything)?;
+    if let Some(poll) = query.poll(&api, Subject::Everything).await? {
         let earliest = Instant::now() + PAUSE;
         let kinds = [Kind::App, Kind::Instance].into_iter().collect();
         let interest = EventFilter { kinds, ..EventFilter::default() };
@@ -258,11 +429,40 @@ async fn of_all(
         sleep_until(earliest).await;
     }
     let version = query.read(&api, Subject::Everything).await?;
-    let (index, here) = (version.revision(), api.clone());
-    let found = api.run_in_background(async move {
-        cached_lists(lists(&here.cache()), &version.catalog, None).await
-    });
-    Ok(answer(&api, index, joined(found.await?)))
+    let question = Question::long(format!("consul {whole:?}"), query.compression);
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let (cache, catalog) = (api.cache::<ConsulLists>(), &version.catalog);
+        let body = match whole {
+            Whole::Services => object(cached_lists(&cache.tags, catalog, None).await),
+            Whole::AllChecks => array(cached_lists(&cache.checks, catalog, None).await),
+            Whole::Checks(wanted) => array(encode_checks(catalog, &wanted).await),
+            Whole::Nodes => array(encode_nodes(catalog).await),
+        };
+        Ok(indexed(&version, version.revision(), body))
+    };
+    Ok(dated(&api, api.shared_answer(question, version, answer).await?))
+}
+
+async fn encode_checks(catalog: &Catalog, wanted: &str) -> Vec<Bytes> {
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for (name, app) in apps(catalog, None) {
+        let _ = timer.maybe_yield().await;
+        let found = services_of(catalog, name, app).filter(|one| status(&one.member) == wanted);
+        lists.push(list::<CheckEntry<'_>>(found));
+    }
+    lists
+}
+
+/// Encodes one node for each instance id. Of instances with the same id, the first app's counts.
+async fn encode_nodes(catalog: &Catalog) -> Vec<Bytes> {
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    let mut seen = BTreeSet::new();
+    for (name, app) in apps(catalog, None) {
+        let _ = timer.maybe_yield().await;
+        let new = services_of(catalog, name, app).filter(|one| seen.insert(one.member.id));
+        lists.push(list::<NodeEntry<'_>>(new));
+    }
+    lists
 }
 
 /// Lists the apps with the tags of all their instances, in the format of Consul.
@@ -277,8 +477,8 @@ async fn of_all(
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn services(api: Api, uri: Uri) -> HandlerResult {
-    of_all(api, &uri, changes_tags, |lists| &lists.tags, object).await
+pub(super) async fn services(api: Api, query: Query) -> HandlerResult {
+    of_all(api, query, changes_tags, Whole::Services).await
 }
 
 /// Returns whether an event may change the list of apps with their tags. This is the case if an
@@ -295,21 +495,40 @@ fn changes_tags(event: &Event) -> bool {
     }
 }
 
-/// Lists the checks of all instances, in the format of Consul.
+/// Lists the checks with a status, or all checks, in the format of Consul.
 #[utoipa::path(
     get,
-    path = "/v1/health/state/any",
+    path = "/v1/health/state/{state}",
     operation_id = "consulChecks",
     tag = "consul",
-    params(ConsulPoll),
+    params(CheckStatus, ConsulPoll),
     responses(
         (status = 200, description = "The checks.", body = Vec<CheckEntry>),
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn checks(api: Api, uri: Uri) -> HandlerResult {
-    let changes = |event: &Event| !matches!(event, Event::AppPut { .. });
-    of_all(api, &uri, changes, |lists| &lists.checks, array).await
+pub(super) async fn checks(api: Api, uri: Uri, query: Query) -> HandlerResult {
+    let whole = match uri.path().rsplit('/').next().unwrap_or_default() {
+        "any" => Whole::AllChecks,
+        status => Whole::Checks(status.to_lowercase()),
+    };
+    of_all(api, query, changes_instances, whole).await
+}
+
+/// Lists the ids of all instances as nodes, in the format of Consul.
+#[utoipa::path(
+    get,
+    path = "/v1/catalog/nodes",
+    operation_id = "consulNodes",
+    tag = "consul",
+    params(ConsulPoll),
+    responses(
+        (status = 200, description = "The nodes.", body = Vec<NodeEntry>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(super) async fn nodes(api: Api, query: Query) -> HandlerResult {
+    of_all(api, query, changes_instances, Whole::Nodes).await
 }
 
 /// Describes the Consul agent. Clients read the name of their datacentre from it.
@@ -350,13 +569,30 @@ pub(super) async fn datacenters(_: Api) -> Answer {
     tag = "consul",
     responses(
         (status = 200, description = "The address.", body = String, content_type = "application/json"),
-        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
     ),
 )]
-pub(super) async fn leader(api: Api) -> Answer {
+pub(super) async fn leader(api: Api, _: Query) -> Answer {
     let status = api.registry.cluster().await;
     let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
     Answer::json(&leader.map_or("", |node| &node.peer))
+}
+
+/// Lists the addresses at which the voters reach each other.
+#[utoipa::path(
+    get,
+    path = "/v1/status/peers",
+    operation_id = "consulPeers",
+    tag = "consul",
+    responses(
+        (status = 200, description = "The addresses.", body = Vec<String>),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
+    ),
+)]
+pub(super) async fn peers(api: Api, _: Query) -> Answer {
+    let status = api.registry.cluster().await;
+    let voters = status.nodes.iter().filter(|node| node.votes);
+    Answer::json(&voters.map(|node| &node.peer).collect::<Vec<_>>())
 }
 
 /// Returns the error response for a Consul path that Roster does not serve, or `None` for any other

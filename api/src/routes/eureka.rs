@@ -4,18 +4,19 @@
 //! apps such as `pay` that Sentinel clients registered. Sentinel clients advertise their command
 //! port, which does not serve application requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::FromRequestParts;
 use bytes::Bytes;
-use http::HeaderMap;
-use http::header::ACCEPT;
+use http::header::{ACCEPT, CONTENT_TYPE};
 use http::request::Parts;
+use http::{HeaderMap, Uri};
+use roster_registry::access::Level;
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{
-    ClearOverride, Command, Condition, Deregister, OverrideState, PutOverride, Refusal, Register,
+    Command, Condition, Deregister, MetadataPatch, Patch, Refusal, Register,
 };
 use roster_registry::events::{Event, EventFilter, InstanceState, Kind};
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
@@ -26,27 +27,33 @@ use tokio::sync::Mutex;
 
 use crate::access::Subject;
 use crate::answer::Answer;
-use crate::discovery::{Member, cached_lists, joined};
-use crate::error::{ApiError, Invalid};
-use crate::extract::{App, Content, Key, Params};
+use crate::discovery::{Member, apps, cached_lists, instance_count, joined};
+use crate::error::{ApiError, Invalid, decided};
+use crate::extract::{App, Content, Id, Key, LINEARIZABLE_READ, Params, Reading, form_pairs};
 use crate::lists::ListCache;
-use crate::openapi::parameters::EurekaStatus;
+use crate::openapi::parameters::{
+    EurekaDirty, EurekaHeartbeat, EurekaRegions, EurekaStatus, EurekaStatusAfter, EurekaVip,
+};
 use crate::openapi::refusals::{
     BODY, RATE_LIMITED, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
     UNKNOWN_ROUTE, UNKNOWN_SESSION, WRITE,
 };
 use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery};
+use crate::shared_answers::{Compression, Question};
 use crate::state::{Api, ApiState};
-use crate::wire::eureka::{Registration, instance, status, write_xml};
+use crate::wire::eureka::{
+    Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
+    status, status_named, vips, write_xml,
+};
+use crate::wire::scalar::unix_ms;
 use crate::wire::sentinel::is_machine;
 
 /// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
 /// clients fetch every 30 s to update their copy of the registry.
 const DELTA_MS: u64 = 3 * 60 * 1000;
 
-/// The `reason` stored when a Eureka client overrides an instance's status, as with
-/// `OUT_OF_SERVICE`. It tells these overrides from those set through Roster's own API.
-const BY_EUREKA: &str = "set in Eureka";
+/// Maximum number of attempts to change an instance that other requests change at the same time.
+const ATTEMPTS_MAX: usize = 16;
 
 /// Maximum age of a cached delta (Eureka's list of recent changes) once newer changes exist. Must
 /// be far below the clients' polling interval of 30 s: a delta that is older than a client's copy
@@ -85,7 +92,7 @@ impl FromRequestParts<Arc<ApiState>> for Eureka {
 }
 
 /// The format of an answer. XML is the default, since some clients do not ask for a format.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Format {
     Json,
     Xml,
@@ -161,6 +168,8 @@ struct EurekaLists {
     xml: EncodedLists,
     /// For each app, the number of its instances by status.
     counts: ListCache,
+    /// For each app, the VIP addresses of its instances, secure or not, separated by commas.
+    vips: ListCache,
 }
 
 /// The cached answers in one format: each app's encoded instances, and the last answer to
@@ -186,6 +195,7 @@ impl Default for EurekaLists {
             json: lists(|catalog, name, app| encode(Format::Json, catalog, name, app)),
             xml: lists(|catalog, name, app| encode(Format::Xml, catalog, name, app)),
             counts: ListCache::new(count),
+            vips: ListCache::new(all_vips),
         }
     }
 }
@@ -247,9 +257,19 @@ fn encode(format: Format, catalog: &Catalog, name: &AppName, app: &AppEntry) -> 
 }
 
 fn count(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
+    count_statuses(members(catalog, name, app))
+}
+
+fn count_statuses<'a>(members: impl Iterator<Item = Member<'a>>) -> Bytes {
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    members(catalog, name, app).for_each(|member| *counts.entry(status(&member)).or_default() += 1);
+    members.for_each(|member| *counts.entry(status(&member)).or_default() += 1);
     serde_json::to_vec(&counts).unwrap_or_default().into()
+}
+
+fn all_vips(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
+    let both = |member| ["vipAddress", "secureVipAddress"].map(|field| vips(&member, field));
+    let all: BTreeSet<_> = members(catalog, name, app).flat_map(both).flatten().collect();
+    Vec::from_iter(all).join(",").into()
 }
 
 /// Returns Eureka's `apps__hashcode`, with which clients verify their copy of the registry. It
@@ -271,32 +291,62 @@ fn upper_key(key: InstanceKey) -> Result<InstanceKey, Invalid> {
     Ok(InstanceKey::new(upper(key.app)?, key.id))
 }
 
+/// Ends the parameters of a list. A client that asks for other regions must not take the instances
+/// of this cluster for all that there are.
+fn refuse_regions(mut params: Params) -> Result<(), ApiError> {
+    if params.text("regions").is_some_and(|regions| !regions.is_empty()) {
+        let why =
+            "is not supported; remove fetch-remote-regions-registry from the client's settings";
+        return Err(Invalid::new("regions", why).into());
+    }
+    params.end()
+}
+
+fn unknown_instance(key: &InstanceKey) -> ApiError {
+    Refusal::UnknownInstance { app: key.app.clone(), id: key.id.clone() }.into()
+}
+
 /// Lists the instances of all apps, in the format of Eureka.
 #[utoipa::path(
     get,
     path = "/eureka/apps",
     operation_id = "eurekaApps",
     tag = "eureka",
+    params(EurekaRegions),
     responses(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
 )]
-pub(super) async fn list(Eureka(api): Eureka, format: Format) -> Result<Answer, ApiError> {
-    applications(api, format, None).await
+pub(super) async fn list(
+    Eureka(api): Eureka,
+    format: Format,
+    compression: Compression,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    refuse_regions(params)?;
+    let version = api.read_even_without_leader(Subject::Everything).await?;
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let cache = api.cache::<EurekaLists>();
+        let counts = cached_lists(&cache.counts, &version.catalog, None).await;
+        let apps = cached_lists(&cache.encoded(format).apps, &version.catalog, None).await;
+        Ok(format.applications(version.revision(), &hash(&counts), apps))
+    };
+    let question = Question::long(format!("eureka {format:?}"), compression);
+    api.shared_answer(question, version, answer).await
 }
 
-/// Lists the instances of one app, in the format of Eureka, for clients that need only this app.
+/// Lists the instances with this name in their `vipAddress`, in the format of Eureka.
 ///
-/// An app that does not exist has no instances.
+/// A caller who may not read all apps gets only instances of the app of this name.
 #[utoipa::path(
     get,
-    path = "/eureka/vips/{app}",
+    path = "/eureka/vips/{vip}",
     operation_id = "eurekaVip",
     tag = "eureka",
-    params(App),
+    params(EurekaVip, EurekaRegions),
     responses(
-        (status = 200, description = "The app.", content((Value = "application/json"), (String = "application/xml"))),
+        (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
 )]
@@ -304,22 +354,70 @@ pub(super) async fn vip(
     Eureka(api): Eureka,
     App(name): App,
     format: Format,
+    compression: Compression,
+    params: Params,
 ) -> Result<Answer, ApiError> {
-    applications(api, format, Some(upper(name)?)).await
+    refuse_regions(params)?;
+    with_vip(api, format, compression, "vipAddress", name).await
 }
 
-async fn applications(api: Api, format: Format, only: Option<AppName>) -> Result<Answer, ApiError> {
+/// Lists the instances with this name in their `secureVipAddress`, in the format of Eureka.
+///
+/// A caller who may not read all apps gets only instances of the app of this name.
+#[utoipa::path(
+    get,
+    path = "/eureka/svips/{vip}",
+    operation_id = "eurekaSecureVip",
+    tag = "eureka",
+    params(EurekaVip, EurekaRegions),
+    responses(
+        (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE }>,
+    ),
+)]
+pub(super) async fn secure_vip(
+    Eureka(api): Eureka,
+    App(name): App,
+    format: Format,
+    compression: Compression,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    refuse_regions(params)?;
+    with_vip(api, format, compression, "secureVipAddress", name).await
+}
+
+/// Lists the instances that have `vip` among the names in their `field`. The list may be empty,
+/// because after an error clients would keep their last list.
+async fn with_vip(
+    api: Api,
+    format: Format,
+    compression: Compression,
+    field: &'static str,
+    vip: AppName,
+) -> Result<Answer, ApiError> {
+    let reads_all = api.registry.authorize(Subject::Everything).is_ok();
+    let only = (!reads_all).then(|| upper(vip.clone())).transpose()?;
     let subject = only.as_ref().map_or(Subject::Everything, Subject::from);
     let version = api.read_even_without_leader(subject).await?;
-    let (revision, here) = (version.revision(), api.clone());
-    let lists = api.run_in_background(async move {
-        let cache = here.cache::<EurekaLists>();
-        let (lists, only) = (&cache.encoded(format).apps, only.as_ref());
-        let counts = cached_lists(&cache.counts, &version.catalog, only).await;
-        (hash(&counts), cached_lists(lists, &version.catalog, only).await)
-    });
-    let (hash, apps) = lists.await?;
-    Ok(format.applications(revision, &hash, apps))
+    let text = format!("eureka {format:?} {field} {vip:?} {only:?}");
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let (catalog, only) = (&version.catalog, only.as_ref());
+        let of_apps = cached_lists(&api.cache::<EurekaLists>().vips, catalog, only).await;
+        let has_vip = |names: &[u8]| {
+            names.split(|byte| *byte == b',').any(|name| name == vip.as_str().as_bytes())
+        };
+        let (mut counts, mut lists) = (Vec::new(), Vec::new());
+        for ((name, app), _) in apps(catalog, only).zip(of_apps).filter(|(_, all)| has_vip(all)) {
+            let found: Vec<_> = members(catalog, name, app)
+                .filter(|member| vips(member, field).is_some_and(|own| has_vip(own.as_bytes())))
+                .collect();
+            let instances = found.iter().map(|member| described(catalog, member));
+            lists.push(format.application(name, instances.collect()));
+            counts.push(count_statuses(found.into_iter()));
+        }
+        Ok(format.applications(version.revision(), &hash(&counts), lists))
+    };
+    api.shared_answer(Question::long(text, compression), version, answer).await
 }
 
 /// Lists the instances that changed in the last three minutes, in the format of Eureka.
@@ -328,12 +426,18 @@ async fn applications(api: Api, format: Format, only: Option<AppName>) -> Result
     path = "/eureka/apps/delta",
     operation_id = "eurekaDelta",
     tag = "eureka",
+    params(EurekaRegions),
     responses(
         (status = 200, description = "The changes.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
 )]
-pub(super) async fn delta(Eureka(api): Eureka, format: Format) -> Result<Answer, ApiError> {
+pub(super) async fn delta(
+    Eureka(api): Eureka,
+    format: Format,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    refuse_regions(params)?;
     api.registry.authorize(Subject::Everything)?;
     let Delta { revision, hash, apps, .. } = {
         let cache = api.cache::<EurekaLists>();
@@ -454,18 +558,27 @@ pub(super) async fn app(
     Eureka(api): Eureka,
     App(name): App,
     format: Format,
+    compression: Compression,
+    params: Params,
 ) -> Result<Answer, ApiError> {
+    params.end()?;
     let name = upper(name)?;
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
-    let render = async move {
+    let text = format!("eureka {format:?} app {name:?}");
+    let question = Question::about(instance_count(&version.catalog, &name), text, compression);
+    let render = move |_, version: Arc<Version>| async move {
         let app = version.catalog.app(&name);
         let app = app.ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
         let instances: Vec<_> = members(&version.catalog, &name, app)
             .map(|member| described(&version.catalog, &member))
             .collect();
+        // In Eureka, an app exists only as long as it has instances.
+        if instances.is_empty() {
+            return Err(Refusal::UnknownApp(name).into());
+        }
         Ok(format.element("application", json!({"name": name.as_str(), "instance": instances})))
     };
-    api.run_in_background(render).await?
+    api.shared_answer(question, version, render).await
 }
 
 /// Reads an instance, in the format of Eureka.
@@ -484,17 +597,71 @@ pub(super) async fn read(
     Eureka(api): Eureka,
     Key(key): Key,
     format: Format,
+    params: Params,
 ) -> Result<Answer, ApiError> {
+    params.end()?;
     let key = upper_key(key)?;
     let version = api.read_even_without_leader(Subject::from(&key)).await?;
     let live = version.catalog.instance(&key);
     let live = live.and_then(|live| member(&version.catalog, &key.app, &key.id, live));
-    let live =
-        live.ok_or_else(|| Refusal::UnknownInstance { app: key.app.clone(), id: key.id.clone() })?;
+    let live = live.ok_or_else(|| unknown_instance(&key))?;
     Ok(format.element("instance", described(&version.catalog, &live)))
 }
 
+/// Reads the instance with this id in any app, in the format of Eureka.
+#[utoipa::path(
+    get,
+    path = "/eureka/instances/{id}",
+    operation_id = "eurekaInstanceById",
+    tag = "eureka",
+    params(Id),
+    responses(
+        (status = 200, description = "The instance.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(super) async fn find(
+    Eureka(api): Eureka,
+    Id(id): Id,
+    format: Format,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    params.end()?;
+    let version = api.read_even_without_leader(Subject::Everything).await?;
+    let catalog = &version.catalog;
+    let found = apps(catalog, None)
+        .find_map(|(name, app)| member(catalog, name, &id, app.instances.get(&id)?));
+    let found = found.ok_or_else(|| ApiError::in_no_app(&id))?;
+    Ok(format.element("instance", described(catalog, &found)))
+}
+
+/// Proposes the command that `decide` derives from the live instance, if any. The command must have
+/// the condition that `decide` is given: if the instance changes meanwhile, `decide` runs again.
+async fn change(
+    api: &Api,
+    key: &InstanceKey,
+    decide: impl Fn(&Catalog, Condition) -> Result<Option<Command>, ApiError>,
+) -> Result<Revision, ApiError> {
+    api.registry.check_grants(|grants| grants.require(Level::Join, key.app.as_str()))?;
+    for _ in 0..ATTEMPTS_MAX {
+        let version = api.registry.read(key, LINEARIZABLE_READ).await?;
+        let live = version.catalog.instance(key);
+        let condition = live.map_or(Condition::Absent, |live| Condition::Unchanged(live.revision));
+        let command = decide(&version.catalog, condition).map_err(|e| e.at(version.revision()))?;
+        let Some(command) = command else { return Ok(version.revision()) };
+        let outcome = api.registry.propose(command).await?;
+        match outcome.result {
+            Err(Refusal::PreconditionFailed { .. } | Refusal::InstanceExists { .. }) => {}
+            _ => return Ok(decided(outcome)?.0),
+        }
+    }
+    Err(ApiError::overloaded("other requests keep changing this instance; try again"))
+}
+
 /// Registers an instance, or updates it, for a client of Eureka.
+///
+/// The body is JSON, or XML if `Content-Type` says so. A record with an older `lastDirtyTimestamp`
+/// than the registered one only renews the instance.
 #[utoipa::path(
     post,
     path = "/eureka/apps/{app}",
@@ -510,23 +677,33 @@ pub(super) async fn read(
 pub(super) async fn register(
     Eureka(api): Eureka,
     App(name): App,
+    params: Params,
+    headers: HeaderMap,
     content: Content,
 ) -> Result<Answer, ApiError> {
-    let Registration { key, profile, ttl_ms } =
-        Registration::read(upper(name)?, &content.json::<Value>()?)?;
-    if api.registry.newest().catalog.instance(&key).is_none() {
-        forget_status(&api, key.clone()).await?;
-    }
-    let register = Register {
-        key,
-        profile: profile.into(),
-        session: None,
-        ttl_ms: Some(ttl_ms),
-        takeover: false,
-        create_app: Some(0),
-        condition: Condition::Any,
+    params.end()?;
+    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let is_xml = media_type.is_some_and(|media_type| media_type.contains("/xml"));
+    let body = if is_xml { read_xml(&content.bytes)? } else { content.json()? };
+    let given = Registration::read(upper(name)?, &body)?;
+    let register = |catalog: &Catalog, condition| {
+        let (profile, ttl_ms) = match catalog.instance(&given.key).map(Arc::as_ref) {
+            Some(live) if given.is_older_than(live) => {
+                (live.profile.clone(), catalog.session(live.session).map(|known| known.ttl_ms()))
+            }
+            live => (given.profile(live, unix_ms())?.into(), Some(given.ttl_ms)),
+        };
+        Ok(Some(Command::Register(Register {
+            key: given.key.clone(),
+            profile,
+            session: None,
+            ttl_ms,
+            takeover: false,
+            create_app: Some(0),
+            condition,
+        })))
     };
-    let (revision, _) = api.propose(Command::Register(register)).await?;
+    let revision = change(&api, &given.key, register).await?;
     // Eureka clients treat any status but 204 as a failure and register again.
     Ok(Answer::no_content().at(revision))
 }
@@ -537,16 +714,36 @@ pub(super) async fn register(
     path = "/eureka/apps/{app}/{id}",
     operation_id = "eurekaHeartbeat",
     tag = "eureka",
-    params(Key),
+    params(Key, EurekaDirty, EurekaHeartbeat),
     responses(
         (status = 200, description = "The instance was renewed."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION | STALE_INCARNATION }>,
     ),
 )]
-pub(super) async fn heartbeat(Eureka(api): Eureka, Key(key): Key) -> Result<Answer, ApiError> {
-    let target = HeartbeatTarget::Instance { key: upper_key(key)?, incarnation: None };
+pub(super) async fn heartbeat(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    mut params: Params,
+) -> Result<Answer, ApiError> {
+    let (key, sent_ms) = (upper_key(key)?, params.number("lastDirtyTimestamp")?);
+    // Clients send these two, but Eureka heeds them only in requests from its other servers.
+    let _ = (params.text("status"), params.text("overriddenstatus"));
+    params.end()?;
+    let target = HeartbeatTarget::Instance { key: key.clone(), incarnation: None };
     let (revision, renewed) = api.registry.heartbeat(Heartbeat::of(target)).await?;
     renewed.map_err(|why| ApiError::from(why).at(revision))?;
+    let is_outdated = |version: Arc<Version>| {
+        version.catalog.instance(&key).is_some_and(|live| {
+            Standing::of(live).status == "UNKNOWN"
+                || sent_ms.is_some_and(|sent| dirty_ms(live).is_some_and(|known| known < sent))
+        })
+    };
+    // This node may lag behind the leader, so it catches up before it asks for a registration.
+    let caught_up = Reading { consistency: Consistency::Stale, min_revision: Some(revision) };
+    if is_outdated(api.registry.newest()) && is_outdated(api.registry.read(&key, caught_up).await?)
+    {
+        return Err(ApiError::outdated_record(&key).at(revision));
+    }
     Ok(Answer::empty().at(revision))
 }
 
@@ -562,46 +759,35 @@ pub(super) async fn heartbeat(Eureka(api): Eureka, Key(key): Key) -> Result<Answ
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(super) async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<Answer, ApiError> {
-    let key = upper_key(key)?;
+pub(super) async fn deregister(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    params.end()?;
     let command = Deregister {
-        key: key.clone(),
+        key: upper_key(key)?,
         incarnation: None,
         by_operator: false,
         reason: SmolStr::default(),
         condition: Condition::Any,
     };
     let (revision, _) = api.propose(Command::Deregister(command)).await?;
-    // Ignore a failure to remove a status such as `OUT_OF_SERVICE`: the next registration with this
-    // id tries again.
-    drop(forget_status(&api, key).await);
     Ok(Answer::empty().at(revision))
 }
 
-/// Removes the status override (such as `OUT_OF_SERVICE`) of this instance id if a Eureka client
-/// set it, because in Eureka an override ends with its instance. Overrides set through Roster's own
-/// API remain.
-async fn forget_status(api: &Api, key: InstanceKey) -> Result<(), ApiError> {
-    let version = api.registry.newest();
-    match version.catalog.override_of(&key) {
-        Some(known) if known.reason == BY_EUREKA => {
-            let reason = SmolStr::new_static(BY_EUREKA);
-            api.registry.end_override(ClearOverride { key, reason }).await
-        }
-        Some(_) | None => Ok(()),
-    }
-}
-
-/// Takes an instance out of service, or puts it back, for a client of Eureka.
+/// Overrides the status of an instance for a client of Eureka.
+///
+/// An override that an operator has set in Roster is not affected.
 #[utoipa::path(
     put,
     path = "/eureka/apps/{app}/{id}/status",
     operation_id = "eurekaOverride",
     tag = "eureka",
-    params(Key, EurekaStatus),
+    params(Key, EurekaStatus, EurekaDirty),
     responses(
-        (status = 200, description = "The status was changed."),
-        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP }>,
+        (status = 200, description = "The instance has this status."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
 pub(super) async fn override_status(
@@ -609,38 +795,104 @@ pub(super) async fn override_status(
     Key(key): Key,
     mut params: Params,
 ) -> Result<Answer, ApiError> {
-    let key = upper_key(key)?;
-    match params.text("value").as_deref() {
-        Some("OUT_OF_SERVICE") => {
-            let (state, reason) = (OverrideState::Draining, SmolStr::new_static(BY_EUREKA));
-            let command = PutOverride { key, state, reason, expires_in_ms: None };
-            let (revision, _) = api.propose(Command::PutOverride(command)).await?;
-            Ok(Answer::empty().at(revision))
-        }
-        Some("UP") => clear(&api, key).await,
-        Some(_) | None => Err(Invalid::new("value", "must be OUT_OF_SERVICE or UP").into()),
-    }
+    let (value, sent_ms) = (params.text("value"), params.number("lastDirtyTimestamp")?);
+    params.end()?;
+    let status = status_value(&value.unwrap_or_default())?;
+    // As in Eureka, confirming the present status sets no override.
+    let after = Standing { status, overridden: Some(status) };
+    set_standing(&api, key, sent_ms, |before| (before.status != status).then_some(after)).await
 }
 
-/// Puts an instance back into service for a client of Eureka.
+/// Ends the override of an instance's status for a client of Eureka.
+///
+/// An override that an operator has set in Roster is not affected.
 #[utoipa::path(
     delete,
     path = "/eureka/apps/{app}/{id}/status",
     operation_id = "eurekaClearOverride",
     tag = "eureka",
-    params(Key),
+    params(Key, EurekaStatusAfter, EurekaDirty),
     responses(
-        (status = 200, description = "The status was changed."),
-        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP }>,
+        (status = 200, description = "The status is not overridden."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(super) async fn clear_override(Eureka(api): Eureka, Key(key): Key) -> Result<Answer, ApiError> {
-    clear(&api, upper_key(key)?).await
+pub(super) async fn clear_override(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    mut params: Params,
+) -> Result<Answer, ApiError> {
+    let (value, sent_ms) = (params.text("value"), params.number("lastDirtyTimestamp")?);
+    params.end()?;
+    let status = status_value(value.as_deref().unwrap_or("UNKNOWN"))?;
+    let after = Standing { status, overridden: None };
+    set_standing(&api, key, sent_ms, |before| before.overridden.map(|_| after)).await
 }
 
-async fn clear(api: &Api, key: InstanceKey) -> Result<Answer, ApiError> {
-    let command = ClearOverride { key, reason: SmolStr::new_static(BY_EUREKA) };
-    let (revision, _) = api.propose(Command::ClearOverride(command)).await?;
+fn status_value(value: &str) -> Result<&'static str, Invalid> {
+    let unknown = || Invalid::new("value", format!("must be one of {}", STATUSES.join(", ")));
+    status_named(value).ok_or_else(unknown)
+}
+
+/// Changes an instance's standing to what `after` makes of it, unless that is `None`.
+async fn set_standing(
+    api: &Api,
+    key: InstanceKey,
+    sent_ms: Option<u64>,
+    after: impl Fn(Standing) -> Option<Standing>,
+) -> Result<Answer, ApiError> {
+    let key = upper_key(key)?;
+    let patch = |catalog: &Catalog, condition| {
+        let live = catalog.instance(&key).ok_or_else(|| unknown_instance(&key))?;
+        let Some(after) = after(Standing::of(live)) else { return Ok(None) };
+        Ok(Some(Command::Patch(Patch {
+            key: key.clone(),
+            incarnation: None,
+            metadata: after.patch(),
+            weight: None,
+            payload: sent_ms.and_then(|sent| payload_dirtied(live, sent)).map(Into::into),
+            condition,
+        })))
+    };
+    Ok(Answer::empty().at(change(api, &key, patch).await?))
+}
+
+/// Sets entries of an instance's metadata for a client of Eureka.
+///
+/// Each query parameter is an entry.
+#[utoipa::path(
+    put,
+    path = "/eureka/apps/{app}/{id}/metadata",
+    operation_id = "eurekaMetadata",
+    tag = "eureka",
+    params(Key),
+    responses(
+        (status = 200, description = "The entries are set."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(super) async fn put_metadata(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    uri: Uri,
+) -> Result<Answer, ApiError> {
+    let mut metadata = MetadataPatch::default();
+    for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
+        if !is_plain_key(&name) {
+            let why = format!("cannot have the key {name:.64}, which is reserved");
+            return Err(Invalid::new("metadata", why).into());
+        }
+        metadata.entries.entry(name.into()).or_insert_with(|| Some(value.into()));
+    }
+    let patch = Patch {
+        key: upper_key(key)?,
+        incarnation: None,
+        metadata,
+        weight: None,
+        payload: None,
+        condition: Condition::Any,
+    };
+    let (revision, _) = api.propose(Command::Patch(patch)).await?;
     Ok(Answer::empty().at(revision))
 }
 

@@ -22,6 +22,7 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::schemas::Tag;
 use crate::registry::{Consistency, LastHeartbeat};
+use crate::shared_answers::{Compression, Question};
 use crate::state::Api;
 use crate::wire::instance::{
     ChangedView, InstanceBody, InstanceView, PatchBody, RegisterHow, RegisteredView,
@@ -300,14 +301,18 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
             api.lists.encoded(page.catalog(), &name, app)
         }
         None => {
-            let here = api.clone();
-            let encode = async move {
-                let app = page.catalog().app(&name)?;
-                Some(here.lists.encoded(page.catalog(), &name, app))
+            let (limit, read) = (page.limit, page.version.clone());
+            let question = Question::long(format!("instances {name:?} {limit}"), Compression::None);
+            let answer = move |api: Api, version: Arc<Version>| async move {
+                let app = version.catalog.app(&name);
+                let app = app.ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
+                if app.instances.len() > limit {
+                    return Err(ApiError::overloaded("the list grew while it waited; ask again"));
+                }
+                let encoded = api.lists.encoded(&version.catalog, &name, app);
+                Ok(Answer::json_body(list_body(encoded, version.revision())))
             };
-            // The app exists: that was checked above, and `page` holds an immutable version of the
-            // state.
-            api.run_in_background(encode).await?.unwrap_or_default()
+            return api.shared_answer(question, read, answer).await;
         }
     };
     Ok(Answer::json_body(list_body(encoded, revision)))

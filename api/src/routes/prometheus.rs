@@ -1,5 +1,7 @@
 //! Targets for Prometheus' HTTP service discovery.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::names::AppName;
@@ -8,13 +10,14 @@ use roster_storage::version::Version;
 use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
 use crate::background::{TimeLimitExceeded, YieldTimer};
-use crate::discovery::{Member, apps, array, cached_lists, push_item};
+use crate::discovery::{Member, apps, array, cached_lists, instance_count, push_item};
 use crate::error::ApiError;
 use crate::extract::Params;
 use crate::filter::Wanted;
 use crate::lists::ListCache;
 use crate::openapi::parameters::WhichTargets;
 use crate::openapi::refusals::{READ, Refused};
+use crate::shared_answers::{Compression, Question};
 use crate::state::Api;
 use crate::wire::prometheus::TargetGroup;
 
@@ -33,24 +36,33 @@ use crate::wire::prometheus::TargetGroup;
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn targets(api: Api, mut params: Params) -> HandlerResult {
+pub(super) async fn targets(
+    api: Api,
+    compression: Compression,
+    mut params: Params,
+) -> HandlerResult {
     let app = params.name("app", AppName::new)?;
     let filter = params.text("filter");
     params.end()?;
     let wanted = Wanted::parse(api.node(), filter.as_deref(), None).await?;
     let subject = app.as_ref().map_or(Subject::Everything, Subject::from);
     let version = api.read_even_without_leader(subject).await?;
-    let here = api.clone();
-    let lists = api.run_in_background(async move {
-        match wanted.is_all() {
-            true => {
-                Ok(cached_lists(&here.cache::<Targets>().0, &version.catalog, app.as_ref()).await)
-            }
-            false => matching(&version, app.as_ref(), &wanted).await.map(|list| vec![list]),
-        }
-    });
-    let too_long = |_| ApiError::overloaded("the filter takes too long; ask for one app: ?app=");
-    Ok(Answer::json_body(array(lists.await?.map_err(too_long)?)))
+    let text = format!("prometheus {app:?} {filter:?}");
+    let question = match app.as_ref().filter(|_| wanted.is_all()) {
+        Some(app) => Question::about(instance_count(&version.catalog, app), text, compression),
+        None => Question::long(text, compression),
+    };
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let lists = if wanted.is_all() {
+            cached_lists(&api.cache::<Targets>().0, &version.catalog, app.as_ref()).await
+        } else {
+            let too_long =
+                |_| ApiError::overloaded("the filter takes too long; ask for one app: ?app=");
+            vec![matching(&version, app.as_ref(), &wanted).await.map_err(too_long)?]
+        };
+        Ok(Answer::json_body(array(lists)))
+    };
+    api.shared_answer(question, version, answer).await
 }
 
 /// A cache of each app's instances, encoded as Prometheus targets.

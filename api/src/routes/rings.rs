@@ -20,6 +20,7 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::schemas::Tag;
 use crate::registry::Encoding;
+use crate::shared_answers::{Compression, Question};
 use crate::state::Api;
 use crate::wire::keys::{Keys, key_within_limit};
 use crate::wire::ring::{
@@ -182,7 +183,11 @@ pub(super) async fn read(
     if known(&version, &app)?.len() <= INLINE_ITEMS_MAX {
         return describe(&version, &app, encoding);
     }
-    api.run_in_background(async move { describe(&version, &app, encoding) }).await?
+    let question = Question::long(format!("ring {app:?} {encoding:?}"), Compression::None);
+    api.shared_answer(question, version, move |_, version| async move {
+        describe(&version, &app, encoding)
+    })
+    .await
 }
 
 fn describe(version: &Version, app: &AppName, encoding: Encoding) -> HandlerResult {

@@ -44,7 +44,7 @@ use crate::registry::{
     Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewed, Sender,
 };
 use crate::state::Api;
-use crate::wire::scalar::unix_ms;
+use crate::wire::scalar::{is_wildcard, unix_ms};
 use crate::wire::sentinel::{
     APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
     machine_process, process,
@@ -148,7 +148,8 @@ fn checked(fields: &Fields, Origin(origin): &Origin) -> Result<MachineHeartbeat,
     let ip = fields.text("ip");
     let invalid_ip =
         || refused(MachineRefusal::InvalidIp, format!("invalid ip: {}", ip.unwrap_or("null")));
-    let ip = ip.filter(|ip| units(ip) <= IP_UNITS_MAX).ok_or_else(invalid_ip)?;
+    let ip =
+        ip.filter(|ip| units(ip) <= IP_UNITS_MAX && !is_wildcard(ip)).ok_or_else(invalid_ip)?;
     let address: IpAddr = ip.parse().map_err(|_| invalid_ip())?;
 
     let invalid_port = || refused(MachineRefusal::InvalidPort, "invalid port");

@@ -1,10 +1,10 @@
 //! Answers in the format of Consul's catalogue and health checks.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
-use roster_registry::catalog::State;
+use roster_registry::catalog::{Catalog, State};
 use roster_registry::instance_profile::Metadata;
+use roster_registry::names::Revision;
 use serde::{Serialize, Serializer};
 use smol_str::{SmolStr, format_smolstr};
 use utoipa::ToSchema;
@@ -14,6 +14,59 @@ use crate::openapi::schemas::MetadataText;
 
 /// The name of the only Consul datacentre that Roster reports.
 pub(crate) const DATACENTER: &str = "dc1";
+
+/// Converts between revisions and Consul's indexes.
+///
+/// Lua writes numbers from 10^14 on with an exponent and loses digits, and revisions have 16 digits
+/// because they begin at the cluster's creation in microseconds. Indexes begin at a hundredth of
+/// that, so that those of a restored cluster still exceed the earlier ones.
+#[derive(Clone, Copy)]
+pub(crate) struct Indexes {
+    began_after: u64,
+}
+
+impl Indexes {
+    pub fn of(catalog: &Catalog) -> Self {
+        Self { began_after: catalog.clock().began_after.0 }
+    }
+
+    /// Returns the index of a revision; never 0, which clients take for a missing index.
+    pub fn index(self, revision: Revision) -> u64 {
+        (self.began_after / 100 + revision.0.saturating_sub(self.began_after)).max(1)
+    }
+
+    /// Returns the revision of an index; `None` if the index is older than this cluster.
+    pub fn revision(self, index: u64) -> Option<Revision> {
+        index.checked_sub(self.began_after / 100)?.checked_add(self.began_after).map(Revision)
+    }
+}
+
+/// An instance as Consul lists it.
+#[derive(Clone, Copy)]
+pub(crate) struct Service<'a> {
+    pub member: Member<'a>,
+    create_index: u64,
+    modify_index: u64,
+}
+
+impl<'a> Service<'a> {
+    pub fn new(member: Member<'a>, indexes: Indexes) -> Self {
+        let create_index = indexes.index(Revision(member.instance.incarnation.0));
+        let modify_index = indexes.index(member.instance.revision);
+        Self { member, create_index, modify_index }
+    }
+}
+
+/// An empty object, for the settings of Consul that Roster does not have.
+#[derive(Default, Serialize, ToSchema)]
+struct Unset {}
+
+#[derive(Default, Serialize, ToSchema)]
+#[serde(rename_all = "PascalCase")]
+struct ProxySettings {
+    mesh_gateway: Unset,
+    expose: Unset,
+}
 
 /// Returns a metadata entry as a Consul tag: `key=value`, or the key alone if the value is empty.
 pub(crate) fn tag<'a>((key, value): (&'a str, &'a str)) -> Cow<'a, str> {
@@ -35,16 +88,11 @@ impl Serialize for Tags<'_> {
 /// `warning`. Instances stay suspect when many miss their heartbeats together, which often means
 /// that the network failed and they are still alive. Most Consul clients skip instances with
 /// `warning`, and would overload the few that remain.
-fn status(member: &Member<'_>) -> &'static str {
+pub(crate) fn status(member: &Member<'_>) -> &'static str {
     match member.state {
         State::Up | State::Suspect if member.own_status().is_none() => "passing",
         _ => "critical",
     }
-}
-
-/// Returns whether an instance's check passes, which means that clients may send it requests.
-pub(crate) fn is_passing(member: &Member<'_>) -> bool {
-    status(member) == "passing"
 }
 
 /// An instance as a service of Consul, with the node on which it runs and its check.
@@ -58,15 +106,19 @@ pub(crate) struct ServiceEntry<'a> {
     checks: [CheckEntry<'a>; 1],
 }
 
+/// An instance as a node of Consul.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
-struct NodeEntry<'a> {
+pub(crate) struct NodeEntry<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     node: &'a str,
     address: &'a str,
     datacenter: &'a str,
-    meta: BTreeMap<String, String>,
+    tagged_addresses: Unset,
+    meta: Unset,
+    create_index: u64,
+    modify_index: u64,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -82,6 +134,11 @@ struct ServiceDetail<'a> {
     #[schema(value_type = MetadataText)]
     meta: Metadata<'a>,
     weights: Weights,
+    enable_tag_override: bool,
+    proxy: ProxySettings,
+    connect: Unset,
+    create_index: u64,
+    modify_index: u64,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -101,6 +158,7 @@ pub(crate) struct CheckEntry<'a> {
     check_id: SmolStr,
     name: &'a str,
     status: &'a str,
+    notes: &'a str,
     /// The state of the instance in Roster.
     output: &'a str,
     #[serde(rename = "ServiceID")]
@@ -108,6 +166,11 @@ pub(crate) struct CheckEntry<'a> {
     service_name: &'a str,
     #[schema(value_type = Vec<String>)]
     service_tags: Tags<'a>,
+    #[serde(rename = "Type")]
+    kind: &'a str,
+    definition: Unset,
+    create_index: u64,
+    modify_index: u64,
 }
 
 /// An instance as Consul's `/v1/catalog/service` lists it, without health checks.
@@ -119,6 +182,9 @@ pub(crate) struct CatalogEntry<'a> {
     node: &'a str,
     address: &'a str,
     datacenter: &'a str,
+    tagged_addresses: Unset,
+    node_meta: Unset,
+    service_kind: &'a str,
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
     service_name: &'a str,
@@ -128,20 +194,35 @@ pub(crate) struct CatalogEntry<'a> {
     service_tags: Tags<'a>,
     #[schema(value_type = MetadataText)]
     service_meta: Metadata<'a>,
+    service_weights: Weights,
+    service_enable_tag_override: bool,
+    service_proxy: ProxySettings,
+    service_connect: Unset,
+    create_index: u64,
+    modify_index: u64,
 }
 
-impl<'a> From<Member<'a>> for ServiceEntry<'a> {
-    fn from(member: Member<'a>) -> Self {
-        let Member { app, id, instance, endpoint, .. } = member;
+impl<'a> From<Service<'a>> for NodeEntry<'a> {
+    fn from(Service { member, create_index, modify_index }: Service<'a>) -> Self {
+        Self {
+            id: "",
+            node: member.id.as_str(),
+            address: member.endpoint.host,
+            datacenter: DATACENTER,
+            tagged_addresses: Unset {},
+            meta: Unset {},
+            create_index,
+            modify_index,
+        }
+    }
+}
+
+impl<'a> From<Service<'a>> for ServiceEntry<'a> {
+    fn from(service: Service<'a>) -> Self {
+        let Member { app, id, instance, endpoint, .. } = service.member;
         let (metadata, weight) = (instance.profile.metadata(), instance.profile.weight());
         Self {
-            node: NodeEntry {
-                id: "",
-                node: id.as_str(),
-                address: endpoint.host,
-                datacenter: DATACENTER,
-                meta: BTreeMap::new(),
-            },
+            node: service.into(),
             service: ServiceDetail {
                 id: id.as_str(),
                 service: app.as_str(),
@@ -150,14 +231,19 @@ impl<'a> From<Member<'a>> for ServiceEntry<'a> {
                 tags: Tags(metadata),
                 meta: metadata,
                 weights: Weights { passing: weight, warning: weight },
+                enable_tag_override: false,
+                proxy: ProxySettings::default(),
+                connect: Unset {},
+                create_index: service.create_index,
+                modify_index: service.modify_index,
             },
-            checks: [member.into()],
+            checks: [service.into()],
         }
     }
 }
 
-impl<'a> From<Member<'a>> for CheckEntry<'a> {
-    fn from(member: Member<'a>) -> Self {
+impl<'a> From<Service<'a>> for CheckEntry<'a> {
+    fn from(Service { member, create_index, modify_index }: Service<'a>) -> Self {
         let Member { app, id, instance, state, .. } = member;
         // Clients recognize maintenance only by this prefix of the check's id.
         let kind = if state == State::Maintenance { "_service_maintenance" } else { "service" };
@@ -166,28 +252,43 @@ impl<'a> From<Member<'a>> for CheckEntry<'a> {
             check_id: format_smolstr!("{kind}:{id}"),
             name: "heartbeat",
             status: status(&member),
+            notes: "",
             output: member.own_status().unwrap_or(state.as_str()),
             service_id: id.as_str(),
             service_name: app.as_str(),
             service_tags: Tags(instance.profile.metadata()),
+            kind: "ttl",
+            definition: Unset {},
+            create_index,
+            modify_index,
         }
     }
 }
 
-impl<'a> From<Member<'a>> for CatalogEntry<'a> {
-    fn from(Member { app, id, instance, endpoint, .. }: Member<'a>) -> Self {
-        let metadata = instance.profile.metadata();
+impl<'a> From<Service<'a>> for CatalogEntry<'a> {
+    fn from(Service { member, create_index, modify_index }: Service<'a>) -> Self {
+        let Member { app, id, instance, endpoint, .. } = member;
+        let (metadata, weight) = (instance.profile.metadata(), instance.profile.weight());
         Self {
             id: "",
             node: id.as_str(),
             address: endpoint.host,
             datacenter: DATACENTER,
+            tagged_addresses: Unset {},
+            node_meta: Unset {},
+            service_kind: "",
             service_id: id.as_str(),
             service_name: app.as_str(),
             service_address: endpoint.host,
             service_port: endpoint.port,
             service_tags: Tags(metadata),
             service_meta: metadata,
+            service_weights: Weights { passing: weight, warning: weight },
+            service_enable_tag_override: false,
+            service_proxy: ProxySettings::default(),
+            service_connect: Unset {},
+            create_index,
+            modify_index,
         }
     }
 }
@@ -208,5 +309,22 @@ struct AgentConfig {
 impl AgentSelf {
     pub fn new() -> Self {
         Self { config: AgentConfig { datacenter: DATACENTER } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn indexes_have_14_digits_and_exceed_those_of_an_earlier_cluster() {
+        let earlier = Indexes { began_after: 1_795_293_377_350_000 };
+        let revision = Revision(earlier.began_after + 500_000);
+        let index = earlier.index(revision);
+        assert!(index < 10_u64.pow(14));
+        assert_eq!(earlier.revision(index), Some(revision));
+        let a_minute_later = Indexes { began_after: earlier.began_after + 60_000_000 };
+        assert_eq!(a_minute_later.revision(index), None);
+        assert_eq!(earlier.revision(u64::MAX), None);
     }
 }

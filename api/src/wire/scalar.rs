@@ -271,8 +271,20 @@ pub(crate) fn within_short_text<'a>(
 /// Maximum length of a host name.
 const HOST_BYTES_MAX: usize = 253;
 
+/// Returns whether a text is `0.0.0.0` or `::`, in any spelling. Servers listen on these addresses,
+/// but a client that connects to one reaches its own machine.
+pub(crate) fn is_wildcard(text: &str) -> bool {
+    let ip = text.split_once('%').map_or(text, |(ip, _)| ip);
+    ip.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
+}
+
 /// Checks the address of an instance: an IP address, a host name, or nothing.
 pub(crate) fn address(text: &str) -> Result<&str, Invalid> {
+    if is_wildcard(text) {
+        let why = "stands for all interfaces of a server; give the address at which others reach \
+                   the instance";
+        return Err(Invalid::new("ip", why));
+    }
     let is_ip = match text.split_once('%') {
         // An IPv6 link-local address with its interface, such as `fe80::1%eth0`.
         Some((ip, interface)) => ip.parse::<Ipv6Addr>().is_ok() && !interface.is_empty(),

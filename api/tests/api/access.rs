@@ -175,6 +175,29 @@ async fn clients_of_other_registries_send_their_token_in_their_own_way() {
 }
 
 #[tokio::test]
+async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_may_read() {
+    let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
+    let server = Server::with(ApiOptions { eureka: true, ..options });
+    let service = server.token("service", "1", &["join PAY", "join CART"]).await;
+    let reader = server.token("reader", "2", &["read PAY"]).await;
+    let body = json!({"instance": {"hostName": "a", "ipAddr": "10.0.0.1", "port": 1, "vipAddress": "pay"}});
+    for (token, line, status) in [
+        (&service, "POST /eureka/apps/PAY", 204),
+        (&service, "POST /eureka/apps/CART", 204),
+        (&service, "PUT /eureka/apps/PAY/a/status?value=DOWN", 200),
+        (&reader, "PUT /eureka/apps/PAY/a/status?value=DOWN", 403),
+        (&reader, "PUT /eureka/apps/PAY/a/metadata?a=b", 403),
+        (&reader, "GET /eureka/instances/a", 403),
+        (&reader, "GET /eureka/vips/cart", 403),
+    ] {
+        let reply = server.call_as(token, line, &body.to_string()).await;
+        assert_eq!(reply.status, status, "{line}: {}", reply.text());
+    }
+    let found = server.call_as(&reader, "GET /eureka/vips/pay", "").await.text();
+    assert!(found.contains("PAY") && !found.contains("CART"), "{found}");
+}
+
+#[tokio::test]
 async fn an_unknown_name_and_a_wrong_secret_get_the_same_answer() {
     let server = secured();
     server.token("ci", "right", &["read *"]).await;
@@ -501,7 +524,7 @@ const CANARY: &str = "c4nary";
 /// Fills in the parameters of a path.
 fn path(template: &str, name: &str, id: &str) -> String {
     let names = [("{app}", name), ("{set}", name), ("{name}", name), ("{id}", id)];
-    names.iter().fold(template.to_owned(), |path, (from, to)| path.replace(from, to))
+    names.iter().fold(template.replace("{vip}", name), |path, (from, to)| path.replace(from, to))
 }
 
 async fn plant(server: &Server) {

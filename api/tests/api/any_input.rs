@@ -10,7 +10,7 @@ use tokio::runtime::Builder;
 
 use crate::support::{Reply, Server};
 
-const PATHS: [&str; 50] = [
+const PATHS: [&str; 53] = [
     "/v1/apps",
     "/v1/apps/{}",
     "/v1/apps/{}/instances",
@@ -61,6 +61,9 @@ const PATHS: [&str; 50] = [
     "/eureka/apps/{}",
     "/eureka/apps/{}/{}",
     "/eureka/apps/{}/{}/status",
+    "/eureka/apps/{}/{}/metadata",
+    "/eureka/vips/{}",
+    "/eureka/instances/{}",
 ];
 
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "PATCH", "DELETE", "HEAD"];

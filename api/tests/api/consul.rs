@@ -15,7 +15,14 @@ const SERVICES: &str = "/v1/catalog/services";
 const CHECKS: &str = "/v1/health/state/any";
 
 /// The paths of all Consul lists that are derived from apps.
-const LISTS: [&str; 4] = [HEALTH, "/v1/catalog/service/pay", SERVICES, CHECKS];
+const LISTS: [&str; 6] = [
+    HEALTH,
+    "/v1/catalog/service/pay",
+    "/v1/health/checks/pay",
+    "/v1/health/state/passing",
+    SERVICES,
+    CHECKS,
+];
 
 async fn put(server: &Server, path: &str, body: &str) {
     let reply = server.call(&format!("PUT /v1/apps/{path}"), body).await;
@@ -51,12 +58,13 @@ async fn an_instance_is_a_service_with_its_metadata_as_tags() {
     let server = Server::new();
     let record = r#"{"ip":"10.0.0.1","port":8080,"weight":3,"metadata":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"}}"#;
     put(&server, "pay/instances/a", record).await;
-    insta::assert_snapshot!(server.get(HEALTH).await.text(), @r#"[{"Node":{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","Meta":{}},"Service":{"ID":"a","Service":"pay","Address":"10.0.0.1","Port":8080,"Tags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Meta":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"},"Weights":{"Passing":3,"Warning":3}},"Checks":[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"]}]}]"#);
-    insta::assert_snapshot!(server.get("/v1/catalog/service/pay").await.text(), @r#"[{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","ServiceID":"a","ServiceName":"pay","ServiceAddress":"10.0.0.1","ServicePort":8080,"ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"ServiceMeta":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"}}]"#);
+    insta::assert_snapshot!(server.get(HEALTH).await.text(), @r#"[{"Node":{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{},"Meta":{},"CreateIndex":1,"ModifyIndex":1},"Service":{"ID":"a","Service":"pay","Address":"10.0.0.1","Port":8080,"Tags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Meta":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"},"Weights":{"Passing":3,"Warning":3},"EnableTagOverride":false,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":1,"ModifyIndex":1},"Checks":[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Notes":"","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Type":"ttl","Definition":{},"CreateIndex":1,"ModifyIndex":1}]}]"#);
+    insta::assert_snapshot!(server.get("/v1/catalog/service/pay").await.text(), @r#"[{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":{},"NodeMeta":{},"ServiceKind":"","ServiceID":"a","ServiceName":"pay","ServiceAddress":"10.0.0.1","ServicePort":8080,"ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"ServiceMeta":{"blue":"","traefik.http.routers.pay.rule":"Host(`pay.example`)"},"ServiceWeights":{"Passing":3,"Warning":3},"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":1,"ModifyIndex":1}]"#);
     insta::assert_snapshot!(server.get(SERVICES).await.text(), @r#"{"pay":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"]}"#);
-    insta::assert_snapshot!(server.get(CHECKS).await.text(), @r#"[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"]}]"#);
+    insta::assert_snapshot!(server.get(CHECKS).await.text(), @r#"[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Notes":"","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Type":"ttl","Definition":{},"CreateIndex":1,"ModifyIndex":1}]"#);
     insta::assert_snapshot!(server.get("/v1/agent/self").await.text(), @r#"{"Config":{"Datacenter":"dc1"}}"#);
     insta::assert_snapshot!(server.get("/v1/catalog/datacenters").await.text(), @r#"["dc1"]"#);
+    insta::assert_snapshot!(server.get("/v1/status/peers").await.text(), @r#"["127.0.0.1:7501","127.0.0.1:7502"]"#);
     insta::assert_snapshot!(server.get("/v1/status/leader").await.text(), @r#""127.0.0.1:7501""#);
 }
 
@@ -80,11 +88,28 @@ async fn the_check_of_an_instance_says_whether_it_may_be_called() {
         "up passing service",
     ];
     // Spring always sends the parameter `passing`, with `false` to select all instances.
-    for query in ["", "?passing=false", "?dc=dc1&ns=&near=_agent&cached&token=x"] {
+    for query in [
+        "",
+        "?passing=false",
+        "?passing=False",
+        "?filter=&index=&wait=",
+        "?dc=dc1&ns=&near=_agent&cached&token=x",
+    ] {
         assert_eq!(checked(&server, query).await, all, "{query}");
     }
     for query in ["?passing", "?passing=1", "?passing=true&stale"] {
         assert_eq!(checked(&server, query).await, all[2..], "{query}");
+    }
+    for (path, count) in [
+        ("catalog/service/pay?passing", 4),
+        ("catalog/nodes", 4),
+        ("health/checks/pay", 4),
+        ("health/state/passing", 2),
+        ("health/state/critical", 2),
+        ("health/state/warning", 0),
+    ] {
+        let found = server.get(&format!("/v1/{path}")).await.json();
+        assert_eq!(found.as_array().map(Vec::len), Some(count), "{path}");
     }
 }
 
@@ -106,7 +131,7 @@ async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
         put(&server, &format!("pay/instances/{id}"), &record).await;
     }
     for (query, count) in
-        [("tag=", 2), ("tag=blue", 2), ("tag=blue&tag=zone%3Dx", 1), ("tag=zone", 0)]
+        [("tag=", 2), ("tag=BLUE", 2), ("tag=blue&tag=zone%3Dx", 1), ("tag=zone", 0)]
     {
         for path in &LISTS[..2] {
             let found = server.get(&format!("{path}?{query}")).await.json();
@@ -116,6 +141,56 @@ async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
     // Ignoring the filter would return instances that the client wants to exclude.
     let reply = server.get(&format!("{HEALTH}?filter=Service.Port==1")).await;
     assert_eq!(reply.problem(), (400, "invalid-filter".into()));
+}
+
+#[tokio::test]
+async fn a_parameter_that_narrows_a_list_in_an_unknown_way_is_refused() {
+    let server = Server::new();
+    for path in LISTS.into_iter().chain(["/v1/catalog/nodes", "/v1/status/peers"]) {
+        for query in ["dc=dc2", "node-meta=rack:1", "ns=team", "partition=a", "peer=b"] {
+            assert_eq!(server.get(&format!("{path}?{query}")).await.status, 400, "{path} {query}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_service_is_found_in_any_case_without_the_command_ports_of_sentinel() {
+    let server = Server::new();
+    for path in ["PAY/instances/a", "Pay/instances/b", "PAYROLL/instances/c", "PA/instances/d"] {
+        register(&server, path).await;
+    }
+    server.call("POST /registry/machine?app=pay&ip=10.0.0.2&port=8719", "").await;
+    assert_eq!(checked(&server, "").await, ["a passing service", "b passing service"]);
+    let path = format!("{HEALTH}?index={}", index(&server.get(HEALTH).await));
+    let other = register(&server, "PAYROLL/instances/e");
+    let reply = blocked(&server, &path, other, register(&server, "PAY/instances/f")).await;
+    assert_eq!(reply.json().as_array().map(Vec::len), Some(3));
+}
+
+#[tokio::test]
+async fn an_index_of_another_cluster_gets_the_list_of_this_one() {
+    let server = Server::new();
+    register(&server, "pay/instances/a").await;
+    let reply = server.get(&format!("{HEALTH}?index=99999999999999")).await;
+    assert_eq!(index(&reply), index(&server.get(HEALTH).await));
+}
+
+#[tokio::test]
+async fn a_long_list_is_compressed_for_a_client_that_accepts_it() {
+    let server = Server::new();
+    for id in 0..10 {
+        register(&server, &format!("pay/instances/{id}")).await;
+    }
+    let plain = server.get(HEALTH).await.text();
+    let ask = |accepted| {
+        let request = http::Request::get(HEALTH).header("accept-encoding", accepted);
+        server.send_unchecked(request.body(Default::default()).expect("a request"))
+    };
+    let reply = ask("br, gzip;q=0.5").await;
+    assert_eq!(reply.header("content-encoding"), "gzip");
+    let unpacked = std::io::read_to_string(flate2::read::GzDecoder::new(&reply.body[..]));
+    assert_eq!(unpacked.expect("gzip"), plain);
+    assert_eq!(ask("gzip;q=0").await.text(), plain);
 }
 
 /// Several clients ignore a response without `X-Consul-Index`, even for a non-blocking query.
@@ -162,6 +237,8 @@ async fn a_blocked_query_about_an_app_ends_with_a_change_of_its_instances_alone(
     let others = async {
         register(&server, "cart/instances/a").await;
         put(&server, "pay", r#"{"ttl":"20s"}"#).await;
+        // A registration that repeats what is known is no change.
+        register(&server, "pay/instances/a").await;
     };
     let path = format!("{HEALTH}?index={before}&wait=60s");
     let reply = blocked(&server, &path, others, register(&server, "pay/instances/b")).await;
@@ -223,6 +300,7 @@ async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_lat
         let reply = server.get(path).await;
         assert!(reply.text().contains("pay") && reply.status.is_success(), "{}", reply.text());
         assert_eq!(reply.header("x-consul-knownleader"), "false", "{path}");
+        assert_ne!(reply.header("x-consul-lastcontact"), "0", "{path}");
         assert_eq!(reply.header("roster-consistency"), "stale", "{path}");
         let reply = server.get(&format!("{path}?consistent")).await;
         assert_eq!(reply.problem(), (503, "no-leader".into()), "{path}");

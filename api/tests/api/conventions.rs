@@ -178,7 +178,7 @@ async fn errors_about_malformed_json_name_the_position() {
 #[tokio::test]
 async fn other_content_types_are_refused_with_415() {
     let server = Server::new();
-    for kind in ["text/plain", "application/msgpack"] {
+    for kind in ["text/html", "application/msgpack"] {
         let line = format!("PUT {INSTANCE}");
         let reply = server.call_with(&line, &[("content-type", kind)], "{}").await;
         assert_eq!(reply.problem(), (415, "invalid-content-type".into()), "{kind}");
@@ -186,6 +186,38 @@ async fn other_content_types_are_refused_with_415() {
     let merge = [("content-type", "application/merge-patch+json; charset=utf-8")];
     let reply = server.call_with(&format!("PATCH {INSTANCE}"), &merge, "{}").await;
     assert_eq!(reply.problem(), (404, "unknown-app".into()));
+}
+
+#[tokio::test]
+async fn json_may_have_the_type_that_fetch_gives_to_strings_unless_a_page_sent_it() {
+    let server = Server::new();
+    let (put, body) = (format!("PUT {INSTANCE}"), r#"{"ip":"10.0.0.1"}"#);
+    let (text, mode) = (("content-type", "text/plain;charset=UTF-8"), ("sec-fetch-mode", "cors"));
+    let of_page = [text, mode, ("host", "roster:7400"), ("origin", "http://roster:7400")];
+    let refused = server.call_with(&put, &of_page, body).await;
+    assert_eq!(refused.problem(), (415, "invalid-content-type".into()));
+    let reply = server.call_with(&put, &[text, mode], body).await;
+    assert_eq!(reply.status, 201, "{}", reply.text());
+}
+
+#[tokio::test]
+async fn no_instance_gets_the_address_that_stands_for_all_interfaces() {
+    let server = Server::new();
+    for ip in ["0.0.0.0", "::", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0", "::%eth0"] {
+        let reply = server.call(&format!("PUT {INSTANCE}"), &format!(r#"{{"ip":"{ip}"}}"#)).await;
+        assert_eq!(reply.problem(), (400, "invalid-ip".into()), "{ip}");
+        assert!(reply.text().contains("at which others reach"), "{}", reply.text());
+    }
+}
+
+#[tokio::test]
+async fn a_client_of_eureka_that_names_all_interfaces_is_reached_by_its_host_name() {
+    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
+    let body = r#"{"instance":{"instanceId":"a","app":"PAY","hostName":"host-1","ipAddr":"0.0.0.0",
+        "port":{"$":8080,"@enabled":"true"},"dataCenterInfo":{"name":"MyOwn"}}}"#;
+    assert_eq!(server.call("POST /eureka/apps/PAY", body).await.status, 204);
+    let listed = server.get("/v1/instances").await.text();
+    assert!(listed.contains(r#""ip":"host-1""#), "{listed}");
 }
 
 #[tokio::test]

@@ -72,7 +72,7 @@ async fn a_document_can_be_any_json_value_and_is_returned_as_written() {
     }
     let merge = [("content-type", "application/vnd.rules+json; charset=utf-8")];
     assert_eq!(server.call_with(&format!("PUT {FLOW}"), &merge, "1").await.status.as_u16(), 200);
-    let text = [("content-type", "text/plain")];
+    let text = [("content-type", "text/html")];
     let reply = server.call_with(&format!("PUT {FLOW}"), &text, "1").await;
     assert_eq!(reply.problem(), (415, "invalid-content-type".into()));
 }

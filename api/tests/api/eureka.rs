@@ -31,6 +31,20 @@ fn instance(id: &str, status: &str) -> Value {
     }})
 }
 
+/// A registration of the instance `a` that is `UP`, with some fields replaced.
+fn instance_with(fields: Value) -> Value {
+    let mut body = instance("a", "UP");
+    for (name, value) in fields.as_object().expect("fields") {
+        body["instance"][name] = value.clone();
+    }
+    body
+}
+
+/// Sends a request without a body to a path below the app `PAY`, and returns the answer's status.
+async fn send(server: &Server, method: &str, path: &str) -> u16 {
+    server.call(&format!("{method} {APPS}/PAY/{path}"), "").await.status.as_u16()
+}
+
 async fn register(server: &Server, app: &str, body: &Value) {
     let reply = server.call(&format!("POST {APPS}/{app}"), &body.to_string()).await;
     // The status must be 204: Eureka's clients repeat the registration after any other.
@@ -64,10 +78,10 @@ async fn a_registered_instance_is_listed_with_the_fields_that_clients_know_and_n
     let server = server();
     register(&server, "PAY", &instance("host-1:pay:8080", "UP")).await;
     let all = read(&server, APPS).await;
-    insta::assert_snapshot!(all.text(), @r#"{"applications":{"versions__delta":"1","apps__hashcode":"UP_1_","application":[{"instance":[{"actionType":"ADDED","app":"PAY","countryId":1,"dataCenterInfo":{"@class":"com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo","name":"MyOwn"},"healthCheckUrl":"http://host-1:8080/actuator/health","hostName":"host-1","instanceId":"host-1:pay:8080","ipAddr":"10.0.0.1","isCoordinatingDiscoveryServer":"false","lastDirtyTimestamp":"1795293377351","lastUpdatedTimestamp":"1795293377351","leaseInfo":{"durationInSecs":90,"evictionTimestamp":0,"lastRenewalTimestamp":1795293377351,"registrationTimestamp":1795293377351,"renewalIntervalInSecs":30,"serviceUpTimestamp":1795293377351},"metadata":{},"overriddenstatus":"UNKNOWN","port":{"$":8080,"@enabled":"true"},"securePort":{"$":0,"@enabled":"false"},"status":"UP","vipAddress":"pay"}],"name":"PAY"}]}}"#);
+    insta::assert_snapshot!(all.text(), @r#"{"applications":{"versions__delta":"1","apps__hashcode":"UP_1_","application":[{"instance":[{"actionType":"ADDED","app":"PAY","countryId":1,"dataCenterInfo":{"@class":"com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo","name":"MyOwn"},"healthCheckUrl":"http://host-1:8080/actuator/health","hostName":"host-1","instanceId":"host-1:pay:8080","ipAddr":"10.0.0.1","isCoordinatingDiscoveryServer":"false","lastDirtyTimestamp":"1","lastUpdatedTimestamp":"1795293377351","leaseInfo":{"durationInSecs":90,"evictionTimestamp":0,"lastRenewalTimestamp":1795293377351,"registrationTimestamp":1795293377351,"renewalIntervalInSecs":30,"serviceUpTimestamp":1795293377351},"metadata":{},"overriddenStatus":"UNKNOWN","port":{"$":8080,"@enabled":"true"},"securePort":{"$":443,"@enabled":"false"},"status":"UP","vipAddress":"pay"}],"name":"PAY"}]}}"#);
     let xml = server.get(APPS).await;
     assert_eq!(xml.header("content-type"), "application/xml");
-    insta::assert_snapshot!(xml.text(), @r#"<applications><versions__delta>1</versions__delta><apps__hashcode>UP_1_</apps__hashcode><application><instance><actionType>ADDED</actionType><app>PAY</app><countryId>1</countryId><dataCenterInfo class="com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"><name>MyOwn</name></dataCenterInfo><healthCheckUrl>http://host-1:8080/actuator/health</healthCheckUrl><hostName>host-1</hostName><instanceId>host-1:pay:8080</instanceId><ipAddr>10.0.0.1</ipAddr><isCoordinatingDiscoveryServer>false</isCoordinatingDiscoveryServer><lastDirtyTimestamp>1795293377351</lastDirtyTimestamp><lastUpdatedTimestamp>1795293377351</lastUpdatedTimestamp><leaseInfo><durationInSecs>90</durationInSecs><evictionTimestamp>0</evictionTimestamp><lastRenewalTimestamp>1795293377351</lastRenewalTimestamp><registrationTimestamp>1795293377351</registrationTimestamp><renewalIntervalInSecs>30</renewalIntervalInSecs><serviceUpTimestamp>1795293377351</serviceUpTimestamp></leaseInfo><metadata></metadata><overriddenstatus>UNKNOWN</overriddenstatus><port enabled="true">8080</port><securePort enabled="false">0</securePort><status>UP</status><vipAddress>pay</vipAddress></instance><name>PAY</name></application></applications>"#);
+    insta::assert_snapshot!(xml.text(), @r#"<applications><versions__delta>1</versions__delta><apps__hashcode>UP_1_</apps__hashcode><application><instance><actionType>ADDED</actionType><app>PAY</app><countryId>1</countryId><dataCenterInfo class="com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"><name>MyOwn</name></dataCenterInfo><healthCheckUrl>http://host-1:8080/actuator/health</healthCheckUrl><hostName>host-1</hostName><instanceId>host-1:pay:8080</instanceId><ipAddr>10.0.0.1</ipAddr><isCoordinatingDiscoveryServer>false</isCoordinatingDiscoveryServer><lastDirtyTimestamp>1</lastDirtyTimestamp><lastUpdatedTimestamp>1795293377351</lastUpdatedTimestamp><leaseInfo><durationInSecs>90</durationInSecs><evictionTimestamp>0</evictionTimestamp><lastRenewalTimestamp>1795293377351</lastRenewalTimestamp><registrationTimestamp>1795293377351</registrationTimestamp><renewalIntervalInSecs>30</renewalIntervalInSecs><serviceUpTimestamp>1795293377351</serviceUpTimestamp></leaseInfo><metadata></metadata><overriddenstatus>UNKNOWN</overriddenstatus><port enabled="true">8080</port><securePort enabled="false">443</securePort><status>UP</status><vipAddress>pay</vipAddress></instance><name>PAY</name></application></applications>"#);
     // Some clients end the path with a slash.
     assert_eq!(server.stream(&format!("{APPS}/"), &[]).await.status, 200);
     let known = instance("", "");
@@ -75,7 +89,7 @@ async fn a_registered_instance_is_listed_with_the_fields_that_clients_know_and_n
     let described = read(&server, &format!("{APPS}/PAY/host-1:pay:8080")).await.json();
     let fields = described["instance"].as_object().expect("fields").keys();
     let others: Vec<_> = fields.filter(|name| !known.contains(name)).collect();
-    assert_eq!(others, ["actionType", "overriddenstatus"]);
+    assert_eq!(others, ["actionType"]);
     let app = read(&server, &format!("{APPS}/pay")).await.json();
     assert_eq!(app["application"]["instance"][0], described["instance"]);
 }
@@ -87,15 +101,24 @@ async fn an_empty_list_has_empty_lists_instead_of_missing_ones() {
     assert_eq!(listed(&server, "/eureka/apps/delta").await.2, [""; 0]);
 }
 
-/// An unknown app gives an empty list, because after an error clients would keep their last list.
+/// An unknown VIP gives an empty list, because after an error clients would keep their last list.
 #[tokio::test]
-async fn a_client_can_ask_for_one_app_which_is_empty_if_there_is_none() {
+async fn a_client_finds_instances_of_any_app_by_their_vip_address_or_id() {
     let server = server();
     register(&server, "PAY", &instance("a", "UP")).await;
-    register(&server, "CART", &instance("b", "DOWN")).await;
+    let other = json!({"instanceId": "b", "vipAddress": "old", "secureVipAddress": "pay"});
+    register(&server, "PAY", &instance_with(other)).await;
+    let cart =
+        json!({"instanceId": "c", "app": "CART", "vipAddress": "cart,pay", "status": "DOWN"});
+    register(&server, "CART", &instance_with(cart)).await;
     let (_, hash, instances) = listed(&server, "/eureka/vips/pay").await;
-    assert_eq!((hash.as_str(), instances), ("UP_1_", vec!["a UP ADDED".to_owned()]));
+    assert_eq!(hash, "DOWN_1_UP_1_");
+    assert_eq!(instances, ["c DOWN ADDED", "a UP ADDED"]);
+    assert_eq!(listed(&server, "/eureka/v2/svips/pay/").await.2, ["b UP ADDED"]);
     assert_eq!(listed(&server, "/eureka/vips/search").await.2, [""; 0]);
+    assert_eq!(read(&server, "/eureka/instances/c").await.json()["instance"]["app"], "CART");
+    let unknown = read(&server, "/eureka/instances/d").await;
+    assert_eq!(unknown.problem(), (404, "unknown-instance".into()));
 }
 
 #[tokio::test]
@@ -120,10 +143,10 @@ async fn an_instance_that_is_not_up_by_its_own_account_is_shown_so_everywhere() 
         register(&server, "PAY", &instance(id, status)).await;
     }
     let (_, hash, instances) = listed(&server, APPS).await;
-    assert_eq!(instances, ["a STARTING ADDED", "b DOWN ADDED", "c UP ADDED", "d UP ADDED"]);
-    assert_eq!(hash, "DOWN_1_STARTING_1_UP_2_");
+    assert_eq!(instances, ["a STARTING ADDED", "b DOWN ADDED", "c UP ADDED", "d UNKNOWN ADDED"]);
+    assert_eq!(hash, "DOWN_1_STARTING_1_UNKNOWN_1_UP_1_");
     let passing = server.get("/v1/health/service/PAY?passing").await.json();
-    assert_eq!(passing.as_array().map(Vec::len), Some(2));
+    assert_eq!(passing.as_array().map(Vec::len), Some(1));
     let label = &server.get("/v1/prometheus/targets").await.json()[0]["labels"];
     assert_eq!(label["__meta_roster_metadata_eureka_status"], "STARTING");
     register(&server, "PAY", &instance("a", "UP")).await;
@@ -139,10 +162,110 @@ async fn an_override_takes_an_instance_out_of_service_until_it_ends() {
         (format!("PUT {path}?value=OUT_OF_SERVICE"), "a OUT_OF_SERVICE ADDED"),
         (format!("PUT {path}?value=UP"), "a UP ADDED"),
         (format!("PUT {path}?value=OUT_OF_SERVICE&lastDirtyTimestamp=1"), "a OUT_OF_SERVICE ADDED"),
-        (format!("DELETE {path}?lastDirtyTimestamp=1"), "a UP ADDED"),
+        (format!("DELETE {path}?value=UP&lastDirtyTimestamp=1"), "a UP ADDED"),
+        (format!("PUT {path}?value=DOWN"), "a DOWN ADDED"),
     ] {
         assert_eq!(server.call(&line, "").await.status.as_u16(), 200, "{line}");
         assert_eq!(listed(&server, APPS).await.2, [status], "{line}");
+    }
+}
+
+#[tokio::test]
+async fn an_override_outlasts_registrations_and_its_end_asks_for_a_new_one() {
+    let server = server();
+    assert_eq!(send(&server, "PUT", "a/status?value=DOWN").await, 404);
+    register(&server, "PAY", &instance("a", "STARTING")).await;
+    assert_eq!(send(&server, "PUT", "b/status?value=OUT_OF_SERVICE").await, 404);
+    assert_eq!(send(&server, "DELETE", "b/status").await, 404);
+    assert_eq!(send(&server, "PUT", "a/status?value=UP").await, 200);
+    assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED"]);
+    assert_eq!(send(&server, "PUT", "a/status?value=DOWN").await, 200);
+    register(&server, "PAY", &instance("a", "UP")).await;
+    assert_eq!(listed(&server, APPS).await.2, ["a DOWN ADDED"]);
+    assert_eq!(send(&server, "DELETE", "a/status").await, 200);
+    assert_eq!(send(&server, "PUT", "a").await, 404);
+    register(&server, "PAY", &instance("a", "UP")).await;
+    assert_eq!(send(&server, "PUT", "a").await, 200);
+    assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED"]);
+}
+
+/// Micronaut sets its status to `UP` at every start.
+#[tokio::test]
+async fn no_client_of_eureka_ends_or_replaces_the_maintenance_that_an_operator_has_set() {
+    let server = server();
+    register(&server, "PAY", &instance("a", "STARTING")).await;
+    let set =
+        server.call("PUT /v1/apps/PAY/instances/a/override", r#"{"state":"maintenance"}"#).await;
+    assert!(set.status.is_success(), "{}", set.text());
+    for (method, path) in [
+        ("PUT", "a/status?value=UP"),
+        ("PUT", "a/status?value=OUT_OF_SERVICE"),
+        ("DELETE", "a/status?value=UP"),
+        ("DELETE", "a"),
+    ] {
+        assert_eq!(send(&server, method, path).await, 200, "{method} {path}");
+        register(&server, "PAY", &instance("a", "UP")).await;
+        assert_eq!(server.get("/v1/apps/PAY/instances/a").await.json()["state"], "maintenance");
+        assert_eq!(listed(&server, APPS).await.2, ["a OUT_OF_SERVICE ADDED"]);
+    }
+}
+
+#[tokio::test]
+async fn the_newest_record_of_a_client_counts_whatever_the_order_of_arrival() {
+    let server = server();
+    let at = |ms: u64, status| instance_with(json!({"lastDirtyTimestamp": ms, "status": status}));
+    register(&server, "PAY", &at(20, "UP")).await;
+    register(&server, "PAY", &at(10, "STARTING")).await;
+    assert_eq!(listed(&server, APPS).await.2, ["a UP ADDED"]);
+    for (ms, status) in [(10, 200), (20, 200), (30, 404)] {
+        assert_eq!(send(&server, "PUT", &format!("a?lastDirtyTimestamp={ms}")).await, status);
+    }
+    register(&server, "PAY", &at(30, "DOWN")).await;
+    assert_eq!(send(&server, "PUT", "a?lastDirtyTimestamp=30").await, 200);
+    assert_eq!(listed(&server, APPS).await.2, ["a DOWN ADDED"]);
+}
+
+#[tokio::test]
+async fn a_client_on_amazon_registers_in_xml_without_id_and_lease_and_adds_metadata() {
+    let server = server();
+    let body = r#"<?xml version="1.0"?>
+        <instance>
+          <hostName>host-1</hostName><app>PAY</app><ipAddr>10.0.0.1</ipAddr>
+          <port enabled="true">8080</port><leaseInfo><durationInSecs>0</durationInSecs></leaseInfo>
+          <dataCenterInfo><name>Amazon</name><metadata><instance-id>i-1</instance-id></metadata></dataCenterInfo>
+          <metadata><build__id>a&amp;b</build__id></metadata>
+        </instance>"#;
+    let (post, xml) = (format!("POST {APPS}/PAY"), [("content-type", "application/xml")]);
+    assert_eq!(server.call_with(&post, &xml, body).await.status, 204);
+    assert_eq!(send(&server, "PUT", "i-1").await, 200);
+    assert_eq!(send(&server, "PUT", "i-1/metadata?color=dark+red").await, 200);
+    let record = server.get("/v1/apps/PAY/instances/i-1").await.json();
+    assert_eq!((&record["ttl"], &record["port"]), (&json!("1m30s"), &json!(8080)));
+    assert_eq!(record["metadata"], json!({"build_id": "a&b", "color": "dark red"}));
+    for (body, status) in [
+        ("<!DOCTYPE a [<!ENTITY b 'c'>]><instance>&b;</instance>".to_owned(), 400),
+        ("<instance>".to_owned(), 400),
+        (format!("<instance>{}</instance>", "<a/>".repeat(500)), 413),
+    ] {
+        assert_eq!(server.call_with(&post, &xml, body.clone()).await.status, status, "{body:.60}");
+    }
+}
+
+#[tokio::test]
+async fn parameters_that_cannot_be_honoured_are_refused() {
+    let server = server();
+    register(&server, "PAY", &instance("a", "UP")).await;
+    assert_eq!(listed(&server, "/eureka/apps?regions=").await.2, ["a UP ADDED"]);
+    for (line, code) in [
+        ("GET /eureka/apps?regions=us-east-1", "invalid-regions"),
+        ("GET /eureka/apps/delta?regions=us-east-1", "invalid-regions"),
+        ("GET /eureka/vips/pay?regions=us-east-1", "invalid-regions"),
+        ("GET /eureka/apps/PAY?status=UP", "unknown-field"),
+        ("PUT /eureka/apps/PAY/a?lastDirtyTimestamp=now", "invalid-lastDirtyTimestamp"),
+        ("PUT /eureka/apps/PAY/a/status?value=SLEEPY", "invalid-value"),
+        ("PUT /eureka/apps/PAY/a/metadata?eureka.status=UP", "invalid-metadata"),
+    ] {
+        assert_eq!(server.call(line, "").await.problem(), (400, code.into()), "{line}");
     }
 }
 
@@ -217,7 +340,7 @@ async fn one_unusual_instance_does_not_break_the_list_for_clients() {
     let unusual = read(&server, &format!("{APPS}/PAY/strange")).await.json();
     assert_eq!(unusual["instance"]["metadata"], json!({"1 <b>": "\u{1}<&\">"}));
     assert_eq!(unusual["instance"]["vipAddress"], "pay");
-    assert_eq!(unusual["instance"]["securePort"], json!({"$": 0, "@enabled": "false"}));
+    assert_eq!(unusual["instance"]["securePort"], json!({"$": 7002, "@enabled": "false"}));
     assert!(unusual["instance"]["other"].is_null());
     let xml = server.get(&format!("{APPS}/PAY/strange")).await.text();
     assert!(xml.contains("<metadata><_1__b_>&lt;&amp;&quot;&gt;</_1__b_></metadata>"), "{xml}");
@@ -228,6 +351,8 @@ async fn invalid_registrations_are_refused_with_the_field() {
     let server = server();
     for (name, value, code) in [
         ("instanceId", json!("a\u{7}"), "invalid-instanceId"),
+        ("app", json!("CART"), "invalid-app"),
+        ("ipAddr", json!(""), "invalid-ip"),
         ("ipAddr", json!("10.0.0.1:80"), "invalid-ip"),
         ("port", json!({"$": "many", "@enabled": true}), "invalid-port"),
         ("homePageUrl", json!("x".repeat(70_000)), "invalid-instance"),

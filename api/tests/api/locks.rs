@@ -1070,7 +1070,7 @@ async fn invalid_input_names_the_field() {
     }
     let name = server.get(&format!("/v1/locks/{long}")).await;
     assert_eq!(name.problem(), (400, "invalid-name".into()));
-    let text = [("content-type", "text/plain")];
+    let text = [("content-type", "text/html")];
     let refused = server.call_with(acquire, &text, "session=1").await;
     assert_eq!(refused.problem(), (415, "invalid-content-type".into()));
     assert_eq!(server.registry.written(), 1, "no entry was written");

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use crate::support::Server;
 use crate::support::document::{Document, Operation};
 use crate::support::schema::Schemas;
+use roster_api::ApiOptions;
 use serde_json::{Value, json};
 
 const HTTP_API: &str = include_str!("../../../docs/http-api.md");
@@ -77,14 +78,14 @@ fn every_route_has_a_description() {
 /// `unknown-field` for exactly those parameters that its description does not list.
 #[tokio::test]
 async fn operations_accept_exactly_the_described_query_parameters() {
-    let server = Server::new();
+    let server = Server::with(ApiOptions { eureka: true, ..ApiOptions::default() });
     let document = Document::of(&server).await;
     let all: BTreeSet<_> = document.operations().flat_map(names).collect();
     for operation in document.operations() {
-        // Skip the operations that ignore unknown parameters: the APIs that imitate Sentinel,
-        // Consul and Eureka, the static files, and `/livez`.
-        let takes_any = ["sentinel", "consul", "eureka", "dashboard"].contains(&tag(&operation))
-            || ["livez", "readOpenApi"].contains(&operation.id());
+        // Skip the operations that ignore unknown parameters: the APIs that imitate Sentinel
+        // and Consul, Eureka's metadata, the static files, and `/livez`.
+        let takes_any = ["sentinel", "consul", "dashboard"].contains(&tag(&operation))
+            || ["livez", "readOpenApi", "eurekaMetadata"].contains(&operation.id());
         if takes_any {
             continue;
         }
@@ -236,9 +237,9 @@ fn tag<'a>(operation: &Operation<'a>) -> &'a str {
 
 /// Fills in the path of an operation, with `7` for each parameter.
 fn named_7(path: &str) -> String {
-    ["{app}", "{id}", "{name}", "{set}", "{session}", "{file}", "{node}"]
+    ["{app}", "{id}", "{name}", "{set}", "{session}", "{file}", "{node}", "{state}"]
         .into_iter()
-        .fold(path.to_owned(), |path, parameter| path.replace(parameter, "7"))
+        .fold(path.replace("{vip}", "7"), |path, parameter| path.replace(parameter, "7"))
 }
 
 /// Builds a request line for `operation`, with the query parameter `name` and all required query

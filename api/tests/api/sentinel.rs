@@ -117,6 +117,8 @@ async fn refusals_match_the_order_and_wording_of_sentinels_dashboard() {
         ("app=a&ip=localhost".into(), "invalid ip: localhost".into()),
         ("app=a&ip=[::1]".into(), "invalid ip: [::1]".into()),
         ("app=a&ip=1.2.3".into(), "invalid ip: 1.2.3".into()),
+        ("app=a&ip=0.0.0.0&port=1".into(), "invalid ip: 0.0.0.0".into()),
+        ("app=a&ip=::&port=1".into(), "invalid ip: ::".into()),
         ("app=a&ip=1.1.1.1".into(), "invalid port".into()),
         ("app=a&ip=1.1.1.1&port=-2".into(), "invalid port".into()),
         (format!("app=a&ip=1.1.1.1&port=-1&hostname={long_host}"), "hostname too long".into()),

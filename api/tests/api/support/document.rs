@@ -71,6 +71,9 @@ impl Document {
         let heartbeat = "/registry/machine";
         let has_context = path.ends_with(heartbeat) && !path.starts_with("/v1/");
         let path = if has_context { heartbeat } else { path };
+        // Eureka's clients may add a version and a slash.
+        let of_eureka = path.strip_prefix("/eureka/v2/").map(|rest| format!("/eureka/{rest}"));
+        let path = of_eureka.as_deref().map_or(path, |path| path.trim_end_matches('/'));
         let Some(operation) = self.operation(method, path) else {
             let undescribed = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED];
             let takes_any = path.starts_with("/registry/") || path.ends_with("/remove.json");

@@ -1,0 +1,14 @@
+package demo;
+
+import org.springframework.boot.SpringApplication;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.cloud.netflix.eureka.server.EnableEurekaServer;
+
+/** Eureka's own server, with which `compare` compares Roster. */
+@EnableAutoConfiguration
+@EnableEurekaServer
+public class Server {
+    public static void main(String[] arguments) {
+        SpringApplication.run(Server.class, arguments);
+    }
+}
