@@ -1,7 +1,7 @@
 // The cluster's status and health, for the header, the overview and the cluster page. `GET /v1/cluster` is polled.
 
 import { caller, connection, getLocal, setLeaderExists } from './api.js';
-import { STATES, el, escaped, plural } from './dom.js';
+import { STATES, clock, el, escaped, plural } from './dom.js';
 import { sleep } from './live.js';
 
 /** Milliseconds between two polls. */
@@ -185,7 +185,7 @@ export function whyNeeded(node) {
     : 'needed for a majority';
 }
 
-function unreachableNodes() {
+export function unreachableNodes() {
   return cluster.status.nodes.filter((node) => !isReachable(node)).map((node) => node.id);
 }
 
@@ -195,15 +195,15 @@ function unreachableText(nodes) {
 
 /** Explains why there is no leader, as far as this node knows, and the consequences. */
 export function noLeaderText() {
-  const { nodes } = cluster.status;
   const unreachable = unreachableNodes();
   const all = voters(cluster.status);
   const reachable = all.filter(isReachable).length;
   const cause = hasMajority(cluster.status)
     ? `${unreachable.length > 0 ? `${unreachableText(unreachable)}; ` : ''}no leader is elected yet`
     : `${unreachableText(unreachable)}; ${reachable} of ${plural(all.length, 'voter')} ${reachable === 1 ? 'is' : 'are'} not a majority. Start ${Math.floor(all.length / 2) + 1 - reachable} of them`;
-  const applied = nodes.find((node) => node.id === cluster.self)?.applied;
-  const data = applied === undefined || applied === null ? 'the data shown may be outdated' : `the data shown is as of revision ${applied}`;
+  // The alarm began when the node lost its leader, or when it was started without one.
+  const since = cluster.status.alarms.find(({ code }) => NO_LEADER.includes(code))?.since;
+  const data = since ? `the data shown is from ${clock(since)} or earlier` : 'the data shown may be outdated';
   return `writes fail, and ${data}. Cause: ${cause}`;
 }
 

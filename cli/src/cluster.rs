@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::event_lines::escaped;
 use crate::node::role;
 use crate::output::{CommandError, Output, Target, print, print_json, print_name};
-use crate::survey::{Cluster as Status, Survey, reason};
+use crate::survey::{Cluster as Status, Survey, nodes, reason};
 use crate::table::{Table, TableStyle};
 
 #[derive(Debug, clap::Args)]
@@ -103,13 +103,9 @@ fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle)
         Err(_) if status.outage().is_some() => "writes fail".to_owned(),
         Err(e) => format!("writes fail: {}", escaped(&reason(e))),
     };
-    let backups =
-        status.nodes.iter().filter_map(|node| Some((node.last_backup.as_ref()?, &node.id)));
-    let backup = match backups.max() {
-        Some((time, id)) => format!("last backup at {}, by node {}", escaped(time), escaped(id)),
-        None => "no backup since the nodes started".to_owned(),
-    };
-    let mut text = format!("{}\n{writes}\n{backup}\n\n{}", headline(status), table.text());
+    let (voters, backup) = (voters_text(status), backup_text(status));
+    let mut text =
+        format!("{}\n{writes}\n{voters}\n{backup}\n\n{}", headline(status), table.text());
     if !status.alarms.is_empty() {
         let mut table = Table::with(&["ALARM", "SINCE", "DETAILS"], style);
         for alarm in &status.alarms {
@@ -118,6 +114,29 @@ fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle)
         text += &format!("\n\n{}", table.text());
     }
     text
+}
+
+fn voters_text(status: &Status) -> String {
+    let voting = status.nodes.iter().filter(|node| node.votes).count();
+    let (wanted, all) = (status.voters, status.nodes.len());
+    let advice = if wanted > all { "; add nodes with `roster serve --join`" } else { "" };
+    format!("voters: {voting}, wanted: {wanted}{advice}")
+}
+
+/// Describes the last backup. Only the node that sent it knows of it.
+fn backup_text(status: &Status) -> String {
+    let backups =
+        status.nodes.iter().filter_map(|node| Some((node.last_backup.as_ref()?, &node.id)));
+    let last = backups.max().map(|(time, id)| format!("last backup at {time}, by node {id}"));
+    let silent = status.nodes.iter().filter(|node| node.role.is_none());
+    let silent: Vec<_> = silent.map(|node| node.id.as_str()).collect();
+    let text = match (last, silent.as_slice()) {
+        (Some(last), []) => last,
+        (Some(last), ids) => format!("{last}, unless {} sent a later one", nodes(ids)),
+        (None, []) => "no backup since the nodes started".to_owned(),
+        (None, ids) => format!("last backup unknown: {} may have sent one", nodes(ids)),
+    };
+    escaped(&text)
 }
 
 fn headline(status: &Status) -> String {
@@ -167,5 +186,41 @@ mod tests {
             assert!(text.contains(part), "{part:?} is missing in\n{text}");
         }
         assert!(!text.contains("7501"), "peer addresses are for wide tables only:\n{text}");
+    }
+
+    /// Returns the text for a cluster of two voters that wants `voters`. `second` is the role of
+    /// node 2, and `backup` the time of the last backup of node 1.
+    fn shown(voters: usize, second: Option<&str>, backup: Option<&str>) -> String {
+        let status = json!({"term": 1, "voters": voters, "alarms": [], "nodes": [
+            {"id": "1", "api": "a:1", "peer": "a:2", "votes": true, "role": "leader",
+             "last_backup": backup},
+            {"id": "2", "api": "b:1", "peer": "b:2", "votes": true, "role": second},
+        ]});
+        let status = serde_json::from_value(status).expect("a status");
+        status_text(&status, &Ok(()), TableStyle::default())
+    }
+
+    #[test]
+    fn a_node_that_is_down_may_have_sent_the_last_backup() {
+        for (second, backup, line) in [
+            (Some("follower"), None, "no backup since the nodes started"),
+            (Some("follower"), Some("noon"), "last backup at noon, by node 1"),
+            (None, None, "last backup unknown: node 2 may have sent one"),
+            (None, Some("noon"), "last backup at noon, by node 1, unless node 2 sent a later one"),
+        ] {
+            let text = shown(2, second, backup);
+            assert!(text.lines().any(|shown| shown == line), "{line:?} is missing in\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_wanted_number_of_voters_is_shown() {
+        for (wanted, line) in [
+            (1, "voters: 2, wanted: 1"),
+            (5, "voters: 2, wanted: 5; add nodes with `roster serve --join`"),
+        ] {
+            let text = shown(wanted, Some("follower"), None);
+            assert!(text.lines().any(|shown| shown == line), "{line:?} is missing in\n{text}");
+        }
     }
 }

@@ -21,6 +21,9 @@ pub(crate) struct Cluster {
     pub cluster_id: Option<String>,
     pub leader: Option<String>,
     pub term: u64,
+    /// The number of nodes that should vote.
+    #[serde(default)]
+    pub voters: usize,
     pub nodes: Vec<Member>,
     pub alarms: Vec<Alarm>,
     pub heartbeats_per_second: Option<u64>,
@@ -356,7 +359,7 @@ fn grouped<'a, K: Ord>(pairs: impl Iterator<Item = (K, &'a str)>) -> BTreeMap<K,
 }
 
 /// Formats node ids as "node 1" or "nodes 1, 2".
-fn nodes(ids: &[&str]) -> String {
+pub(crate) fn nodes(ids: &[&str]) -> String {
     let noun = if ids.len() == 1 { "node" } else { "nodes" };
     format!("{noun} {}", ids.join(", "))
 }

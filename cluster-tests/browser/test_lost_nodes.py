@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+
+import pytest
 
 from browser import Browser
-from cluster import NODES, Cluster, to
+from cluster import NODES, Cluster, running_cluster, to, wait_until
 
 # JavaScript that returns the URLs of the page's requests that failed with 503 or 504. A read fails like this after it
 # has waited about five seconds for a leader.
 REFUSED = "return performance.getEntriesByType('resource').filter(each => [503, 504].includes(each.responseStatus)).map(each => each.name)"
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    """Each test has its own cluster, because the elections of all tests together would raise an alarm."""
+    with running_cluster() as started:
+        yield started
 
 
 def is_listed(browser: Browser, instance: str) -> bool:
@@ -32,10 +42,21 @@ def test_the_page_stays_live_when_the_leader_is_killed(cluster: Cluster, browser
     assert not browser.find("#banner").is_displayed()
     browser.run("location.hash = '#/cluster'")
     browser.until("the remedy for a lost disk is shown", lambda: "--replace-disk" in browser.text())
+    assert f"node {leader} may have sent one" in browser.text()
     cluster.start_node(leader)
     cluster.wait_until_ready(leader)
     browser.until("the cluster is healthy again", lambda: browser.text("#health a") == "Healthy")
     assert browser.was_never_reloaded()
+
+
+def test_a_cluster_that_had_five_elections_in_five_minutes_is_degraded(cluster: Cluster, browser: Browser) -> None:
+    for _ in range(5):
+        leader = cluster.leader()
+        cluster.call("POST", to("cluster", "nodes", next(node for node in NODES if node != leader), "lead"))
+        wait_until("another node leads", lambda old=leader: cluster.leader() != old)
+    browser.open(cluster.base("1"))
+    browser.until("the elections are reported", lambda: "5 times within 5 minutes" in browser.run("return document.querySelector('#health a').title"))
+    assert browser.text("#health a") == "Degraded"
 
 
 def test_a_banner_is_shown_while_the_pages_node_is_down_and_the_page_catches_up(cluster: Cluster, browser: Browser) -> None:
@@ -70,7 +91,6 @@ def test_without_a_quorum_no_page_names_a_leader_and_each_explains_the_consequen
     # Open the dashboard on the leader: after losing its quorum, it may still call itself the leader for a while.
     browser.open(cluster.base(leader))
     browser.until("the cluster is healthy", lambda: browser.text("#health a") == "Healthy")
-    applied = cluster.get("/v1/node", node=leader)["applied"]
     for node in others:
         cluster.kill(node)
     browser.until("the page reports that there is no leader", lambda: browser.text("#health a") == "No leader")
@@ -81,8 +101,8 @@ def test_without_a_quorum_no_page_names_a_leader_and_each_explains_the_consequen
     banner = browser.text("#banner")
     assert browser.find("#banner").is_displayed()
     assert "writes fail" in banner
-    assert f"as of revision {applied}" in banner
     assert f"nodes {', '.join(others)} unreachable" in banner
+    browser.until("the data is dated", lambda: re.search(r"is from [-\d ]*\d\d:\d\d:\d\d or earlier", browser.text("#banner")))
     browser.open(cluster.base(leader), "cluster")
     browser.until("the nodes are shown", lambda: len(browser.rows("Nodes")) == 3)
     assert [row[1] for row in browser.rows("Nodes") if row[0] in others] == ["unreachable", "unreachable"]

@@ -168,6 +168,13 @@ fn host_and_port(text: &str) -> Result<String, String> {
             "{text:?} is not HOST:PORT; an IPv6 address needs brackets: [{host}]:{port}"
         ));
     }
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    if ip.is_ok_and(|ip| ip.to_canonical().is_unspecified()) {
+        return Err(format!(
+            "{host} stands for all interfaces of a server; give the address at which others reach \
+             the node"
+        ));
+    }
     Ok(text.into())
 }
 
@@ -516,6 +523,20 @@ mod tests {
     fn the_example_is_valid_without_changes() {
         let config = file(EXAMPLE).resolve().expect("complete");
         assert_eq!(config.cluster.0.len(), 3);
+    }
+
+    #[test]
+    fn no_node_is_reached_at_the_address_that_stands_for_all_interfaces() {
+        for address in ["0.0.0.0:7500", "[::]:7500"] {
+            for mut settings in [
+                Settings { advertise_api: Some(address.into()), ..given() },
+                Settings { advertise_peer: Some(address.into()), ..given() },
+                Settings { cluster: Some(format!("1={address}")), ..given() },
+            ] {
+                let error = settings.resolve().expect_err(address).to_string();
+                assert!(error.contains("at which others reach the node"), "{error}");
+            }
+        }
     }
 
     #[test]

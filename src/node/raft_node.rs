@@ -113,6 +113,7 @@ impl RaftNode {
                 .then(|| self.leases.heartbeats_per_second()),
             heartbeat_calls: self.forward.heartbeat_calls(),
             alarms: self.own_alarms(),
+            elections: self.leader_status.elections.ages(),
         }
     }
 
@@ -179,8 +180,11 @@ impl RaftNode {
         let link = self.peers.link(&self.raft, id, Purpose::Status)?;
         link.connect().await.ok()?;
         let asked = Instant::now();
-        let answer = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
+        let answer: StatusAnswer = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
         self.round_trips.record(id, asked.elapsed());
+        for (term, ago) in &answer.elections {
+            self.leader_status.elections.record(*term, *ago);
+        }
         Some(answer)
     }
 

@@ -397,6 +397,7 @@ impl roster_api::registry::Node for Node {
         let mut alarms = Vec::from_iter(running.leader_status.alarm(answered, voters().count()));
         alarms.extend(running.disk.full().majority.map(|full| full.alarm("read-only")));
         alarms.extend(reported_alarms(&answers));
+        alarms.extend(running.leader_status.elections.alarm());
         ClusterStatus {
             cluster_id,
             voters: running.wanted_voters(nodes.len()),

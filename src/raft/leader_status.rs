@@ -17,6 +17,7 @@ use roster_registry::names::{NodeId, Revision};
 use tokio::time::Instant;
 
 use super::bootstrap::RESTORE_ADVICE;
+use super::recent_elections::RecentElections;
 use super::{Raft, known_leader};
 use crate::leader::Leader;
 use crate::wall_ms;
@@ -31,6 +32,7 @@ pub struct LeaderStatus {
     /// This node's own leader state, which tells whether it leads and has a majority.
     own: Arc<Leader>,
     changes: AtomicU64,
+    pub elections: RecentElections,
     service: RwLock<Service>,
     catch_up: RwLock<Option<CatchUp>>,
 }
@@ -58,7 +60,8 @@ impl LeaderStatus {
     pub fn new(raft: Raft, own: Arc<Leader>) -> Self {
         let answered = Err("no leader has answered yet".into());
         let service = RwLock::new(Service { answered, since_ms: wall_ms(), is_logged: false });
-        Self { raft, own, changes: AtomicU64::new(0), service, catch_up: RwLock::default() }
+        let (changes, elections) = (AtomicU64::new(0), RecentElections::default());
+        Self { raft, own, changes, elections, service, catch_up: RwLock::default() }
     }
 
     /// Returns the number of leader changes since the start, including the first leader.
@@ -191,6 +194,7 @@ impl LeaderStatus {
         let mut metrics = self.raft.server_metrics();
         let mut known: Option<(NodeId, u64)> = None;
         let mut is_start = true;
+        let mut last_term = 0;
         loop {
             let now = {
                 let metrics = metrics.borrow_and_update();
@@ -201,6 +205,11 @@ impl LeaderStatus {
                 match now {
                     Some((leader, term)) => {
                         self.changes.fetch_add(1, Ordering::Relaxed);
+                        // The first leader that answers this node may have been elected long ago.
+                        if term > last_term && self.catch_up.read().is_some() {
+                            self.elections.record(term, Duration::ZERO);
+                        }
+                        last_term = term;
                         // Right after a restart, Raft reports the leader from this node's stored
                         // vote. That node may not lead any more, so the log line only calls it the
                         // last known leader.

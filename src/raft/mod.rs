@@ -1,7 +1,7 @@
 //! Raft between nodes: outgoing calls ([`link`], [`connection`], [`network`]) and DNS ([`dns`]),
 //! incoming calls ([`routes`]) and refused ones ([`refusals`]), the creation of a cluster
-//! ([`bootstrap`]), elections ([`candidacy`], [`fast_election`]), and the choice of voters
-//! ([`voters`]). [`peer_timing`] has what nodes tell each other about time.
+//! ([`bootstrap`]), elections ([`candidacy`], [`fast_election`], [`recent_elections`]), and the
+//! choice of voters ([`voters`]). [`peer_timing`] has what nodes tell each other about time.
 
 pub mod bootstrap;
 pub mod candidacy;
@@ -13,6 +13,7 @@ pub mod link;
 pub mod network;
 pub mod peer_timing;
 pub mod peers;
+pub mod recent_elections;
 pub mod refusals;
 pub mod removal;
 pub mod routes;

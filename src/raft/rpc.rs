@@ -243,6 +243,9 @@ pub struct StatusAnswer {
     /// Problems that only this node knows of.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
+    /// The term and the age of the last elections that this node knows of.
+    #[serde(default)]
+    pub elections: Vec<(u64, Duration)>,
 }
 
 /// Header of a snapshot transfer. The stream has the header's length (four bytes), the header, and

@@ -1,7 +1,7 @@
 // The dashboard's cluster page: nodes, alarms, self-preservation and tokens.
 
 import { get, getLocal, may } from '../api.js';
-import { alarms, cluster, compareStates, health, lastBackup, leader, onCluster, role, roleMark, voters, whyNeeded } from '../cluster.js';
+import { alarms, cluster, compareStates, health, lastBackup, leader, onCluster, role, roleMark, unreachableNodes, voters, whyNeeded } from '../cluster.js';
 import { EVICTIONS, changeButton, changeVoters, clearEvictionOverride, downloadBackup, nodeMenu, onlyWith, overrideEvictions, upgradeCluster } from '../dialogs.js';
 import { ago, card, el, empty, escaped, figure, fillIfChanged, name, number, plural, showRevision, time } from '../dom.js';
 import { every, throttled } from '../live.js';
@@ -56,7 +56,7 @@ export async function open({ root, signal }) {
     table.show(status.nodes);
     const votes = [voters(status).length, status.nodes.length, status.voters];
     fillIfChanged(votersBox, votes, () => showVoters(...votes));
-    fillIfChanged(clusterBox, [status.cluster_id, leader(), status.term, status.ttl_scale, status.level, status.can_upgrade, health(), compareStates(), status.heartbeats_per_second, lastBackup()], () => showCluster(status));
+    fillIfChanged(clusterBox, [status.cluster_id, leader(), status.term, status.ttl_scale, status.level, status.can_upgrade, health(), compareStates(), status.heartbeats_per_second, lastBackup(), unreachableNodes()], () => showCluster(status));
     const active = alarms();
     fillIfChanged(alarmsBox, active, () => (active.length > 0 ? el('ul', { class: 'lines' }, active.map(showAlarm)) : empty('No alarms.')));
   }, signal);
@@ -70,7 +70,6 @@ function showCluster(status) {
   const { text, level, reason } = health();
   const states = compareStates();
   const { advertised } = status.ttl_scale;
-  const backup = lastBackup();
   return [
     el('p', null, el('span', { class: `health health-${level}` }, text), ' ', el('span', { class: 'quiet' }, escaped(reason))),
     el('dl', { class: 'figures' },
@@ -79,10 +78,20 @@ function showCluster(status) {
       figure('State hashes', states ? (states.equal ? 'equal' : 'different') : 'not compared yet', states ? [`${states.nodes} nodes at revision `, showRevision(states.revision)] : null),
       figure('Heartbeats', number(status.heartbeats_per_second), 'per second'),
       figure('TTL scale', `${advertised} %`, advertised > 100 ? 'TTLs and heartbeat intervals are lengthened' : 'normal TTLs'),
-      figure('Last backup', backup ? ago(backup.last_backup) : 'none', [backup ? `by node ${backup.id} ` : 'since the nodes started ', changeButton(['admin'], 'Download', downloadBackup, { 'aria-label': 'Download a backup' })]),
+      showBackup(),
       figure('Level', status.level, status.can_upgrade ? changeButton(['admin'], 'Upgrade', upgradeCluster) : null),
       figure('Cluster id', el('code', null, escaped(status.cluster_id ?? '–')))),
   ];
+}
+
+/** Shows the last backup. Only the node that sent it knows of it. */
+function showBackup() {
+  const backup = lastBackup();
+  const silent = unreachableNodes().map((id) => `node ${id}`).join(' or ');
+  const [value, note] = backup
+    ? [ago(backup.last_backup), `by node ${backup.id}${silent && `, unless ${silent} sent a later one`}`]
+    : silent ? ['unknown', `${silent} may have sent one`] : ['none', 'since the nodes started'];
+  return figure('Last backup', value, [`${note} `, changeButton(['admin'], 'Download', downloadBackup, { 'aria-label': 'Download a backup' })]);
 }
 
 function showVoters(count, all, wanted) {

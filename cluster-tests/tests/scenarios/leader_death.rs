@@ -46,6 +46,28 @@ async fn killing_the_leader_loses_no_acknowledged_write() {
     println!("all {} acknowledged registrations are kept", history.acknowledged());
 }
 
+#[tokio::test]
+async fn a_cluster_whose_leaders_keep_crashing_is_not_called_healthy() {
+    let mut cluster = three_nodes().start().await;
+    for _ in 0..5 {
+        let leader = cluster.leader().await;
+        cluster.kill(leader);
+        cluster.leader().await;
+        cluster.start(leader, &[]);
+        cluster.ready().await;
+        // This makes the restarted node ask the others, as it does by itself twice a second.
+        cluster.client().at(leader).get("/v1/cluster").await.expect("an answer");
+    }
+    for (command, word) in [(["top", "--once"], "Degraded"), (["cluster", "show"], "ALARM")] {
+        until(&format!("{command:?} reports the elections"), READY_WITHIN, async || {
+            let text = String::from_utf8(cluster.run(&command).await.stdout).expect("a text");
+            let is_reported = text.contains(word) && text.contains("5 times within 5 minutes");
+            if is_reported { Ok(()) } else { Err(text) }
+        })
+        .await;
+    }
+}
+
 /// Waits for `more` further writes and as many heartbeats.
 async fn wait_for_progress(history: &History, load: &Load, more: usize) {
     let (writes, heartbeats) = (history.acknowledged() + more, load.heartbeats() + more as u64);
