@@ -20,8 +20,7 @@ use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
 };
 use roster_registry::command::{Command, LeaveQueue, Outcome, Refusal};
-use roster_registry::events::{EventFilter, Kind, Kinds};
-use roster_registry::eviction::Scope;
+use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
 };
@@ -29,10 +28,12 @@ use roster_storage::version::Version;
 use sha2::{Digest as _, Sha256};
 use smol_str::{SmolStr, ToSmolStr};
 
+use crate::budget::{Accounts, Budget};
 use crate::conventions::AUDIT;
 use crate::error::{ApiError, Invalid};
 use crate::extract::{ClientConnection, ConnectionKind, DocumentKey, Reading};
 use crate::foreign_paths::{is_consul_request, is_eureka_route};
+use crate::in_flight::WatchClaims;
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{
     BodyAnswer, Consistency, Feed, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget,
@@ -366,7 +367,7 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
     if filter.session.is_some() {
         return Ok(());
     }
-    if filter.kinds.has(Kind::Token) {
+    if filter.kinds.intersects(Kinds::administrative()) {
         grants.require_for_all(Level::Admin)?;
     }
     let read = |name| grants.require(Level::Read, name);
@@ -392,6 +393,7 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
 pub(crate) struct GuardedRegistry {
     registry: Arc<dyn Registry>,
     caller: Caller,
+    pub budget: Budget,
 }
 
 impl Deref for GuardedRegistry {
@@ -403,8 +405,20 @@ impl Deref for GuardedRegistry {
 }
 
 impl GuardedRegistry {
-    pub fn new(registry: Arc<dyn Registry>, caller: Caller) -> Self {
-        Self { registry, caller }
+    pub fn new(registry: Arc<dyn Registry>, caller: Caller, accounts: &Accounts) -> Self {
+        let budget = match caller.name() {
+            None => accounts.of_anybody(),
+            Some(name) => match caller.access.tokens.get(&name) {
+                Some(token) => accounts.of_token(&name, token),
+                None => accounts.of_socket(),
+            },
+        };
+        Self { registry, caller, budget }
+    }
+
+    /// Returns whether both were made for the same token and secret.
+    pub fn has_same_caller(&self, other: &Self) -> bool {
+        self.caller.identity == other.caller.identity
     }
 
     /// Returns the name under which the caller's changes are recorded in the history; `None` if the
@@ -468,16 +482,9 @@ impl GuardedRegistry {
 
     /// See [`Registry::propose`].
     pub async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
-        let without_event = describe_without_event(&command);
-        let outcome = self.propose_checked(command).await?;
-        if let Some(what) = without_event.filter(|_| outcome.result.is_ok()) {
-            self.log_audit(&what);
-        }
-        Ok(outcome)
-    }
-
-    async fn propose_checked(&self, command: Command) -> Result<Outcome, ApiError> {
-        let Some(author) = self.author(|grants| command.authorize(grants))? else {
+        let author = self.author(|grants| command.authorize(grants))?;
+        self.budget.check_state(&self.registry.newest().catalog, &command)?;
+        let Some(author) = author else {
             return Ok(self.registry.propose(command, None).await?);
         };
         let outcome = self.registry.propose(command.clone(), Some(author)).await?;
@@ -510,11 +517,7 @@ impl GuardedRegistry {
     /// See [`Registry::raise_level`].
     pub async fn raise_level(&self, level: u32) -> Result<Outcome, ApiError> {
         let author = self.author(|grants| grants.require_for_all(Level::Admin))?;
-        let outcome = self.registry.raise_level(level, author).await?;
-        if outcome.result.is_ok() {
-            self.log_audit(&format!("raised the level of the cluster to {level}"));
-        }
-        Ok(outcome)
+        Ok(self.registry.raise_level(level, author).await?)
     }
 
     /// See [`Registry::change_node`].
@@ -577,11 +580,12 @@ impl GuardedRegistry {
         max_wait: Duration,
     ) -> Result<Result<Box<dyn Feed>, SubscribeError>, ApiError> {
         self.check_grants(|grants| authorize_events(&filter, grants))?;
+        let claims = WatchClaims::new(&self.budget, &filter)?;
         let feed = self.registry.follow(filter.clone(), after, max_wait).await;
         // Check again: the token may have changed while `follow` waited, and the feed does not
         // report a token change from before the subscription.
         self.check_grants(|grants| authorize_events(&filter, grants))?;
-        Ok(feed)
+        Ok(feed.map(|feed| claims.attach(feed)))
     }
 
     /// See [`Registry::query_history`].
@@ -623,27 +627,6 @@ impl GuardedRegistry {
             Identity::Anonymous | Identity::Token { .. } => self.caller.name(),
         };
         Ok(self.registry.heartbeats(HeartbeatBatchBody { caller, ..body }).await?)
-    }
-}
-
-/// Describes a command for the audit log, if it is an operator's command that creates no event. The
-/// event history cannot show who issued such a command. Returns `None` for all other commands.
-fn describe_without_event(command: &Command) -> Option<String> {
-    let app = |scope: &Scope| match scope.app() {
-        Some(app) => format!("app {app}"),
-        None => "all apps".into(),
-    };
-    match command {
-        Command::PutShardSet(c) => Some(format!("created or changed shard set {}", c.set)),
-        Command::DeleteShardSet(c) => Some(format!("deleted shard set {}", c.set)),
-        Command::PutEvictionOverride(c) => {
-            Some(format!("set evictions of {} to {}", app(&c.scope), c.mode.as_str()))
-        }
-        Command::ClearEvictionOverride(c) => {
-            Some(format!("ended the override of evictions of {}", app(&c.scope)))
-        }
-        Command::SetVoters(c) => Some(format!("set the number of voters to {}", c.count)),
-        _ => None,
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
+use crate::error::ApiError;
 use crate::registry::{IfBusy, Node, Unavailable};
 
 /// Maximum number of items in a response that is rendered on the request's own thread. Larger
@@ -15,25 +16,30 @@ use crate::registry::{IfBusy, Node, Unavailable};
 /// are not worth a thread switch.
 pub(crate) const INLINE_ITEMS_MAX: usize = 256;
 
+/// Like [`INLINE_ITEMS_MAX`], for the size of the items in bytes, as counted for quotas.
+pub(crate) const INLINE_BYTES_MAX: u64 = 256 * 1024;
+
 /// Time after which a computation yields to other tasks.
 const STEP: Duration = Duration::from_millis(5);
 
 /// Default limit on the total time of a computation.
 const TOTAL_MAX: Duration = Duration::from_secs(5);
 
-/// Runs long work in the background and returns its result.
+/// Runs long work in the background and returns its result. It counts for no token's share, so use
+/// this only for work on whose result callers with different tokens wait.
 pub(crate) async fn run<T: Send + 'static>(
     node: &dyn Node,
     work: impl Future<Output = T> + Send + 'static,
     if_busy: IfBusy,
-) -> Result<T, Unavailable> {
+) -> Result<T, ApiError> {
     let (done, result) = oneshot::channel();
     let work = async move {
         // The receiver is gone if the client closed the connection.
         drop(done.send(work.await));
     };
-    node.run_in_background(Box::pin(work), if_busy).await?;
-    result.await.map_err(|_| Unavailable::Unknown("the background task failed".into()))
+    node.run_in_background(Box::pin(work), if_busy).await.map_err(ApiError::of_read)?;
+    let failed = |_| Unavailable::Unknown("the background task failed".into());
+    result.await.map_err(failed).map_err(ApiError::of_read)
 }
 
 /// The error returned when a computation exceeds its time limit.

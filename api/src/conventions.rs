@@ -23,6 +23,7 @@ use tower::{Layer, Service};
 use tracing::Span;
 
 use crate::error::ApiError;
+use crate::in_flight::InFlight;
 use crate::registry::{Consistency, Registry, ResponseHeader, Unavailable};
 use crate::retry_after::RetryAfter;
 use crate::traffic::{AccessIssue, Begun, RequestOutcome, RouteCounter, Traffic};
@@ -154,7 +155,14 @@ impl RouteContext {
         let begun = self.counter.begin(method, template);
         let span = span(&self.counter, &request_id);
         let route_context = self.clone();
-        ActiveRequest { request_id, route_context, begun: Some(begun), state_read: None, span }
+        ActiveRequest {
+            request_id,
+            route_context,
+            begun: Some(begun),
+            state_read: None,
+            in_flight: None,
+            span,
+        }
     }
 }
 
@@ -177,10 +185,13 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request) -> Self::Future {
+    fn call(&mut self, mut request: Request) -> Self::Future {
         let template = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
-        let active_request =
+        let mut active_request =
             self.route_context.begin(request.method(), request.headers(), template);
+        let in_flight = InFlight::new(request.method(), template);
+        request.extensions_mut().insert(in_flight.clone());
+        active_request.in_flight = Some(in_flight);
         active_request.respond_with(|| self.inner.call(request))
     }
 }
@@ -210,6 +221,7 @@ pub(crate) struct ActiveRequest {
     /// The request's method and start time, for the metrics; `None` once the request is answered.
     begun: Option<Begun>,
     state_read: Option<StateRead>,
+    in_flight: Option<InFlight>,
     span: Span,
 }
 
@@ -243,7 +255,8 @@ where
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self {
             inner,
-            active_request: ActiveRequest { request_id, route_context, begun, state_read, span },
+            active_request:
+                ActiveRequest { request_id, route_context, begun, state_read, in_flight, span },
         } = &mut *self;
         let polled = STATE_READ.sync_scope(Cell::new(*state_read), || {
             let polled = span.in_scope(|| Pin::new(inner).poll(context));
@@ -251,6 +264,9 @@ where
             polled
         });
         let mut response = ready!(polled)?;
+        if let Some(in_flight) = in_flight.take() {
+            in_flight.answer(&mut response);
+        }
         if let Some(begun) = begun.take() {
             finish(&mut response, request_id, begun, *state_read, route_context);
             let request_id = std::mem::replace(request_id, HeaderValue::from_static("-"));

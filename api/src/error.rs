@@ -148,7 +148,7 @@ codes! {
     ContentType CONTENT_TYPE = "invalid-content-type", UNSUPPORTED_MEDIA_TYPE;
     /// The idempotency key was already used for a different request.
     KeyReused KEY_REUSED = "key-reused", UNPROCESSABLE_ENTITY;
-    /// A limit is reached, such as on the number of shard sets; `detail` says which.
+    /// A limit is reached, such as a quota of the token; `detail` says which.
     RateLimited RATE_LIMITED = "rate-limited", TOO_MANY_REQUESTS;
     /// No leader is known or reachable.
     NoLeader NO_LEADER = "no-leader", SERVICE_UNAVAILABLE;
@@ -476,6 +476,15 @@ impl ApiError {
         Self::new(Code::RateLimited, detail)
     }
 
+    pub fn state_is_full(limit_bytes: u64) -> Self {
+        let detail = format!(
+            "the cluster stores {} MiB, which is this node's limit; remove something, or raise \
+             --max-state-mib. `roster token list` shows who stores how much",
+            limit_bytes >> 20
+        );
+        Self::new(Code::RateLimited, detail)
+    }
+
     pub fn not_ready(detail: impl Into<String>) -> Self {
         Self::new(Code::NotReady, detail)
     }
@@ -721,8 +730,9 @@ impl From<Refusal> for ApiError {
             Refusal::AppNotEmpty { .. } => Code::AppNotEmpty,
             Refusal::StaleIncarnation { .. } => Code::StaleIncarnation,
             Refusal::TtlOutOfBounds { .. } => Code::Invalid,
-            Refusal::MetadataTooLarge { .. } => Code::Invalid,
+            Refusal::MetadataTooLarge { .. } | Refusal::TooMuchMetadata { .. } => Code::Invalid,
             Refusal::SessionFull { .. } | Refusal::TooManyKeys => Code::RateLimited,
+            Refusal::QuotaReached { .. } => Code::RateLimited,
             Refusal::KeyReused => Code::KeyReused,
             Refusal::NoRing(_) => Code::NoRing,
             Refusal::UnknownShardSet(_) => Code::UnknownShardSet,
@@ -758,7 +768,7 @@ impl From<Refusal> for ApiError {
             }
             Refusal::TtlOutOfBounds { .. } => "ttl",
             Refusal::RingSeedFixed { .. } => "seed",
-            Refusal::MetadataTooLarge { .. } => "metadata",
+            Refusal::MetadataTooLarge { .. } | Refusal::TooMuchMetadata { .. } => "metadata",
             Refusal::TokenShared { .. } => "owner",
             Refusal::TokenWithoutSecret(_) => "sha256",
             _ => return error,

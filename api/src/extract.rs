@@ -4,8 +4,6 @@
 use std::borrow::Cow;
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::extract::path::ErrorKind;
@@ -18,7 +16,7 @@ use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, ORIGIN};
 use http::request::Parts;
 use http_body::Body as _;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use percent_encoding::{percent_decode, percent_decode_str};
 use roster_registry::command::{Condition, Request as Once};
 use roster_registry::limits::DOCUMENT_BYTES_MAX;
@@ -34,6 +32,7 @@ use tokio::time::timeout;
 use twox_hash::XxHash64;
 
 use crate::error::{ApiError, Invalid};
+use crate::in_flight::InFlight;
 use crate::registry::{Consistency, Encoding};
 use crate::wire::document::DocumentBody;
 use crate::wire::scalar::short_text;
@@ -273,22 +272,6 @@ pub struct ClientConnection {
     pub kind: ConnectionKind,
 }
 
-/// A flag that marks a connection as having sent an accepted request. If the node requires tokens,
-/// only authenticated requests count. The server closes connections without the flag early, so that
-/// unauthenticated clients cannot use up the connection limit.
-#[derive(Clone, Debug, Default)]
-pub struct InUse(Arc<AtomicBool>);
-
-impl InUse {
-    pub fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    pub fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
 /// The kind of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionKind {
@@ -454,7 +437,9 @@ where
         let key = request.headers().get("idempotency-key").map(|key| key.as_bytes().to_vec());
         // The path is only needed with an idempotency key, for the digest of the request.
         let path = key.as_ref().map(|_| request.uri().to_string()).unwrap_or_default();
-        let bytes = read(request.into_body(), BodyLimit::from_ref(state)).await?;
+        let (mut parts, body) = request.into_parts();
+        let in_flight = parts.extensions.remove::<InFlight>();
+        let bytes = read(body, BodyLimit::from_ref(state), in_flight.as_ref()).await?;
         Ok(Self { bytes, kind, path, idempotency_key: key })
     }
 }
@@ -462,23 +447,50 @@ where
 /// Time limit for receiving a request body, since unfinished bodies take memory.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn read(body: axum::body::Body, BodyLimit(limit): BodyLimit) -> Result<Bytes, ApiError> {
+/// Size in bytes from which parsing a body takes long enough to delay heartbeats.
+const COSTLY_BODY_BYTES: usize = 16 * 1024;
+
+async fn read(
+    mut body: axum::body::Body,
+    BodyLimit(limit): BodyLimit,
+    in_flight: Option<&InFlight>,
+) -> Result<Bytes, ApiError> {
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
-    let too_large = || ApiError::too_large(format!("the body is over the limit of {limit} bytes"));
-    if body.size_hint().lower() > limit as u64 {
-        return Err(too_large());
-    }
-    match timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(e)) if e.is::<LengthLimitError>() => Err(too_large()),
-        Ok(Err(e)) => Err(ApiError::malformed(format!("the body did not arrive completely: {e}"))),
-        Err(_) => {
-            let seconds = BODY_TIMEOUT.as_secs();
-            Err(ApiError::malformed(format!("the body did not arrive within {seconds} s")))
+    let make_room = |bytes: &mut Vec<u8>, more: usize| {
+        let needed = bytes.len().saturating_add(more);
+        if needed > limit {
+            return Err(ApiError::too_large(format!(
+                "the body is over the limit of {limit} bytes"
+            )));
         }
+        if needed > bytes.capacity() {
+            let capacity = needed.max(2 * bytes.capacity()).min(limit);
+            in_flight.map_or(Ok(()), |counted| counted.grow(capacity - bytes.capacity()))?;
+            bytes.reserve_exact(capacity - bytes.len());
+        }
+        Ok(())
+    };
+    let mut bytes = Vec::new();
+    make_room(&mut bytes, body.size_hint().lower().try_into().unwrap_or(usize::MAX))?;
+    let receive = async {
+        while let Some(frame) = body.frame().await {
+            let cut = |e| ApiError::malformed(format!("the body did not arrive completely: {e}"));
+            let data = frame.map_err(cut)?.into_data().unwrap_or_default();
+            make_room(&mut bytes, data.len())?;
+            bytes.extend_from_slice(&data);
+        }
+        Ok(())
+    };
+    timeout(BODY_TIMEOUT, receive).await.unwrap_or_else(|_| {
+        let seconds = BODY_TIMEOUT.as_secs();
+        Err(ApiError::malformed(format!("the body did not arrive within {seconds} s")))
+    })?;
+    if let Some(in_flight) = in_flight.filter(|_| bytes.len() >= COSTLY_BODY_BYTES) {
+        in_flight.take_turn().await;
     }
+    Ok(bytes.into())
 }
 
 fn kind_of(headers: &HeaderMap) -> Kind {

@@ -2,8 +2,8 @@
 //! plain-text search) and `?state=`.
 //!
 //! Filters are untrusted, so their cost is bounded before they run. The length is checked before
-//! parsing, the nesting while parsing, and size and depth afterwards. Nested loops (`all`,
-//! `exists`, ...) are rejected. The parser is recursive, so it runs on its own thread with a large
+//! parsing, the nesting while parsing, and size, depth and cost afterwards. Nested
+//! loops (`all`, `exists`, ...) are rejected. Filters run only on the background threads. The parser is recursive, so it runs on its own thread with a large
 //! stack. Unknown names and functions are reported with their position. If the evaluation fails for
 //! an instance, for example because a metadata key is missing, the instance does not match.
 
@@ -17,11 +17,11 @@ use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::{Context, Env, ParseError, ParseErrors, Value};
 use roster_registry::catalog::{Instance, State};
+use roster_registry::limits::METADATA_ENTRIES_MAX;
 use roster_registry::names::{AppName, InstanceId};
 
-use crate::background;
 use crate::error::{ApiError, Invalid};
-use crate::registry::{IfBusy, Node};
+use crate::state::Api;
 
 /// Maximum length in bytes of a `?filter=` expression.
 const FILTER_BYTES_MAX: usize = 1024;
@@ -42,9 +42,15 @@ const SEARCH_BYTES_MAX: usize = 256;
 /// [`FILTER_NESTING_MAX`], even in unoptimized builds.
 const PARSER_STACK_BYTES: usize = 16 * 1024 * 1024;
 
-/// Maximum number of syntax tree nodes in the body of a loop (`all`, `exists`, ...). This limit is
-/// lower than [`FILTER_NODES_MAX`] because the body may run once per metadata entry.
-const LOOP_NODES_MAX: usize = 48;
+/// Maximum cost of a filter for one instance with the largest possible metadata. An operator or an
+/// operand costs 1, and those in a loop (`all`, `exists`, ...) as much for each iteration.
+const FILTER_COST_MAX: usize = 10_000;
+
+/// Cost of reading one value of the metadata, which may be long.
+const VALUE_COST: usize = 8;
+
+/// Cost of `+`, which may copy long texts.
+const ADDITION_COST: usize = 64;
 
 const METADATA: &str = "metadata";
 
@@ -103,14 +109,14 @@ impl Wanted {
 
     /// Like [`Self::new`], but parses a filter in the background, since that takes milliseconds.
     pub async fn parse(
-        node: &dyn Node,
+        api: &Api,
         filter: Option<&str>,
         search: Option<&str>,
     ) -> Result<Self, ApiError> {
         let Some(filter) = filter else { return Ok(Self::new(None, search)?) };
         let (filter, search) = (filter.to_owned(), search.map(str::to_owned));
         let parse = async move { Self::new(Some(&filter), search.as_deref()) };
-        Ok(background::run(node, parse, IfBusy::Wait).await.map_err(ApiError::of_read)??)
+        Ok(api.run_when_free(parse).await??)
     }
 
     /// Selects only instances in these states, as in `?state=`.
@@ -121,6 +127,11 @@ impl Wanted {
     /// Returns true if every instance matches.
     pub fn is_all(&self) -> bool {
         self.filter.is_none() && self.search.is_none() && self.states.is_none()
+    }
+
+    /// Returns true if [`Self::matches`] must not run on a thread that serves heartbeats.
+    pub fn is_costly(&self) -> bool {
+        self.filter.is_some() || self.search.is_some()
     }
 
     pub fn matches(
@@ -161,7 +172,7 @@ fn found(text: &str, app: &AppName, id: &InstanceId, instance: &Instance) -> boo
 
 /// Returns true if `hay` contains the lower-case `needle`, ignoring case.
 fn contains_folded(hay: &str, needle: &str) -> bool {
-    if hay.is_ascii() {
+    if hay.len() <= SEARCH_BYTES_MAX && hay.is_ascii() {
         let (hay, needle) = (hay.as_bytes(), needle.as_bytes());
         return hay.len() >= needle.len()
             && hay.windows(needle.len()).any(|window| window.eq_ignore_ascii_case(needle));
@@ -189,8 +200,15 @@ fn compile(source: &str) -> Result<IdedExpr, Invalid> {
 fn parse(source: &str) -> Result<IdedExpr, String> {
     let parser = standard().parser().max_recursion_depth(FILTER_NESTING_MAX);
     let (filter, positions) = parser.parse_with_source_info(source).map_err(describe)?;
-    let mut check = Check { source: &positions, nodes: 0, loop_variables: Vec::new() };
+    let mut check = Check { source: &positions, nodes: 0, cost: 0, loop_variables: Vec::new() };
     check.expression(&filter, 1)?;
+    if check.cost > FILTER_COST_MAX {
+        return Err(format!(
+            "costs {} steps for an instance with much metadata; the limit is {FILTER_COST_MAX}. Use \
+             fewer or shorter loops",
+            check.cost
+        ));
+    }
     Ok(filter)
 }
 
@@ -215,6 +233,8 @@ fn standard() -> Arc<Env> {
 struct Check<'a> {
     source: &'a SourceInfo,
     nodes: usize,
+    /// See [`FILTER_COST_MAX`].
+    cost: usize,
     /// The variables bound by the CEL loop (`all`, `exists`, ...) that is being checked; empty
     /// outside a loop.
     loop_variables: Vec<&'a str>,
@@ -223,6 +243,7 @@ struct Check<'a> {
 impl<'a> Check<'a> {
     fn expression(&mut self, expression: &'a IdedExpr, depth: usize) -> Result<(), String> {
         self.nodes += 1;
+        self.cost += 1;
         if self.nodes > FILTER_NODES_MAX {
             return Err(format!(
                 "is too complex: the limit is {FILTER_NODES_MAX} operators and operands"
@@ -241,6 +262,12 @@ impl<'a> Check<'a> {
                 let name = call.func_name.as_str();
                 if !FUNCTIONS.contains(&name) && !OPERATORS.contains(&name) {
                     return self.wrong(expression, &format!("there is no function {name:?}"));
+                }
+                // `exists_one` counts with an addition of its own.
+                let is_count =
+                    |it: &IdedExpr| matches!(&it.expr, Expr::Ident(name) if name.starts_with('@'));
+                if name == "_+_" && !call.args.first().is_some_and(is_count) {
+                    self.cost += ADDITION_COST;
                 }
                 match (name, &call.args[..]) {
                     ("_[_]", [operand, index]) => {
@@ -272,18 +299,22 @@ impl<'a> Check<'a> {
             }
             Expr::Comprehension(c) => {
                 self.expression(&c.iter_range, depth + 1)?;
-                let before = self.nodes;
+                let is_literal = |item: &IdedExpr| matches!(item.expr, Expr::Literal(_));
+                let iterations = match &c.iter_range.expr {
+                    Expr::Ident(name) if name == METADATA => METADATA_ENTRIES_MAX,
+                    Expr::List(list) if list.elements.iter().all(is_literal) => list.elements.len(),
+                    _ => {
+                        let why = "a loop can run only over metadata or a list of constants";
+                        return self.wrong(expression, why);
+                    }
+                };
+                let before = self.cost;
                 self.loop_variables = vec![&c.iter_var, &c.accu_var];
                 self.loop_variables.extend(c.iter_var2.as_deref());
                 let parts = [&c.accu_init, &c.loop_cond, &c.loop_step, &c.result];
                 let result = self.all(parts.into_iter(), depth);
                 self.loop_variables.clear();
-                if self.nodes - before > LOOP_NODES_MAX {
-                    let why = format!(
-                        "a loop is too complex: the limit is {LOOP_NODES_MAX} operators and operands"
-                    );
-                    return self.wrong(expression, &why);
-                }
+                self.cost = before + (self.cost - before) * iterations;
                 result
             }
         }
@@ -294,6 +325,7 @@ impl<'a> Check<'a> {
         match &expression.expr {
             Expr::Ident(name) if name == METADATA => {
                 self.nodes += 1;
+                self.cost += VALUE_COST;
                 Ok(())
             }
             _ => self.expression(expression, depth),
@@ -311,11 +343,14 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    fn name(&self, expression: &IdedExpr, name: &str) -> Result<(), String> {
+    fn name(&mut self, expression: &IdedExpr, name: &str) -> Result<(), String> {
         // A CEL loop may only read single entries of `metadata`, because using the whole map would
         // copy it in each iteration.
         if name == METADATA && !self.loop_variables.is_empty() {
             return self.wrong(expression, "a loop can use only a part of metadata: metadata[key]");
+        }
+        if name == METADATA {
+            self.cost += METADATA_ENTRIES_MAX;
         }
         if FIELDS.contains(&name) || self.loop_variables.contains(&name) {
             return Ok(());
@@ -432,6 +467,7 @@ mod tests {
             ("metadata.all(key, metadata[key] != 'y')", true),
             ("hostname.startsWith('Häus') ? port > 1 : false", true),
             ("size(metadata) == 3", true),
+            ("['team', 'version'].all(key, metadata[key] + id != '')", true),
             ("metadata.exists_one(key, metadata[key].startsWith('2'))", true),
         ] {
             assert_eq!(matched(Some(filter), None), Ok(expected), "{filter}");
@@ -458,8 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn expensive_filters_are_refused_quickly() {
-        let started = std::time::Instant::now();
+    fn expensive_filters_are_refused() {
         for filter in [
             "[".repeat(12),
             "!".repeat(1023) + "a",
@@ -472,6 +507,9 @@ mod tests {
             "size(metadata.map(key, metadata)) > 0".to_owned(),
             "size(metadata.map(key, key)) > 0".to_owned(),
             "metadata.all(key, metadata == metadata)".to_owned(),
+            "[metadata, metadata].all(one, one == one)".to_owned(),
+            "metadata.all(key, metadata.team + metadata.team != key)".to_owned(),
+            ["metadata.all(key, metadata[key] != 'y')"; 3].join(" && "),
             format!("metadata.all(key, key != ''{})", " && key != ''".repeat(20)),
         ] {
             assert!(matched(Some(&filter), None).is_err(), "{filter}");
@@ -482,20 +520,6 @@ mod tests {
         let limit = usize::from(FILTER_NESTING_MAX);
         assert_eq!(matched(Some(&nested(limit)), None), Ok(true));
         insta::assert_snapshot!(matched(Some(&nested(limit + 1)), None).unwrap_err(), @"is nested too deep at position 18; the limit is 16");
-        assert!(started.elapsed().as_secs() < 20, "{:?}", started.elapsed());
-    }
-
-    #[test]
-    fn a_loop_over_the_largest_metadata_stays_cheap() {
-        let mut instance = instance();
-        let metadata = (0..3_000).map(|n| (format!("{n:x}").into(), "v".into())).collect();
-        let profile = instance.profile.unpacked();
-        instance.profile = Profile { metadata: Arc::new(metadata), ..profile }.into();
-        let wanted = Wanted::new(Some("metadata.all(k, metadata[k] == 'v')"), None).expect("CEL");
-        let (app, id) = ("pay".parse().expect("app"), "a".parse().expect("id"));
-        let started = std::time::Instant::now();
-        assert!(wanted.matches(&app, &id, &instance, "up"));
-        assert!(started.elapsed().as_secs() < 2, "{:?}", started.elapsed());
     }
 
     #[test]

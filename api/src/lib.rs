@@ -11,6 +11,7 @@
 mod access;
 mod answer;
 mod background;
+mod budget;
 mod conventions;
 mod discovery;
 mod dyn_handler;
@@ -19,6 +20,9 @@ mod extract;
 mod filter;
 mod foreign_paths;
 pub mod heartbeat_batch;
+mod in_flight;
+mod in_use;
+mod kept_versions;
 mod lists;
 mod long_poll;
 mod machine_refusals;
@@ -34,14 +38,16 @@ mod shared_answers;
 mod state;
 pub mod traffic;
 mod watch_stream;
+mod weak_map;
 mod wire;
 
 use std::sync::Arc;
 
 pub use dyn_handler::DynHandler;
-pub use extract::{ClientConnection, ConnectionKind, InUse};
+pub use extract::{ClientConnection, ConnectionKind};
+pub use in_use::InUse;
 pub use machine_refusals::MachineRefusal;
-pub use options::{ApiOptions, Authentication, SentinelSettings};
+pub use options::{ApiOptions, Authentication, NodeLimits, SentinelSettings};
 pub use service::ApiService;
 pub use traffic::AccessIssue;
 pub use wire::sentinel::machine_process;

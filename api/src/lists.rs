@@ -1,6 +1,7 @@
 //! Pagination of lists, and the cache of encoded instance lists. A cursor pins a version of the
 //! state in memory, so that all pages of a list show the same revision.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use roster_registry::catalog::{App, Catalog, Instance};
 use roster_registry::names::{
     AppName, InstanceId, InstanceKey, InvalidName, NodeId, Revision, ShardId, ShardSetName,
+    TokenName,
 };
 use roster_storage::version::Version;
 use serde::Serialize;
@@ -26,6 +28,7 @@ use crate::background::YieldTimer;
 use crate::error::{ApiError, Invalid};
 use crate::extract::Params;
 use crate::filter::Wanted;
+use crate::kept_versions::{KeptVersion, KeptVersions};
 use crate::registry::Consistency;
 use crate::wire::instance::InstanceView;
 use crate::wire::scalar::unix_ms;
@@ -37,8 +40,8 @@ pub(crate) const LIMIT_DEFAULT: usize = 500;
 pub(crate) const LIMIT_MAX: usize = 10_000;
 
 /// Maximum number of old versions of the state that are kept in memory for pagination cursors. At
-/// the limit, the least recently used version is dropped, and requests with its cursor get 410
-/// `compacted`.
+/// the limit, the token with the most of them loses its least recently used one, and requests with
+/// its cursor get 410 `compacted`.
 const PINS_MAX: usize = 256;
 
 /// Lifetime of a cursor after it was returned or last used.
@@ -65,6 +68,8 @@ const SEARCH_TIME: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ListId {
     pub kind: &'static str,
+    /// The token that asks for the list.
+    pub caller: Option<TokenName>,
     pub app: Option<AppName>,
     pub filter: Option<String>,
     pub search: Option<String>,
@@ -229,6 +234,7 @@ pub(crate) struct Pins {
     /// cursors that another node issued or that date from before a restart.
     run: String,
     pins: Mutex<PinTable>,
+    versions: Arc<KeptVersions>,
 }
 
 #[derive(Default)]
@@ -237,18 +243,28 @@ struct PinTable {
     pins: HashMap<u64, Pinned>,
 }
 
+impl PinTable {
+    /// Returns the least recently used pin of the token that has the most.
+    fn least_needed(&self) -> Option<u64> {
+        let mut counts: HashMap<_, usize> = HashMap::new();
+        self.pins.values().for_each(|pin| *counts.entry(&pin.listed.caller).or_default() += 1);
+        let rank = |pin: &&Pinned| (Reverse(counts[&pin.listed.caller]), pin.used);
+        self.pins.values().min_by_key(rank).map(|pin| pin.number)
+    }
+}
+
 #[derive(Clone)]
 struct Pinned {
     number: u64,
     listed: ListId,
-    version: Arc<Version>,
+    version: Arc<KeptVersion>,
     consistency: Consistency,
     used: Instant,
 }
 
 impl Pins {
-    pub fn new(node: NodeId) -> Self {
-        Self { run: format!("{node:x}-{:x}", unix_ms()), pins: Mutex::default() }
+    pub fn new(node: NodeId, versions: Arc<KeptVersions>) -> Self {
+        Self { run: format!("{node:x}-{:x}", unix_ms()), pins: Mutex::default(), versions }
     }
 
     /// Opens the page that a cursor points to, in the version that is kept for the cursor.
@@ -264,6 +280,7 @@ impl Pins {
             return Err(Invalid::new("cursor", "belongs to another list").into());
         }
         let Pinned { number, version, consistency, .. } = pin;
+        let version = version.get().ok_or_else(|| ApiError::compacted(restart_from))?;
         let (after, pins, pin) = (Some(after), self.clone(), Some(number));
         Ok(Page { listed, version, consistency, limit, after, pins, pin })
     }
@@ -273,13 +290,13 @@ impl Pins {
         let used = Instant::now();
         table.pins.retain(|_, pin| used.duration_since(pin.used) < PIN_IDLE);
         if table.pins.len() >= PINS_MAX
-            && let Some(oldest) = table.pins.values().min_by_key(|pin| pin.used).map(|p| p.number)
+            && let Some(number) = table.least_needed()
         {
-            table.pins.remove(&oldest);
+            table.pins.remove(&number);
         }
         table.last += 1;
         let number = table.last;
-        let (listed, version) = (page.listed.clone(), page.version.clone());
+        let (listed, version) = (page.listed.clone(), self.versions.keep(&page.version));
         let consistency = page.consistency;
         table.pins.insert(number, Pinned { number, listed, version, consistency, used });
         number
@@ -477,6 +494,9 @@ impl ListCache {
         }
         let size = |list: &CachedList| ENTRY_BYTES + name.as_str().len() + list.encoded.len();
         let list = CachedList { members_changed, encoded };
+        if size(&list) > CACHE_BYTES_MAX {
+            return;
+        }
         if cached.bytes + size(&list) > CACHE_BYTES_MAX {
             *cached = CachedLists::default();
         }
@@ -571,7 +591,8 @@ mod tests {
             version.catalog.apply(at, Command::Register(register));
         }
         let paging = Paging { limit, cursor: None, after: None };
-        let (listed, pins) = (ListId::new("instances", None), Arc::new(Pins::new(1)));
+        let listed = ListId::new("instances", None);
+        let pins = Arc::new(Pins::new(1, Arc::new(KeptVersions::new(u64::MAX))));
         Page::new(listed, Arc::new(version), Consistency::Stale, paging, pins)
     }
 

@@ -1,8 +1,10 @@
 //! Long polls: reads that wait until their result has changed.
 
+use std::future::ready;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use roster_registry::events::{Event, EventFilter, Kind, Kinds};
+use roster_registry::events::{Change, Event, EventFilter, Kind, Kinds};
 use roster_registry::lock::LockOwner;
 use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, SessionId, ShardSetName,
@@ -10,6 +12,7 @@ use roster_registry::names::{
 use roster_storage::version::Version;
 
 use crate::access::Subject;
+use crate::background::YieldTimer;
 use crate::error::{ApiError, Invalid};
 use crate::extract::Params;
 use crate::filter::Wanted;
@@ -142,7 +145,37 @@ impl Api {
         &self,
         poll: Poll,
         interest: EventFilter,
-        matters: impl Fn(&Event) -> bool + Send,
+        matters: impl Fn(&Event) -> bool + Send + Sync,
+        known: impl FnOnce(&Version, Revision) -> Option<Revision>,
+    ) -> Result<(), ApiError> {
+        let any_matters = |changes: Vec<Arc<Change>>| {
+            let mut events = changes.iter().flat_map(|change| &change.events);
+            ready(Ok(events.any(|event| interest.matches_event(event) && matters(event))))
+        };
+        self.await_changes(poll, &interest, any_matters, known).await
+    }
+
+    /// Like [`Self::await_change`], for a change of the list of the instances that are `wanted`.
+    pub async fn await_wanted(
+        &self,
+        poll: Poll,
+        interest: EventFilter,
+        wanted: &Arc<Wanted>,
+        known: impl FnOnce(&Version, Revision) -> Option<Revision>,
+    ) -> Result<(), ApiError> {
+        if !wanted.is_costly() {
+            return self.await_change(poll, interest, |it| changes_list(it, wanted), known).await;
+        }
+        let any_matters =
+            |changes| self.run_when_free(any_wanted(changes, interest.clone(), wanted.clone()));
+        self.await_changes(poll, &interest, any_matters, known).await
+    }
+
+    async fn await_changes<F: Future<Output = Result<bool, ApiError>>>(
+        &self,
+        poll: Poll,
+        interest: &EventFilter,
+        any_matters: impl Fn(Vec<Arc<Change>>) -> F,
         known: impl FnOnce(&Version, Revision) -> Option<Revision>,
     ) -> Result<(), ApiError> {
         let deadline = Instant::now() + poll.wait;
@@ -169,20 +202,32 @@ impl Api {
         loop {
             match feed.next(left(deadline)).await {
                 FeedItem::Changes(changes) => {
-                    let mut events = changes.iter().flat_map(|change| &change.events);
-                    if events.any(|event| interest.matches_event(event) && matters(event)) {
+                    if any_matters(changes).await? {
                         return Ok(());
                     }
                 }
                 FeedItem::UpTo(_) if left(deadline).is_zero() => return Ok(()),
                 FeedItem::UpTo(_) => {}
-                FeedItem::TokensChanged => self.registry.authorize(Subject::from(&interest))?,
+                FeedItem::TokensChanged => self.registry.authorize(Subject::from(interest))?,
                 FeedItem::Lagging(_) | FeedItem::Compacted { .. } | FeedItem::Stopping(_) => {
                     return Ok(());
                 }
             }
         }
     }
+}
+
+async fn any_wanted(changes: Vec<Arc<Change>>, interest: EventFilter, wanted: Arc<Wanted>) -> bool {
+    let mut timer = YieldTimer::within(Duration::MAX);
+    for change in &changes {
+        for event in &change.events {
+            if interest.matches_event(event) && changes_list(event, &wanted) {
+                return true;
+            }
+            let _ = timer.maybe_yield().await;
+        }
+    }
+    false
 }
 
 /// Returns true if an event changes an app's list of documents, or its list of instances filtered

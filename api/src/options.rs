@@ -28,6 +28,7 @@ pub struct ApiOptions {
     pub is_local: bool,
     /// Maximum size of a request body in bytes; larger ones get 413 `too-large`.
     pub body_bytes_max: usize,
+    pub limits: NodeLimits,
     pub sentinel: SentinelSettings,
     /// True if the node serves clients of Eureka.
     pub eureka: bool,
@@ -48,12 +49,39 @@ impl Default for ApiOptions {
             is_local: false,
             // Twice the size of a batch of 5,000 typical registrations.
             body_bytes_max: 4 * 1024 * 1024,
+            limits: NodeLimits::default(),
             sentinel: SentinelSettings::default(),
             eureka: false,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             traffic: Traffic::default(),
             settings: Map::new(),
             log: Vec::new,
+        }
+    }
+}
+
+/// What all clients of a node may use together. The default quotas of a token are parts of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeLimits {
+    pub connections: u64,
+    /// Watches, long polls and waits for locks.
+    pub watches: u64,
+    /// Bytes of the requests that are being served, and of the answers that are being sent.
+    pub bytes_in_flight: u64,
+    /// Size of the state in bytes, as counted for quotas, at which nothing more is stored.
+    pub state_bytes: u64,
+    /// Number of searches and long lists that run at the same time; at least 1.
+    pub background_tasks: u64,
+}
+
+impl Default for NodeLimits {
+    fn default() -> Self {
+        Self {
+            connections: 50_000,
+            watches: 20_000,
+            bytes_in_flight: 256 << 20,
+            state_bytes: 2 << 30,
+            background_tasks: 2,
         }
     }
 }

@@ -16,8 +16,9 @@ use roster_registry::names::{InstanceKey, Revision};
 use roster_storage::version::Version;
 use tokio::sync::Mutex;
 
-use crate::background::{TimeLimitExceeded, YieldTimer};
+use crate::background::{self, TimeLimitExceeded, YieldTimer};
 use crate::error::ApiError;
+use crate::registry::IfBusy;
 use crate::state::Api;
 
 /// Minimum pause between two searches for shared addresses, as a multiple of the last search's
@@ -58,7 +59,7 @@ impl Api {
         let mut last = cache.0.lock().await;
         let version = self.registry.newest();
         if !last.as_ref().is_some_and(|last| last.is_recent(version.revision())) {
-            match self.run_in_background(search(version)).await {
+            match background::run(&*self.registry, search(version), IfBusy::Refuse).await {
                 Ok(Ok(search)) => *last = Some(search),
                 // If the search fails, use the last result. An error would refuse the heartbeat,
                 // and a live instance could expire.

@@ -23,9 +23,12 @@ use roster_registry::names::InstanceKey;
 use tower::Service;
 
 use crate::access::{GivenSession, PREFIX};
+use crate::budget::Resource;
 use crate::conventions::{Conventions, ResponseFuture, RouteContext};
-use crate::extract::{ClientConnection, InUse};
+use crate::extract::ClientConnection;
 use crate::foreign_paths::EUREKA_PATHS;
+use crate::in_flight::REQUEST_BYTES;
+use crate::in_use::InUse;
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{Heartbeat, HeartbeatTarget, Registry};
 use crate::routes::{self, heartbeats};
@@ -39,7 +42,7 @@ pub struct ApiService {
     of_instances: Arc<RouteContext>,
     of_sessions: Arc<RouteContext>,
     /// Per-connection data from [`Self::for_connection`], to be attached to requests: the
-    /// [`ClientConnection`] and, until a request has set it, the [`InUse`] flag.
+    /// [`ClientConnection`] and the [`InUse`] mark.
     extensions: Extensions,
 }
 
@@ -104,15 +107,10 @@ where
         {
             request.headers_mut().insert(HOST, host);
         }
-        if let Some(in_use) = self.extensions.get::<InUse>() {
-            if self.state.options.authentication != Authentication::Required {
-                in_use.set();
-            }
-            if in_use.is_set() {
-                self.extensions.remove::<InUse>();
-            } else {
-                request.extensions_mut().insert(in_use.clone());
-            }
+        if self.state.options.authentication != Authentication::Required
+            && let Some(in_use) = self.extensions.get::<InUse>()
+        {
+            in_use.set();
         }
         let plain = plain_heartbeat(&request).and_then(|target| {
             let api = self.state.on_behalf_of(request.headers(), &self.extensions).ok()?;
@@ -122,12 +120,11 @@ where
                     HeartbeatTarget::Session(api.registry.session_ids().check(given)?)
                 }
             };
-            Some((target, api))
+            let claim = api.registry.budget.claim(Resource::Upkeep, REQUEST_BYTES).ok()?;
+            Some((target, api, claim))
         });
-        let Some((target, api)) = plain else {
-            if let Some(connection) = self.extensions.get::<ClientConnection>() {
-                request.extensions_mut().insert(*connection);
-            }
+        let Some((target, api, claim)) = plain else {
+            request.extensions_mut().extend(self.extensions.clone());
             take_token_from_path(&mut request);
             let uri =
                 without_context_path(request.uri()).or_else(|| plain_eureka_path(request.uri()));
@@ -141,6 +138,7 @@ where
             route_context.begin(request.method(), request.headers(), Some(template));
         let renewal = async move {
             let answered = heartbeats::renew(&api, Heartbeat::of(target), false).await;
+            drop(claim);
             Ok(answered.into_response())
         };
         Either::Left(active_request.respond_with(|| renewal.boxed()))

@@ -3,11 +3,10 @@
 //! A change wakes every blocking query of its app at once, and there may be thousands. They queue
 //! here and not for the background threads, so that a question occupies at most one place there.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io::Write;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -19,7 +18,6 @@ use futures::TryStreamExt;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, VARY};
 use http::request::Parts;
 use http::{HeaderValue, Response};
-use parking_lot::Mutex;
 use roster_registry::names::Revision;
 use roster_storage::version::Version;
 
@@ -29,6 +27,7 @@ use crate::error::ApiError;
 use crate::lists::Frames;
 use crate::registry::IfBusy;
 use crate::state::Api;
+use crate::weak_map::WeakMap;
 
 /// Size from which a body is compressed. A shorter one fits into a single packet anyway.
 const COMPRESSED_BYTES_MIN: usize = 1_400;
@@ -91,23 +90,7 @@ struct LastAnswer {
 type Queue = tokio::sync::Mutex<Option<LastAnswer>>;
 
 /// The questions that requests are asking. An answer is freed with the last of its requests.
-#[derive(Default)]
-struct Questions(Mutex<HashMap<(String, Compression), Weak<Queue>>>);
-
-impl Questions {
-    fn queue(&self, text: String, compression: Compression) -> Arc<Queue> {
-        let mut queues = self.0.lock();
-        if queues.len() == queues.capacity() {
-            queues.retain(|_, queue| queue.strong_count() > 0);
-        }
-        let known = queues.entry((text, compression)).or_default();
-        known.upgrade().unwrap_or_else(|| {
-            let queue = Arc::default();
-            *known = Arc::downgrade(&queue);
-            queue
-        })
-    }
-}
+type Questions = WeakMap<(String, Compression), Queue>;
 
 impl Api {
     /// Runs `answer` in the background, unless another request with the same question has an answer
@@ -121,7 +104,10 @@ impl Api {
         read: Arc<Version>,
         answer: impl FnOnce(Api, Arc<Version>) -> F + Send,
     ) -> HandlerResult {
-        let (asked, queue) = (Instant::now(), self.cache::<Questions>().queue(text, compression));
+        let asked = Instant::now();
+        let queue = self.cache::<Questions>().get_or_make((text, compression), Queue::default);
+        // This comes first, so that other tokens do not wait behind one that has used up its share.
+        let _place = self.registry.budget.background_place(if_busy).await?;
         let mut last = queue.lock().await;
         let is_good = |last: &&LastAnswer| {
             last.revision >= read.revision() && (last.result.is_ok() || last.ended > asked)
@@ -133,8 +119,7 @@ impl Api {
             let version = if last.is_some() { self.registry.newest() } else { read };
             let (revision, answer) = (version.revision(), answer(self.clone(), version));
             let work = async move { Ok(buffered(answer.await?.at(revision), compression).await) };
-            let result = background::run(&*self.registry, work, if_busy).await;
-            let result = result.unwrap_or_else(|why| Err(ApiError::of_read(why)));
+            let result = background::run(&*self.registry, work, if_busy).await.flatten();
             *last = Some(LastAnswer { revision, ended: Instant::now(), result: result.clone() });
             result
         };

@@ -16,10 +16,13 @@ use tokio::sync::Semaphore;
 
 use crate::access::{Caller, GuardedRegistry, Subject};
 use crate::background;
+use crate::budget::Accounts;
 use crate::conventions::record_read;
 use crate::error::{ApiError, decided};
-use crate::extract::InUse;
 use crate::extract::{BodyLimit, Reading};
+use crate::in_flight::InFlight;
+use crate::in_use::InUse;
+use crate::kept_versions::KeptVersions;
 use crate::lists::{self, ListCache, ListId, Page, Paging, Pins};
 use crate::options::ApiOptions;
 use crate::rare_heartbeats::RareHeartbeats;
@@ -33,6 +36,8 @@ pub(crate) struct ApiState {
     pub options: ApiOptions,
     pub lists: ListCache,
     pub pins: Arc<Pins>,
+    pub kept_versions: Arc<KeptVersions>,
+    pub accounts: Accounts,
     /// The caches of other modules, one per type. See [`Self::cache`].
     caches: Mutex<Extensions>,
     pub rare_heartbeats: RareHeartbeats,
@@ -48,9 +53,12 @@ impl FromRef<Arc<ApiState>> for BodyLimit {
 
 impl ApiState {
     pub fn new(registry: Arc<dyn Registry>, options: ApiOptions) -> Self {
-        let pins = Arc::new(Pins::new(registry.response_header().node));
+        let kept_versions = Arc::new(KeptVersions::new(options.limits.state_bytes));
+        let pins = Arc::new(Pins::new(registry.response_header().node, kept_versions.clone()));
         Self {
             registry,
+            accounts: Accounts::new(options.limits),
+            kept_versions,
             options,
             lists: ListCache::new(lists::encode),
             pins,
@@ -78,7 +86,7 @@ impl ApiState {
     }
 
     /// Authenticates a request and returns an [`Api`] handle with the caller's grants. Fails if the
-    /// request's token is not valid.
+    /// request's token is not valid, or has too many connections or too much in flight.
     pub fn on_behalf_of(
         self: &Arc<Self>,
         headers: &HeaderMap,
@@ -97,10 +105,16 @@ impl ApiState {
                 false => refused,
             }
         })?;
-        if let Some(in_use) = extensions.get::<InUse>() {
-            in_use.set();
+        let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.accounts);
+        // A heartbeat that bypasses the router has no such extension, and makes its own claim.
+        let in_flight = extensions.get::<InFlight>();
+        let connected = extensions.get::<InUse>().map_or(Ok(()), |it| it.set_for(&registry));
+        if let Some(in_flight) = in_flight {
+            if !in_flight.is_upkeep() {
+                connected?;
+            }
+            in_flight.admit(&registry.budget)?;
         }
-        let registry = GuardedRegistry::new(self.registry.clone(), caller);
         Ok(Api { registry, state: self.clone() })
     }
 }
@@ -158,6 +172,7 @@ impl Api {
         reading: Reading,
         paging: Paging,
     ) -> Result<Page, ApiError> {
+        let listed = ListId { caller: self.registry.caller_name(), ..listed };
         if let Some(cursor) = paging.cursor() {
             self.registry.authorize(listed.subject())?;
             let restart_from = self.registry.response_header().applied;
@@ -176,6 +191,16 @@ impl Api {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, ApiError> {
-        background::run(&*self.registry, work, IfBusy::Refuse).await.map_err(ApiError::of_read)
+        let _place = self.registry.budget.background_place(IfBusy::Refuse).await?;
+        background::run(&*self.registry, work, IfBusy::Refuse).await
+    }
+
+    /// Like [`Self::run_in_background`], for short work that waits as long as needed.
+    pub async fn run_when_free<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let _place = self.registry.budget.background_place(IfBusy::Wait).await?;
+        background::run(&*self.registry, work, IfBusy::Wait).await
     }
 }

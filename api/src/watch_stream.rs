@@ -4,7 +4,7 @@
 //! A chunk is produced only when the connection can take it, so nothing piles up for slow readers.
 
 use std::collections::VecDeque;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,15 +19,16 @@ use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
     TokenName,
 };
-use roster_storage::version::Version;
 use smol_str::SmolStr;
-use tokio::task::yield_now;
 
-use crate::background;
+use crate::background::{INLINE_ITEMS_MAX, YieldTimer};
+use crate::budget::Resource;
 use crate::error::ApiError;
 use crate::extract::Reading;
 use crate::filter::Wanted;
-use crate::registry::{Feed, FeedItem, IfBusy, SubscribeError};
+use crate::in_flight::holding;
+use crate::kept_versions::KeptVersion;
+use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
 use crate::wire::event::{Format, Frames, Mark, MatchedEvent, filter_event, unclosed_event_json};
 
@@ -48,8 +49,11 @@ static WATCHES_BEGUN: AtomicU32 = AtomicU32::new(0);
 /// Size in bytes at which buffered events are sent as one chunk of the response body.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Number of instances or events that a watch processes before it yields to other tasks.
-const YIELD_EVERY: usize = 500;
+/// Time after which a chunk of the initial state ends, however small it is.
+const CHUNK_TIME: Duration = Duration::from_millis(50);
+
+/// Size in bytes from which writing a chunk takes long enough to delay heartbeats.
+const COSTLY_CHUNK_BYTES: usize = 8 * 1024;
 
 /// The parameters of a watch.
 pub(crate) struct WatchOptions {
@@ -90,7 +94,12 @@ pub(crate) struct WatchStream {
 }
 
 enum Phase {
-    Snapshot { version: Arc<Version>, position: Box<Position>, feed: Box<dyn Feed> },
+    Snapshot {
+        version: Arc<KeptVersion>,
+        revision: Revision,
+        position: Box<Position>,
+        feed: Box<dyn Feed>,
+    },
     Changes(ChangeStream),
     Ended,
 }
@@ -182,7 +191,7 @@ impl WatchStream {
         // token was revoked.
         while self.api.registry.may_still_follow(&self.options.interest) {
             match &mut self.phase {
-                _ if !self.frames.is_empty() => return Some(self.frames.take()),
+                _ if !self.frames.is_empty() => return self.take_chunk().await,
                 Phase::Ended => return None,
                 Phase::Snapshot { .. } => self.continue_initial_state().await,
                 Phase::Changes(_) => self.follow().await,
@@ -193,39 +202,54 @@ impl WatchStream {
         Some(self.frames.take())
     }
 
+    /// Returns what is written; `None` if the caller has too much in flight for a large event.
+    async fn take_chunk(&mut self) -> Option<Bytes> {
+        if self.frames.len() < COSTLY_CHUNK_BYTES {
+            return Some(self.frames.take());
+        }
+        let budget = &self.api.registry.budget;
+        let mut chunk = replace(&mut self.frames, Frames::new(self.options.format)).take();
+        if chunk.len() > 2 * CHUNK_BYTES {
+            let claim = budget.claim(Resource::Traffic, chunk.len()).ok()?;
+            chunk = holding(chunk, claim);
+        }
+        budget.take_turn().await;
+        Some(chunk)
+    }
+
     /// Writes the next chunk of the initial state. This runs on the low-priority threads, since
     /// thousands of watchers may request the initial state at the same time.
     async fn continue_initial_state(&mut self) {
         let Phase::Snapshot { version, position, .. } = &mut self.phase else { return };
         let (options, version, position) = (self.options.clone(), version.clone(), take(position));
         let write = async move {
+            let version = version.get()?;
             let (catalog, frames) = (&version.catalog, Frames::new(options.format));
             let mut state = InitialState { options: &options, catalog, position, frames };
             let done = state.write_chunk().await;
-            (done, state.position, state.frames)
+            Some((done, state.position, state.frames))
         };
-        match background::run(&*self.api.registry, write, IfBusy::Wait).await {
-            Ok((true, _, frames)) => {
+        match self.api.run_when_free(write).await {
+            Ok(Some((true, _, frames))) => {
                 self.frames = frames;
                 self.end_initial_state();
             }
-            Ok((false, now, frames)) => {
+            Ok(Some((false, now, frames))) => {
                 self.frames = frames;
                 if let Phase::Snapshot { position, .. } = &mut self.phase {
                     *position = now;
                 }
             }
-            // The node is overloaded. The stream ends without the marker `initial-state-end`, so
-            // the client knows that the state is incomplete.
-            Err(_) => self.phase = Phase::Ended,
+            // The node is overloaded, or the state has changed too much to keep this version. The
+            // stream ends without the marker `initial-state-end`, so the client knows that the state
+            // is incomplete.
+            Ok(None) | Err(_) => self.phase = Phase::Ended,
         }
     }
 
     fn end_initial_state(&mut self) {
-        if let Phase::Snapshot { version, feed, .. } =
-            std::mem::replace(&mut self.phase, Phase::Ended)
-        {
-            self.frames.mark(&Mark::InitialStateEnd(version.revision()));
+        if let Phase::Snapshot { revision, feed, .. } = replace(&mut self.phase, Phase::Ended) {
+            self.frames.mark(&Mark::InitialStateEnd(revision));
             self.phase = Phase::Changes(ChangeStream::new(feed));
         }
     }
@@ -233,7 +257,10 @@ impl WatchStream {
     /// Writes the next changes, or waits for them.
     async fn follow(&mut self) {
         let Phase::Changes(following) = &mut self.phase else { return };
-        following.send(&self.options, &mut self.frames).await;
+        if following.send(&self.api, &self.options, &mut self.frames).await.is_err() {
+            self.phase = Phase::Ended;
+            return;
+        }
         if !self.frames.is_empty() {
             return;
         }
@@ -242,7 +269,10 @@ impl WatchStream {
             FeedItem::Changes(changes) => {
                 let last = changes.last().map(|change| change.at.revision);
                 following.changes.extend(changes);
-                following.send(&self.options, &mut self.frames).await;
+                if following.send(&self.api, &self.options, &mut self.frames).await.is_err() {
+                    self.phase = Phase::Ended;
+                    return;
+                }
                 // Send a bookmark (the revision up to which the watcher has all changes) if one is
                 // due. The `UpTo` arm below does so only while no changes arrive.
                 if let Some(last) = last.filter(|_| following.all_sent())
@@ -292,7 +322,8 @@ async fn begin_initial_state(
     let feed = api.registry.follow(options.interest.clone(), revision, options.max_wait).await?;
     let feed = feed.map_err(|why| ApiError::not_followed(why, revision))?;
     frames.mark(&Mark::InitialStateBegin(revision));
-    Ok((Phase::Snapshot { version, position: Box::default(), feed }, revision))
+    let version = api.kept_versions.keep(&version);
+    Ok((Phase::Snapshot { version, revision, position: Box::default(), feed }, revision))
 }
 
 /// A writer for the initial state of a watch, which continues at `position`.
@@ -306,12 +337,10 @@ struct InitialState<'a> {
 impl<'a> InitialState<'a> {
     /// Writes about [`CHUNK_BYTES`] of the initial state; returns true if nothing is left to write.
     async fn write_chunk(&mut self) -> bool {
-        let mut looked_at = 0;
-        while self.frames.len() < CHUNK_BYTES {
-            looked_at += 1;
-            if looked_at % YIELD_EVERY == 0 {
-                yield_now().await;
-            }
+        let (began, mut timer) = (Instant::now(), YieldTimer::within(Duration::MAX));
+        // A filter may match little. Then the token's other work gets its turn in between.
+        while self.frames.len() < CHUNK_BYTES && began.elapsed() < CHUNK_TIME {
+            let _ = timer.maybe_yield().await;
             let written = self.write_next_ring()
                 || self.write_next_instance()
                 || self.write_next_document()
@@ -576,17 +605,29 @@ impl ChangeStream {
 
     /// Writes the changes already received to `frames`, until none is left or `frames` holds
     /// [`CHUNK_BYTES`].
-    async fn send(&mut self, options: &WatchOptions, frames: &mut Frames) {
+    async fn send(
+        &mut self,
+        api: &Api,
+        options: &Arc<WatchOptions>,
+        frames: &mut Frames,
+    ) -> Result<(), ApiError> {
         while frames.len() < CHUNK_BYTES {
             if self.current.is_none() {
-                let Some(change) = self.changes.pop_front() else { return };
-                self.current = Some(filter_change(change, options).await);
+                let Some(change) = self.changes.pop_front() else { break };
+                let is_costly =
+                    options.wanted.is_costly() || change.events.len() > INLINE_ITEMS_MAX;
+                let filtered = filter_change(change, options.clone());
+                self.current = Some(match is_costly {
+                    true => api.run_when_free(filtered).await?,
+                    false => filtered.await,
+                });
                 self.sent = 0;
             }
             if self.send_current(frames) {
                 self.current = None;
             }
         }
+        Ok(())
     }
 
     /// Writes events of the current change until `frames` holds [`CHUNK_BYTES`]; returns true if
@@ -607,14 +648,14 @@ impl ChangeStream {
 }
 
 /// Selects the matching events of a change, yielding regularly.
-async fn filter_change(change: Arc<Change>, options: &WatchOptions) -> FilteredChange {
-    let mut events = Vec::new();
-    for (looked_at, notification) in change.notifications().enumerate() {
+async fn filter_change(change: Arc<Change>, options: Arc<WatchOptions>) -> FilteredChange {
+    let (mut timer, mut events) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for notification in change.notifications() {
         if options.interest.wants(notification) && options.is_of_set(notification.event) {
             events.extend(filter_event(notification, &options.wanted));
-        }
-        if looked_at % YIELD_EVERY == YIELD_EVERY - 1 {
-            yield_now().await;
+            if options.wanted.is_costly() {
+                let _ = timer.maybe_yield().await;
+            }
         }
     }
     FilteredChange { change, events }

@@ -42,7 +42,7 @@ pub(super) fn name(event: &Event) -> Cow<'_, str> {
     match event.kind.as_str() {
         "app" | "ring" => Cow::Borrowed(&event.app),
         "shard" => Cow::Borrowed(&event.id),
-        "lock" | "election" | "token" => Cow::Borrowed(&event.id),
+        "lock" | "election" | "token" | "audit" => Cow::Borrowed(&event.id),
         _ if event.id.is_empty() => Cow::Borrowed(&event.app),
         _ => Cow::Owned(format!("{}/{}", event.app, event.id)),
     }

@@ -26,6 +26,7 @@ pub mod nodes;
 pub mod output;
 mod program;
 pub mod progress;
+mod quotas;
 mod ring;
 mod run_locked;
 mod service;

@@ -12,6 +12,7 @@ use roster_client::{Call, Client, Error, Outcome, Revision, path};
 use roster_registry::access::Grant;
 use roster_registry::duration::Span;
 use roster_registry::names::TokenName;
+use roster_registry::quota::{Quota, Quotas};
 use rustls::crypto::aws_lc_rs::default_provider;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,6 +22,7 @@ use crate::connection::ConnectionOptions;
 use crate::event_lines::escaped;
 use crate::files::{PRIVATE, StagedFile, rename_to_old};
 use crate::output::{CommandError, Output, Target, note, print, print_answer, print_name};
+use crate::quotas::{self, QuotaSetting, Usage};
 
 #[derive(Debug, clap::Args)]
 pub struct TokenCommands {
@@ -43,24 +45,34 @@ enum TokenCommand {
     /// `operate` (configure, and change what others registered), `admin` (manage tokens and nodes;
     /// only with `*`).
     ///
+    /// Quotas keep a token from using up what others need. It may store 25,000 `objects` of 64MiB
+    /// (`bytes`). On each node, it may use a quarter of the `connections`, `watches`,
+    /// `bytes_in_flight` and background threads (`background_percent`). A token with `admin *` has
+    /// only the quotas that you set.
+    ///
     /// To allow requests without a token, create a token named `anonymous`: they get its grants.
     #[command(
         after_help = "Example: roster token create ci --grant 'join pay-*' --grant 'read *' --expires 90d"
     )]
     Create(Create),
-    /// Show all tokens and their grants
+    /// Show all tokens, their grants, and what they store
     List(Target),
-    /// Show a token and its grants
+    /// Show a token, its grants, and its quotas with their use
+    ///
+    /// `objects` and `bytes` count for the whole cluster, the other quotas for the node that answers.
     Show(Named),
-    /// Replace the grants (permissions) of a token; `roster token create --help` explains grants
-    #[command(after_help = "Example: roster token update ci --grant 'join pay-*'")]
+    /// Replace the grants (permissions) of a token, or change its quotas; `roster token create
+    /// --help` explains both
+    #[command(
+        after_help = "Example: roster token update ci --grant 'join pay-*' --quota bytes=1GiB"
+    )]
     Update(Update),
     /// Give a token a new secret and print the new token
     ///
     /// The old secret stops working at once, unless you give --overlap.
     #[command(after_help = "Example: roster token rotate ci --overlap 1h --out /etc/roster/token")]
     Rotate(Rotate),
-    /// Revoke a token; its open watches end, and further requests are refused
+    /// Revoke a token; its sessions and open watches end, and further requests are refused
     Revoke(Named),
 }
 
@@ -72,6 +84,9 @@ struct Create {
     /// /metrics and the state of the nodes, which is enough for Prometheus
     #[arg(long = "grant", value_name = "GRANT")]
     grants: Vec<Grant>,
+    /// Quota that differs from its default, such as objects=100000 or bytes=1GiB; can be repeated
+    #[arg(long = "quota", value_name = "NAME=LIMIT")]
+    quotas: Vec<QuotaSetting>,
     /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the token expires [default: never]
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
@@ -98,8 +113,12 @@ struct Update {
     /// Name of the token
     name: TokenName,
     /// New grant, such as 'join pay-*'; can be repeated. All existing grants are removed
-    #[arg(long = "grant", required = true, value_name = "GRANT")]
+    #[arg(long = "grant", required_unless_present = "quotas", value_name = "GRANT")]
     grants: Vec<Grant>,
+    /// New quota, such as objects=100000, bytes=1GiB or watches=default; can be repeated. The other
+    /// quotas stay
+    #[arg(long = "quota", value_name = "NAME=LIMIT")]
+    quotas: Vec<QuotaSetting>,
     #[command(flatten)]
     target: Target,
 }
@@ -129,6 +148,8 @@ struct Rotate {
 struct TokenView {
     name: String,
     grants: Vec<String>,
+    quotas: Quotas,
+    usage: Vec<Usage>,
     note: String,
     secrets: Vec<Secret>,
     revision: Revision,
@@ -159,7 +180,10 @@ impl TokenCommands {
                 target.read(async |client| list(client, &target).await).await
             }
             TokenCommand::Show(Named { name, target }) => {
-                let rows = |token| rows(&target, &[token]);
+                let rows = |token: TokenView| {
+                    let usage = quotas::rows(&target, &token.usage);
+                    format!("{}\n\n{usage}", rows(&target, &[token]).trim_end())
+                };
                 target.show(Call::get(token_path(&name)?), name.as_str(), rows).await
             }
             TokenCommand::Update(update) => update.run().await,
@@ -194,14 +218,16 @@ async fn list(client: &Client, target: &Target) -> Result<(), CommandError> {
 
 /// Returns a table of tokens.
 fn rows(target: &Target, tokens: &[TokenView]) -> String {
-    let mut table = target.table(&["TOKEN", "GRANTS", "EXPIRES", "NOTE", "+>REVISION"]);
-    for TokenView { name, grants, note, secrets, revision } in tokens {
+    let mut table =
+        target.table(&["TOKEN", "GRANTS", ">OBJECTS", ">BYTES", "EXPIRES", "NOTE", "+>REVISION"]);
+    for TokenView { name, grants, usage, note, secrets, revision, .. } in tokens {
         let end = match secrets.last() {
             None if name == "anonymous" => "-",
             None => "expired",
             Some(secret) => secret.expires_at.as_deref().unwrap_or("never"),
         };
-        table.row(&[name, &grants.join(", "), &end, note, revision]);
+        let [objects, bytes] = [Quota::Objects, Quota::Bytes].map(|it| quotas::used(usage, it));
+        table.row(&[name, &grants.join(", "), &objects, &bytes, &end, note, revision]);
     }
     table.text()
 }
@@ -210,8 +236,7 @@ impl Create {
     async fn run(self) -> Result<(), CommandError> {
         let Self { name, expires, note: description, out, connection, .. } = &self;
         let client = connection.connection()?.client()?;
-        let mut body =
-            json!({ "grants": texts(&self.grants), "note": description, "expires": expires });
+        let mut body = json!({ "grants": texts(&self.grants), "quotas": quotas::changed(Quotas::new(), &self.quotas), "note": description, "expires": expires });
         let call = Call::put(token_path(name)?).if_absent();
         if name.is_anonymous() {
             client.send(call.json(&body)?).await?;
@@ -226,13 +251,18 @@ impl Create {
 
 impl Update {
     async fn run(self) -> Result<(), CommandError> {
-        let Self { name, grants, target } = &self;
+        let Self { name, grants, quotas: settings, target } = &self;
         let client = target.client()?;
         let known = read(&client, name).await?;
-        let body = json!({ "grants": texts(grants), "note": known.note });
+        let text = match grants.is_empty() {
+            true => format!("token {name} has its new quotas"),
+            false => format!("token {name} may now: {}", texts(grants).join(", ")),
+        };
+        let grants = if grants.is_empty() { known.grants } else { texts(grants) };
+        let quotas = quotas::changed(known.quotas, settings);
+        let body = json!({ "grants": grants, "quotas": quotas, "note": known.note });
         let call = Call::put(token_path(name)?).if_unchanged_since(known.revision).json(&body)?;
-        let text = |_: Value| format!("token {name} may now: {}", texts(grants).join(", "));
-        target.send(call, name.as_str(), text).await
+        target.send(call, name.as_str(), |_: Value| text.clone()).await
     }
 }
 
@@ -256,7 +286,7 @@ impl Rotate {
         };
         let token = NewToken::new(name, out.as_deref(), true)?;
         let body = json!({
-            "grants": known.grants, "note": known.note, "sha256": token.sha256(),
+            "grants": known.grants, "quotas": known.quotas, "note": known.note, "sha256": token.sha256(),
             "expires": expires, "overlap": String::from(*overlap),
         });
         let call = Call::put(token_path(name)?).if_unchanged_since(known.revision);
@@ -358,6 +388,8 @@ pub(crate) fn sha256(token: &str) -> String {
 pub(crate) struct Caller {
     name: Option<String>,
     grants: Vec<String>,
+    #[serde(default)]
+    usage: Vec<Usage>,
 }
 
 impl fmt::Display for Caller {
@@ -381,6 +413,15 @@ impl Whoami {
         let answer = self.target.client()?.send(Call::get("/v1/whoami".into())).await?;
         let caller: Caller = answer.json()?;
         let name = caller.name.as_deref().unwrap_or_default();
-        print_answer(self.target.output, &answer, name, || Ok(escaped(&caller.to_string())))
+        let usage = match caller.usage.iter().any(Usage::is_limited) {
+            true => format!("\n\n{}", quotas::rows(&self.target, &caller.usage)),
+            false => String::new(),
+        };
+        print_answer(
+            self.target.output,
+            &answer,
+            name,
+            || Ok(escaped(&caller.to_string()) + &usage),
+        )
     }
 }

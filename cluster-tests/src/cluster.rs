@@ -15,7 +15,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::client::{Client, Credentials, NodeStatus, tls_config};
-use crate::faults::slow_syncs;
+use crate::faults::{slow_syncs, stall_file, stalls};
 use crate::network::{self, Network};
 use crate::ports;
 use crate::wait::until;
@@ -46,6 +46,7 @@ pub struct Plan {
     own_settings: BTreeMap<u64, Vec<String>>,
     data_under: BTreeMap<u64, PathBuf>,
     slow_syncs: Option<Duration>,
+    may_stall: bool,
     round_trip: Option<Duration>,
 }
 
@@ -59,6 +60,7 @@ impl Plan {
             own_settings: BTreeMap::new(),
             data_under: BTreeMap::new(),
             slow_syncs: None,
+            may_stall: false,
             round_trip: None,
         }
     }
@@ -93,6 +95,13 @@ impl Plan {
     #[must_use]
     pub fn data_under(mut self, node: u64, path: &Path) -> Self {
         self.data_under.insert(node, path.to_owned());
+        self
+    }
+
+    /// Prepares the nodes for [`Cluster::stall_clients`].
+    #[must_use]
+    pub fn may_stall(mut self) -> Self {
+        self.may_stall = true;
         self
     }
 
@@ -136,7 +145,8 @@ impl Plan {
             .collect();
         let slowed = self.slow_syncs.map(|by| slow_syncs(folder.path(), by));
         let apart = network.as_ref().map(|_| network::preloaded(folder.path()));
-        let environment = slowed.into_iter().flatten().chain(apart).collect();
+        let stalling = self.may_stall.then(|| stalls(folder.path()));
+        let environment = slowed.into_iter().chain(stalling).flatten().chain(apart).collect();
         Cluster { plan: self, folder, environment, nodes, network, credentials: None }
     }
 

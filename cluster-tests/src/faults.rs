@@ -60,6 +60,17 @@ pub fn slow_syncs(folder: &Path, by: Duration) -> [(&'static str, OsString); 2] 
     [("LD_PRELOAD", library.into()), ("ROSTER_TEST_SYNC_MS", by.as_millis().to_string().into())]
 }
 
+/// Returns environment variables with which a process's client threads stand still while
+/// [`stall_file`] exists.
+pub fn stalls(folder: &Path) -> [(&'static str, OsString); 2] {
+    let library = preload(folder, "stalls", include_str!("stalls.c"));
+    [("LD_PRELOAD", library.into()), ("ROSTER_TEST_STALL", stall_file(folder, "").into())]
+}
+
+pub fn stall_file(folder: &Path, process: impl std::fmt::Display) -> PathBuf {
+    folder.join(format!("stalled-{process}"))
+}
+
 /// Compiles C source into a library for `LD_PRELOAD`. Uses `cc`, which Rust needs anyway as its
 /// linker.
 pub fn preload(folder: &Path, name: &str, source: &str) -> PathBuf {

@@ -16,6 +16,7 @@ use smol_str::SmolStr;
 use crate::command::{BatchItem, Command, CoveredApps, Refusal, ReleasedBy};
 use crate::limits::TOKEN_SECRETS_MAX;
 use crate::names::{AppName, Revision, SessionId, TokenName};
+use crate::quota::{Quota, Quotas};
 
 /// The level of access that a grant gives. Each level includes the levels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -276,6 +277,7 @@ impl BatchItem {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     pub grants: Grants,
+    pub quotas: Quotas,
     /// A note for people; may be empty.
     pub note: SmolStr,
     /// The secrets that are valid, oldest first: at most `TOKEN_SECRETS_MAX`.
@@ -329,6 +331,13 @@ impl fmt::Debug for Digest {
 }
 
 impl Token {
+    /// Returns the limit that was set for a quota, or else `default`. A token with `admin *` has no
+    /// default limits, since it could raise them.
+    pub fn quota(&self, quota: Quota, default: u64) -> Option<u64> {
+        let has_defaults = || self.grants.require_for_all(Level::Admin).is_err();
+        self.quotas.get(&quota).copied().or_else(|| has_defaults().then_some(default))
+    }
+
     /// Adds a secret. Earlier secrets stay valid for at most `overlap_ms`. Returns whether an
     /// earlier secret became invalid immediately.
     ///
@@ -459,6 +468,7 @@ mod tests {
         };
         let mut token = Token {
             grants: Grants::default(),
+            quotas: Quotas::new(),
             note: SmolStr::default(),
             secrets: vec![secret(1)],
             revision: Revision(1),

@@ -7,6 +7,7 @@
 //! processes.
 
 mod apps;
+mod audit;
 mod builder;
 mod documents;
 mod evictions;
@@ -19,6 +20,7 @@ mod sessions;
 mod shard_sets;
 mod store;
 mod tokens;
+mod usage;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +33,7 @@ pub use builder::{CatalogBuilder, HashedRecords};
 pub use restore::{Restore, Restorer};
 pub use store::Inconsistent;
 
-use crate::access::{Access, Author, SessionKey};
+use crate::access::{Access, Author, LOCAL, SessionKey};
 use crate::command::{Command, LEVEL, Outcome, OverrideState, Refusal, ReleasedBy, Reply};
 use crate::compact_map::CompactMap;
 use crate::events::{Address, Event};
@@ -81,8 +83,10 @@ pub struct Catalog {
     /// Timers, sorted by the time at which they fire. That time is in milliseconds of cluster time,
     /// a clock that advances only while there is a leader.
     due: OrdSet<(u64, Timer)>,
-    /// Total size of the responses kept for idempotency keys, limited by `IDEMPOTENCY_BYTES_MAX`.
-    cached_response_bytes: u64,
+    /// What each token has stored.
+    ledger: usage::Ledger,
+    /// See [`Self::freed_bytes`].
+    freed_bytes: u64,
     /// Number of live instances of all apps.
     instances: u64,
     /// Objects that the log entry being applied has changed. Their events are emitted at the end of
@@ -94,6 +98,8 @@ pub struct Catalog {
 /// them several times, but emits a single event for each, at its end.
 #[derive(Clone, Debug, Default)]
 struct PendingChanges {
+    /// The token that sent the entry's command, for whose quotas new objects count.
+    author: Option<TokenName>,
     /// Changed rings, each with its hash from before the entry. The state hash still contains that
     /// old hash, which is replaced at the end of the entry.
     rings: BTreeMap<AppName, store::RingHash>,
@@ -181,6 +187,8 @@ impl Catalog {
         self.advance(at, author.is_none(), &mut events);
         let by_operator = matches!(&command, Command::Release(c) if c.by == ReleasedBy::Operator);
         let request = command.request().cloned();
+        let audited = author.and_then(|_| self.audit_event(&command));
+        self.touched.author = author.map(|by| by.name.clone()).filter(|by| by.as_str() != LOCAL);
         // Check the token before the idempotency key. Otherwise a refusal of the token would be
         // stored for the key, and a retry with a valid token would get it again.
         let mut outcome = match author.map_or(Ok(()), |author| self.access.confirm(author)) {
@@ -189,6 +197,8 @@ impl Catalog {
             }),
             Err(refusal) => Outcome { revision: at.revision, result: Err(refusal) },
         };
+        self.touched.author = None;
+        events.extend(audited.filter(|_| outcome.result.is_ok()));
         // A busy cluster lengthens the TTLs in its responses by a factor. Apply that factor last,
         // so that a response that is replayed for an idempotency key gets the current factor, not
         // that of the first request.
@@ -200,6 +210,7 @@ impl Catalog {
     }
 
     fn decide(&mut self, at: At, command: Command, events: &mut Vec<Event>) -> ApplyResult {
+        self.check_quotas(&command)?;
         match command {
             Command::PutApp(c) => self.put_app(at, &c, events),
             Command::DeleteApp(c) => self.delete_app(at, &c, events),
@@ -232,7 +243,7 @@ impl Catalog {
             Command::ClearEvictionOverride(c) => Ok(self.clear_eviction_override(&c.scope)),
             Command::SetTtlScale(c) => Ok(self.set_ttl_scale(at, c)),
             Command::PutToken(c) => self.put_token(at, c, events),
-            Command::DeleteToken(c) => self.delete_token(&c, events),
+            Command::DeleteToken(c) => self.delete_token(at, &c, events),
             Command::RaiseLevel(c) => Ok(self.raise_level(&c)),
             Command::SetVoters(c) => {
                 self.set_voters(c.count);
@@ -537,7 +548,6 @@ pub struct Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::LOCAL;
     use crate::command::{AppPolicy, Condition, PutApp, Stamp};
 
     /// The event history attributes all events of a log entry to its author, the token of the

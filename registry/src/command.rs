@@ -23,6 +23,7 @@ use crate::names::{
     AppName, DocumentName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey, Revision,
     SessionId, ShardId, ShardSetName, TokenName,
 };
+use crate::quota::{Quota, Quotas};
 use crate::shards::scaling::ScalingPolicy;
 
 /// The level of this binary: the newest format version of commands and records that it supports. A
@@ -102,7 +103,7 @@ pub enum Command {
     SetTtlScale(SetTtlScale),
     /// Creates an access token, changes its permissions (grants), or gives it a new secret.
     PutToken(PutToken),
-    /// Revokes a token.
+    /// Revokes a token, and ends the sessions that were opened with it.
     DeleteToken(DeleteToken),
     /// Raises the cluster's level: the version of the commands and records that it uses, see
     /// [`LEVEL`]. Proposed only if the binaries of all nodes support the new level.
@@ -653,6 +654,7 @@ pub struct SetTtlScale {
 pub struct PutToken {
     pub name: TokenName,
     pub grants: Grants,
+    pub quotas: Quotas,
     /// A note for people; may be empty.
     pub note: SmolStr,
     /// The SHA-256 of the new secret; `None` keeps the current secrets.
@@ -873,6 +875,8 @@ pub enum Refusal {
     TtlOutOfBounds { min_ms: u64, max_ms: u64 },
     #[error("the metadata would be {bytes} bytes; the limit is {limit}")]
     MetadataTooLarge { bytes: u64, limit: u64 },
+    #[error("the metadata would have {entries} entries; the limit is {limit}")]
+    TooMuchMetadata { entries: u64, limit: u64 },
     #[error(
         "session {session} has {limit} instances and lock requests, which is the limit; open \
          another session"
@@ -933,6 +937,11 @@ pub enum Refusal {
     TokenWithoutSecret(TokenName),
     #[error("there are {limit} tokens, which is the limit; revoke one first")]
     TooManyTokens { limit: u64 },
+    #[error(
+        "token \"{token}\" has reached its quota {quota}={limit}; use less, or ask for `roster \
+         token update {token} --quota {quota}=…`"
+    )]
+    QuotaReached { token: TokenName, quota: Quota, limit: u64 },
     #[error("this idempotency key was used with another request")]
     KeyReused,
     #[error("too many idempotency keys are kept; try again later")]

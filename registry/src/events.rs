@@ -274,6 +274,11 @@ pub enum Event {
         name: TokenName,
         reason: Reason,
     },
+    /// An operator did `what` to the object `name`, and no other event shows it.
+    Audited {
+        name: SmolStr,
+        what: SmolStr,
+    },
 }
 
 /// The address of an instance.
@@ -318,11 +323,13 @@ pub enum Kind {
     /// Tokens and their grants. Only sent to clients that explicitly ask for this kind, since it
     /// requires the grant `admin *`.
     Token,
+    /// What operators did that no other kind shows. Sent on the same terms as [`Self::Token`].
+    Audit,
 }
 
 impl Kind {
     /// The kinds that are visible to clients.
-    pub const VISIBLE: [Self; 10] = [
+    pub const VISIBLE: [Self; 11] = [
         Self::App,
         Self::Instance,
         Self::Shard,
@@ -333,6 +340,7 @@ impl Kind {
         Self::Election,
         Self::Alarm,
         Self::Token,
+        Self::Audit,
     ];
 
     /// The name in the API.
@@ -349,6 +357,7 @@ impl Kind {
             Self::Election => "election",
             Self::Alarm => "alarm",
             Self::Token => "token",
+            Self::Audit => "audit",
         }
     }
 
@@ -371,9 +380,14 @@ impl From<LockKind> for Kind {
 pub struct Kinds(u16);
 
 impl Kinds {
-    /// The event kinds that a client gets by default: [`Kind::VISIBLE`] without [`Kind::Token`].
+    /// The event kinds that a client gets by default: all but the administrative ones.
     pub fn by_default() -> Self {
-        Kind::VISIBLE.into_iter().filter(|kind| *kind != Kind::Token).collect()
+        Kind::VISIBLE.into_iter().filter(|kind| !Self::administrative().has(*kind)).collect()
+    }
+
+    /// The event kinds that need the grant `admin *`.
+    pub fn administrative() -> Self {
+        [Kind::Token, Kind::Audit].into_iter().collect()
     }
 
     pub fn locks() -> Self {
@@ -447,6 +461,7 @@ impl Event {
             }
             Self::AlarmPut { .. } | Self::AlarmEnded { .. } => Kind::Alarm,
             Self::TokenPut { .. } | Self::TokenDeleted { .. } => Kind::Token,
+            Self::Audited { .. } => Kind::Audit,
         }
     }
 
@@ -520,7 +535,8 @@ impl Event {
             | Self::LockRequestPut { .. }
             | Self::LockRequestEnded { .. }
             | Self::TokenPut { .. }
-            | Self::TokenDeleted { .. } => None,
+            | Self::TokenDeleted { .. }
+            | Self::Audited { .. } => None,
         }
     }
 
@@ -557,6 +573,7 @@ impl Event {
             }
             Self::AlarmPut { .. } | Self::AlarmEnded { .. } => Some(SELF_PRESERVATION),
             Self::TokenPut { name, .. } | Self::TokenDeleted { name, .. } => Some(name.as_str()),
+            Self::Audited { name, .. } => Some(name),
             _ => None,
         }
     }

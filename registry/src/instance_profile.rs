@@ -22,6 +22,10 @@ use smol_str::SmolStr;
 /// profiles that already use it keep it.
 const SHAPES_MAX: usize = 16;
 
+/// Size in bytes of the largest [`Shape`] that is remembered. A shape may stay after its last
+/// instance has changed, and then counts for no quota.
+const SHAPE_BYTES_MAX: usize = 1024;
+
 /// The description of an instance. Texts have at most `TEXT_BYTES_MAX` bytes, checked by the API.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Profile {
@@ -269,11 +273,17 @@ impl Shapes {
             profile.shape = known.clone();
             return;
         }
-        let shapes = Arc::make_mut(&mut self.0);
-        if shapes.len() == SHAPES_MAX {
-            shapes.remove(0);
+        if profile.shape.0.len() <= SHAPE_BYTES_MAX {
+            self.keep_newest(SHAPES_MAX - 1);
+            Arc::make_mut(&mut self.0).push(profile.shape.clone());
         }
-        shapes.push(profile.shape.clone());
+    }
+
+    /// Forgets all but the newest `count` shapes. An app keeps no more than it has instances.
+    pub fn keep_newest(&mut self, count: usize) {
+        if let Some(surplus @ 1..) = self.0.len().checked_sub(count) {
+            Arc::make_mut(&mut self.0).drain(..surplus);
+        }
     }
 }
 

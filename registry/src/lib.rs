@@ -19,6 +19,7 @@ pub mod limits;
 pub mod lock;
 pub mod msgpack;
 pub mod names;
+pub mod quota;
 mod records;
 pub mod ring;
 pub mod shards;

@@ -14,6 +14,10 @@ pub const TEXT_BYTES_MAX: usize = 1024;
 /// instances small enough for a client to read.
 pub const METADATA_BYTES_MAX: usize = 16 * 1024;
 
+/// Maximum number of entries in an instance's metadata. It bounds the cost of a filter that loops
+/// over them.
+pub const METADATA_ENTRIES_MAX: usize = 256;
+
 /// Maximum size of an instance's payload after base64 decoding.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
@@ -97,15 +101,14 @@ pub const HEARTBEATS_MAX: usize = 10_000;
 /// which the cluster has no leader does not count.
 pub const IDEMPOTENCY_MS: u64 = 10 * 60 * 1000;
 
-/// Maximum number of responses kept for retries of requests with an idempotency key. A batch
-/// request that is split into several log entries counts once per entry. Error if exceeded: 429
-/// `rate-limited`.
-pub const IDEMPOTENCY_ENTRIES_MAX: usize = 262_144;
-
-/// Maximum total size of the responses kept for idempotency keys, including the keys. A limit on
-/// their number is not enough, since responses to batches are large. Error if exceeded: 429
+/// Maximum total size of the responses kept for idempotency keys, including the keys. A token gets
+/// no more of it than is still free, so it always leaves room for the others. Error if exceeded: 429
 /// `rate-limited`.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+/// A response counts as at least this many bytes towards `IDEMPOTENCY_BYTES_MAX`, which limits their
+/// number to 262,144. A batch request that is split into several log entries has one per entry.
+pub const IDEMPOTENCY_BYTES_COUNTED_MIN: u64 = 1024;
 
 /// Maximum number of timers that fire while one log entry is applied, so that no entry takes long.
 /// Other due timers wait for the next entry. Timers expire things such as cached responses and an
@@ -203,3 +206,10 @@ pub const GRANTS_MAX: usize = 64;
 
 /// Maximum number of secrets of one token that are valid at the same time, as during a rotation.
 pub const TOKEN_SECRETS_MAX: usize = 2;
+
+/// Number of objects that a token may store, unless it has another quota. Error if exceeded: 429
+/// `rate-limited`.
+pub const QUOTA_OBJECTS_DEFAULT: u64 = 25_000;
+
+/// Bytes that a token may store, unless it has another quota. Error if exceeded: 429 `rate-limited`.
+pub const QUOTA_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;

@@ -48,6 +48,10 @@ pub struct App {
     pub documents: OrdMap<DocumentName, Arc<Document>>,
     /// Derived: the size of the documents as counted against `DOCUMENTS_BYTES_MAX`.
     pub document_bytes: u64,
+    /// Derived: the size of the instances as counted for quotas.
+    pub instance_bytes: u64,
+    /// Derived: the slots of the ring as last counted for quotas.
+    pub(crate) ring_slots: usize,
     /// The ring, if enabled. It contains the live instances, except those that an operator has set
     /// to `draining` or `maintenance`.
     pub ring: Option<Arc<Ring>>,
@@ -76,14 +80,18 @@ pub struct AppRecord {
     /// The revision of the last change to the app's documents, including deletions; 0 if the app
     /// never had any. [`App::documents_changed`] replaces that 0 with a real revision.
     pub documents_changed: Revision,
+    /// The token for whose quotas it counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenName>,
 }
 
 impl AppRecord {
     /// Returns all fields except `members_changed`. Every registration changes that field, so it is
     /// hashed separately and the rest need not be hashed again.
     pub(crate) fn rarely_changed(&self) -> impl PartialEq + Serialize + '_ {
-        let Self { policy, revision, members_changed: _, empty_since_ms, documents_changed } = self;
-        (policy, revision, empty_since_ms, documents_changed)
+        let Self { policy, revision, members_changed: _, empty_since_ms, documents_changed, token } =
+            self;
+        (policy, revision, empty_since_ms, documents_changed, token)
     }
 }
 
@@ -116,6 +124,9 @@ pub struct Session {
     /// request. An eviction that names an older revision is ignored, since the leader proposed it
     /// without knowing of that renewal.
     pub touched: Revision,
+    /// The token with which the session was opened. The session ends with that token, and counts
+    /// for its quotas with everything that is attached to it.
+    pub token: Option<TokenName>,
     owner: Owner,
 }
 
@@ -209,23 +220,29 @@ impl Session {
 /// Compares only the data that snapshots store, so ignores the app and id in `owner`.
 impl PartialEq for Session {
     fn eq(&self, other: &Self) -> bool {
-        let Self { ttl_ms, attachments, suspect, touched, owner: _ } = other;
+        let Self { ttl_ms, attachments, suspect, touched, token, owner: _ } = other;
         (self.ttl_ms, self.attachments, self.suspect, self.touched)
             == (*ttl_ms, *attachments, *suspect, *touched)
             && (self.is_private(), self.name()) == (other.is_private(), other.name())
+            && self.token == *token
     }
 }
 
 impl Serialize for Session {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields = serializer.serialize_struct("Session", 5 + usize::from(self.suspect))?;
+        // Fields are stored by position, so only the last ones can be left out.
+        let optional = if self.token.is_some() { 2 } else { usize::from(self.suspect) };
+        let mut fields = serializer.serialize_struct("Session", 5 + optional)?;
         fields.serialize_field("ttl_ms", &self.ttl_ms)?;
         fields.serialize_field("name", self.name())?;
         fields.serialize_field("private", &self.is_private())?;
         fields.serialize_field("touched", &self.touched)?;
         fields.serialize_field("attachments", &self.attachments)?;
-        if self.suspect {
-            fields.serialize_field("suspect", &true)?;
+        if optional > 0 {
+            fields.serialize_field("suspect", &self.suspect)?;
+        }
+        if optional > 1 {
+            fields.serialize_field("token", &self.token)?;
         }
         fields.end()
     }
@@ -241,13 +258,15 @@ struct StoredSession {
     attachments: u16,
     #[serde(default)]
     suspect: bool,
+    #[serde(default)]
+    token: Option<TokenName>,
 }
 
 impl From<StoredSession> for Session {
     fn from(stored: StoredSession) -> Self {
-        let StoredSession { ttl_ms, name, private, touched, attachments, suspect } = stored;
+        let StoredSession { ttl_ms, name, private, touched, attachments, suspect, token } = stored;
         let owner = if private { Owner::Instance(None) } else { Owner::Named(name.into()) };
-        Self { ttl_ms, attachments, suspect, touched, owner }
+        Self { ttl_ms, attachments, suspect, touched, token, owner }
     }
 }
 
@@ -284,6 +303,9 @@ pub struct Override<S = OverrideState> {
     #[serde(default)]
     pub since_ms: u64,
     pub revision: Revision,
+    /// The token for whose quotas it counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenName>,
 }
 
 /// A small JSON document of an app.
@@ -297,6 +319,9 @@ pub struct Document {
     pub revision: Revision,
     /// The leader's wall clock at the last change, milliseconds since 1970, for display.
     pub changed_at_ms: u64,
+    /// The token for whose quotas it counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenName>,
 }
 
 /// A shard set with the assignments of its shards.
@@ -323,6 +348,9 @@ pub struct ShardSetRecord {
     /// since 1970 on the leader's wall clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_workers_since_ms: Option<u64>,
+    /// The token for whose quotas it counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenName>,
 }
 
 /// The first response to a request, cached for its idempotency key.
@@ -335,6 +363,9 @@ pub struct CachedResponse {
     pub until_ms: u64,
     /// Size of the key and the encoded response, counted against `IDEMPOTENCY_BYTES_MAX`.
     pub bytes: u64,
+    /// The token for whose quotas it counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenName>,
 }
 
 /// The state of an instance as clients see it.
@@ -552,7 +583,9 @@ impl StateHash {
         before: Option<&ShardSetRecord>,
         now: Option<&ShardSetRecord>,
     ) {
-        let config = |record: &ShardSetRecord| (record.config.clone(), record.revision);
+        let config = |record: &ShardSetRecord| {
+            (record.config.clone(), record.revision, record.token.clone())
+        };
         self.change(kind::SHARD_SET, set, before.map(config), now.map(config));
         let state = |record: &ShardSetRecord| (record.epoch, record.scaling);
         self.change(kind::SHARD_SET_STATE, set, before.map(state), now.map(state));
@@ -631,13 +664,16 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
 
 /// Hashes only the data that snapshots store, so ignores the app and id in `owner`.
 fn hash_of_session(id: SessionId, value: &Session) -> u64 {
-    let Session { ttl_ms, attachments, suspect, touched, owner: _ } = value;
+    let Session { ttl_ms, attachments, suspect, touched, token, owner: _ } = value;
     hash_of_bytes(kind::SESSION, |bytes| {
         for number in [id.0, touched.0, u64::from(*ttl_ms) << 32 | u64::from(*attachments)] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
         bytes.extend_from_slice(&[u8::from(*suspect), u8::from(value.is_private())]);
         bytes.extend_from_slice(value.name().as_bytes());
+        if let Some(token) = token {
+            write_text(bytes, token.as_str());
+        }
     })
 }
 

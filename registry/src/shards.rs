@@ -376,6 +376,11 @@ impl ShardTable {
         self.shards.get(&self.plan_key(id))
     }
 
+    /// Returns the number of shards, including the deleted ones that a worker still holds.
+    pub fn shard_count(&self) -> usize {
+        self.shards.len()
+    }
+
     /// Returns all shard records, including deleted shards that are still held, sorted by the hash
     /// of the shard id.
     pub fn shards(&self) -> impl Iterator<Item = (&ShardId, &Shard)> {

@@ -10,6 +10,8 @@ mod at_the_limit;
 mod event_models;
 #[path = "properties/locks.rs"]
 mod locks;
+#[path = "properties/quotas.rs"]
+mod quotas;
 #[path = "properties/told_tokens.rs"]
 mod told_tokens;
 

@@ -81,6 +81,8 @@ pub struct Config {
     pub disk_reserve_bytes: u64,
     pub request_timeout: Duration,
     pub body_limit: usize,
+    pub in_flight_bytes_max: u64,
+    pub state_bytes_max: u64,
     pub sentinel: SentinelSettings,
     pub eureka: bool,
     /// All settings, named as in the TOML file, for `roster diagnose`.
@@ -285,6 +287,8 @@ impl Settings {
             disk_reserve_bytes: self.disk_reserve_mib()? << 20,
             request_timeout: self.request_timeout()?.0,
             body_limit: (self.body_limit_kib()?.max(1) as usize) << 10,
+            in_flight_bytes_max: self.max_in_flight_mib()? << 20,
+            state_bytes_max: self.max_state_mib()? << 20,
             sentinel: self.sentinel()?,
             eureka: self.eureka()?,
             // Must be the last field: the calls above store their defaults in `self`, and this map

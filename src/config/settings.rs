@@ -245,6 +245,12 @@ settings! {
     request_timeout: Span as "DURATION" = "5s", duration_in("100ms", None);
     /// Maximum size of a request body, KiB
     body_limit_kib: u64 as "KIB" = 4096, between(0, BODY_LIMIT_KIB_MAX);
+    /// Maximum size of the requests that this node is serving and of the answers that it is
+    /// sending, MiB
+    max_in_flight_mib: u64 as "MIB" = 256, at_least(1);
+    /// Size of the state, MiB, at which this node refuses to store more; an instance takes about
+    /// 700 bytes. Give all nodes the same value
+    max_state_mib: u64 as "MIB" = 2048, at_least(1);
     /// Maximum open client connections on this node
     max_connections: u64 as "COUNT" = "50000, or what the limit of open files allows" =>
         connections_max().min(50_000), connections;

@@ -71,8 +71,8 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         let confirmed_in = asked.elapsed();
         // While full disks block writes, pause the session TTLs by not ticking `clock`. Nodes with
         // a full disk report that they are not ready, so clients may find no node for their
-        // heartbeats.
-        if !leader.may_propose() {
+        // heartbeats. The same goes for heartbeats that wait at a node with stalled client threads.
+        if !leader.may_propose() || leader.timing.is_any_node_stalled() {
             continue;
         }
         evictor.turn(&mut clock).await;

@@ -11,7 +11,8 @@
 //! 3. A heartbeat is not acknowledged once the session's eviction may have been proposed.
 //! 4. An eviction carries the revision of the last registration that the leader saw. The state
 //!    machine ignores the eviction if the session has registered again since.
-//! 5. Time during which the leader itself is stalled does not count towards session deadlines.
+//! 5. Time during which the leader, or a node's client threads, are stalled does not count towards
+//!    session deadlines.
 
 pub mod batch_cache;
 pub mod clock;

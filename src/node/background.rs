@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Number of concurrent tasks per background thread. With two, one task can use the CPU while the
 /// other awaits a response from the Raft leader.
-const TASKS_PER_THREAD: usize = 2;
+pub const TASKS_PER_THREAD: usize = 2;
 
 /// Number of tasks per background thread that may produce the next part of a streaming response at
 /// the same time. Each task is short. So with this limit, they delay a search on the same thread

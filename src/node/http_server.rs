@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -32,22 +31,22 @@ use tower::Service;
 
 use crate::config::ConfigError;
 use crate::logging::repeated_problem::RepeatedProblem;
-use crate::node::runtimes::EARLY_TIMER;
 use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT, keep_alive};
 use crate::raft::refusals::Refusals;
+use crate::raft::rpc::header::FROM;
 use crate::tls::{self, Certificates, Encryption};
 
 /// Time limit for a client to send the head of a request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-const _: () = assert!(EARLY_TIMER.as_secs() < HEAD_TIMEOUT.as_secs(), "it must fire first");
+/// Interval at which a connection checks that its token is still valid.
+const TOKEN_CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Time limit for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit for pending connections on the peer port: a connection that has not finished its TLS
-/// handshake is closed once this many newer connections have arrived.
-const OPENING_NODES_MAX: usize = 256;
+/// Maximum number of connections on the peer port. Each other node needs about eight.
+const PEER_CONNECTIONS_MAX: usize = 256;
 
 /// Answer to a request without TLS on a port that requires it.
 const NEEDS_HTTPS: &str = concat!(
@@ -68,6 +67,11 @@ const STALLED_MS: u32 = 60_000;
 /// Maximum size of an HTTP/1 connection's write buffer, which is also the maximum size of a request
 /// head.
 const CLIENT_BUFFER_BYTES: usize = 128 * 1024;
+
+/// Bytes that a client may send ahead on an HTTP/2 connection, and that are buffered for each of its
+/// answers.
+const CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
+const CLIENT_STREAM_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Number of attempts to make room for a new connection at the connection limit, before the
 /// connection is refused. Each attempt closes connections that have not sent an accepted request
@@ -155,7 +159,7 @@ impl ConnectionLimit {
 #[derive(Clone)]
 pub enum Callers {
     Clients(ConnectionLimit),
-    /// Other nodes. Their connections are not limited in number, and idle ones stay open. If TLS is
+    /// Other nodes. Their idle connections stay open. If TLS is
     /// required, a caller without a node certificate is refused, and the reason is recorded in the
     /// [`Refusals`].
     Nodes(Arc<Refusals>),
@@ -179,10 +183,9 @@ impl HttpService for ApiService {
     }
 }
 
-/// The routes of the peer port. Its connections stay open even if they carry no request.
+/// The routes of the peer port.
 impl HttpService for Router {
-    fn for_connection(&self, _: ClientConnection, in_use: InUse) -> Self {
-        in_use.set();
+    fn for_connection(&self, _: ClientConnection, _: InUse) -> Self {
         self.clone()
     }
 }
@@ -197,10 +200,13 @@ pub async fn serve(
     encryption: Encryption,
     stop: CancellationToken,
 ) {
-    let (connections, limit, opening) = match &callers {
-        Callers::Clients(limit) => (limit.open.clone(), Some(limit.clone()), limit.opening.clone()),
-        Callers::Nodes(_) => (TaskTracker::new(), None, Arc::new(Opening::new(OPENING_NODES_MAX))),
+    let limit = match &callers {
+        Callers::Clients(limit) => limit.clone(),
+        Callers::Nodes(_) => {
+            ConnectionLimit::new(PEER_CONNECTIONS_MAX, TaskTracker::new(), Vec::new)
+        }
     };
+    let (connections, opening) = (limit.open.clone(), limit.opening.clone());
     let port = Arc::new(Port { handler, callers, encryption, opening, stop: stop.clone() });
     let refused = TaskTracker::new();
     let mut problem = RepeatedProblem::default();
@@ -210,7 +216,7 @@ pub async fn serve(
             () = stop.cancelled() => break,
         };
         for _ in 0..YIELDS_AT_LIMIT {
-            if limit.as_ref().is_none_or(|limit| connections.len() < limit.connections) {
+            if connections.len() < limit.connections {
                 break;
             }
             // At the connection limit: closes unused connections, then yields so that their tasks
@@ -219,20 +225,19 @@ pub async fn serve(
             yield_now().await;
         }
         match accepted {
-            Ok((stream, from)) => match &limit {
-                Some(limit) if connections.len() >= limit.connections => {
-                    // The connection is over the limit. It is closed without an error response if
-                    // the port requires TLS, or if `REFUSED_AT_ONCE` other connections are being
-                    // refused already.
-                    let is_plain = !matches!(port.encryption, Encryption::Required(_));
-                    if is_plain && refused.len() < REFUSED_AT_ONCE {
-                        refused.spawn(refuse(stream, (limit.refusal)()));
-                    }
+            Ok((stream, from)) if connections.len() < limit.connections => {
+                connections.spawn(connection(stream, from.ip(), port.clone()));
+            }
+            Ok((stream, _)) => {
+                // The connection is over the limit. It is closed without an error response if the
+                // port requires TLS or is for nodes, or if `REFUSED_AT_ONCE` other connections are
+                // being refused already.
+                let is_plain = !matches!(port.encryption, Encryption::Required(_));
+                let is_client = matches!(port.callers, Callers::Clients(_));
+                if is_plain && is_client && refused.len() < REFUSED_AT_ONCE {
+                    refused.spawn(refuse(stream, (limit.refusal)()));
                 }
-                Some(_) | None => {
-                    connections.spawn(connection(stream, from.ip(), port.clone()));
-                }
-            },
+            }
             Err(e) => {
                 problem.report(format!("cannot accept connections: {e}"));
                 sleep(ACCEPT_PAUSE).await;
@@ -261,8 +266,8 @@ struct Port<H> {
 
 /// Tracks new connections, and closes unused ones when many more arrive, so that unauthenticated
 /// callers cannot use up the connection limit. A client's connection is unused until the API
-/// accepts one of its requests (see [`InUse`]); a peer's connection is unused until its TLS
-/// handshake ends.
+/// accepts one of its requests (see [`InUse`]); a peer's connection is unused until a
+/// request says which node it is from.
 struct Opening {
     /// Arrival times and cancellation tokens of the newest connections, oldest first. Cancelling a
     /// token closes its connection, unless the connection is already [`InUse`].
@@ -457,7 +462,7 @@ pub struct Caller {
 
 /// Serves a connection until it ends. Once `stop` is cancelled, finishes the current requests and
 /// accepts no new ones. Closes the connection if it has had no accepted request (see [`InUse`])
-/// when `closed` is cancelled or [`HEAD_TIMEOUT`] has passed.
+/// when `closed` is cancelled or [`HEAD_TIMEOUT`] has passed, and soon after its token has ended.
 pub async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     http2: bool,
@@ -472,30 +477,45 @@ pub async fn serve_http(
     let Caller { connection, is_peer } = caller;
     let in_use = InUse::default();
     let handler = RefCell::new(handler.for_connection(connection, in_use.clone()));
-    let service = service_fn(move |request| handler.borrow_mut().call(request));
+    let of_node = is_peer.then(|| in_use.clone());
+    let service = service_fn(move |request: hyper::Request<Incoming>| {
+        if let Some(in_use) = of_node.as_ref().filter(|_| request.headers().contains_key(FROM)) {
+            in_use.set();
+        }
+        handler.borrow_mut().call(request)
+    });
     let unused = pin!(async {
         let needs_room = tokio::select! {
             () = closed.cancelled() => !stop.is_cancelled(),
             () = sleep(HEAD_TIMEOUT) => false,
         };
-        if in_use.is_set() {
-            pending::<()>().await;
+        if needs_room && !in_use.is_set() {
+            return Closing::Immediately;
         }
-        if needs_room { Closing::Immediately } else { Closing::AfterResponse }
+        while in_use.is_set() {
+            sleep(TOKEN_CHECK_EVERY).await;
+        }
+        Closing::AfterResponse
     });
     if http2 {
-        // Boxed, so that the large HTTP/2 future does not enlarge the task of every HTTP/1
-        // connection.
-        let mut served = Box::pin(
-            http2::Builder::new(TokioExecutor::new())
-                .timer(TokioTimer::new())
-                .keep_alive_interval(KEEP_ALIVE_EVERY)
-                .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .keep_alive_interval(KEEP_ALIVE_EVERY)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
+        match is_peer {
+            true => builder
                 .initial_stream_window_size(4 << 20)
                 .initial_connection_window_size(8 << 20)
-                .max_frame_size(256 << 10)
-                .serve_connection(stream, service),
-        );
+                .max_frame_size(256 << 10),
+            false => builder
+                .initial_stream_window_size(CLIENT_WINDOW_BYTES)
+                .initial_connection_window_size(CLIENT_WINDOW_BYTES)
+                .max_send_buf_size(CLIENT_STREAM_BUFFER_BYTES),
+        };
+        // Boxed, so that the large HTTP/2 future does not enlarge the task of every HTTP/1
+        // connection.
+        let mut served = Box::pin(builder.serve_connection(stream, service));
         run_connection(served.as_mut(), unused, stop).await;
     } else {
         let served = pin!(

@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::time::sleep;
 
 /// Nice value of the background threads. When they compete with the node's other threads for a CPU,
 /// they get about a tenth of its time.
@@ -21,10 +20,6 @@ const BACKGROUND_NICE: i32 = 10;
 /// stopped. Without a limit, a lookup at an unresponsive DNS server could delay the exit until the
 /// service manager kills the process.
 const LAST_WORK_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Duration of the timer that [`keep_early_timer`] keeps pending to save a system call per request.
-/// That works only if this is shorter than the HTTP header timeout.
-pub const EARLY_TIMER: Duration = Duration::from_secs(5);
 
 /// Number of worker threads in each of the node's three tokio runtimes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,11 +48,9 @@ impl Threads {
     pub fn start(counts: ThreadCounts) -> std::io::Result<Self> {
         let mut background = group("background", counts.background);
         background.on_thread_start(lower_priority);
-        let clients = group("clients", counts.clients).build()?;
-        clients.spawn(keep_early_timer());
         Ok(Self {
             core: group("core", counts.core).build()?,
-            clients,
+            clients: group("clients", counts.clients).build()?,
             background: background.build()?,
         })
     }
@@ -84,15 +77,6 @@ fn group(name: &str, threads: usize) -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(threads).thread_name(name).enable_all();
     builder
-}
-
-/// Saves a system call per request by always keeping a short timer pending. Whenever a new timer is
-/// the earliest of all, tokio makes a system call to wake its timer driver. Each HTTP request sets
-/// a timer for its header timeout, which is never the earliest while this one is pending.
-async fn keep_early_timer() {
-    loop {
-        sleep(EARLY_TIMER).await;
-    }
 }
 
 /// Lowers the priority of the calling thread. On Linux `nice` affects only that thread.

@@ -138,6 +138,7 @@ pub async fn run(
     );
     let background = runtimes.background.clone();
     let node = Arc::new(Node::new(config, encryption.clone(), data, identity, background));
+    runtimes.clients.spawn(node.timing.clone().pulse());
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
     let answers = roster_api::service(node.clone(), api_options(&node));
@@ -240,6 +241,13 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
     roster_api::ApiOptions {
         traffic: node.traffic.clone(),
         body_bytes_max: config.body_limit,
+        limits: roster_api::NodeLimits {
+            connections: config.connections_max as u64,
+            watches: config.watch.watchers_max as u64,
+            bytes_in_flight: config.in_flight_bytes_max,
+            state_bytes: config.state_bytes_max,
+            background_tasks: (config.threads.background * TASKS_PER_THREAD) as u64,
+        },
         sentinel: config.sentinel,
         eureka: config.eureka,
         version: crate::VERSION.into(),

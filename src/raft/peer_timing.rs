@@ -1,18 +1,21 @@
-//! What nodes tell each other about time. Every answer to a member has two headers:
+//! What nodes tell each other about time. Every answer to a member has these headers:
 //!
 //! - The node's election timeout. It votes for nobody else for that long after it has acknowledged
 //!   a leader, so a leader may rely only on the shortest one.
 //! - The node's monotonic clock. The caller dates its next calls by that clock, so the node can
 //!   refuse a write that was held up on the way, and whose client has given up on it long ago.
+//! - Whether the node's client threads stand still. Heartbeats then wait there, so the leader does
+//!   not count that time towards TTLs.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use roster_registry::names::NodeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::rpc::header;
 
@@ -21,6 +24,16 @@ const LATE_AFTER: Duration = Duration::from_millis(500);
 
 /// Slowest transfer at which a large call is still in time, in bytes per millisecond.
 const BYTES_PER_MS_MIN: usize = 1_000;
+
+/// Interval at which the client threads show that they run.
+const PULSE_EVERY: Duration = Duration::from_millis(100);
+
+/// Time without a pulse after which the client threads count as stalled.
+const STALLED_AFTER: Duration = Duration::from_millis(300);
+
+/// Time after which a stalled follower counts as one that is down, and no longer keeps all sessions
+/// from expiring. Its clients have had time to turn to another node.
+const STALL_REPORTED_MAX: Duration = Duration::from_secs(60);
 
 /// The election timeouts and clocks of this node and of the members that it has called.
 #[derive(Debug)]
@@ -31,6 +44,8 @@ pub struct PeerTiming {
     reports: Mutex<BTreeMap<NodeId, Report>>,
     /// See [`Self::shortest_lease`]. Atomic, so that heartbeats need no lock.
     shortest_lease_ms: AtomicU64,
+    /// The time of the client threads' last pulse, on this node's clock.
+    pulse_ms: AtomicU64,
 }
 
 /// The headers of a member's last answer.
@@ -38,6 +53,7 @@ pub struct PeerTiming {
 struct Report {
     lease_ms: u64,
     clock_ms: u64,
+    is_stalled: bool,
     received: Instant,
 }
 
@@ -48,7 +64,29 @@ impl PeerTiming {
             started: Instant::now(),
             reports: Mutex::default(),
             shortest_lease_ms: AtomicU64::new(millis(election_timeout)),
+            pulse_ms: AtomicU64::new(0),
         }
+    }
+
+    /// Shows that the threads on which it runs are not stalled. Run it on the client threads.
+    pub async fn pulse(self: Arc<Self>) {
+        loop {
+            self.pulse_ms.store(millis(self.started.elapsed()), Ordering::Relaxed);
+            sleep(PULSE_EVERY).await;
+        }
+    }
+
+    fn since_pulse(&self) -> Duration {
+        let pulse = Duration::from_millis(self.pulse_ms.load(Ordering::Relaxed));
+        self.started.elapsed().saturating_sub(pulse)
+    }
+
+    /// Returns whether the client threads of this node are stalled, or those of a member that has
+    /// answered a moment ago.
+    pub fn is_any_node_stalled(&self) -> bool {
+        let is_stalled =
+            |report: &Report| report.is_stalled && report.received.elapsed() < self.late_after();
+        self.since_pulse() > STALLED_AFTER || self.reports.lock().values().any(is_stalled)
     }
 
     /// Returns the time at which this process started the node.
@@ -80,10 +118,13 @@ impl PeerTiming {
         LATE_AFTER.max(self.own_lease)
     }
 
-    /// Adds this node's election timeout and clock to an answer.
+    /// Adds this node's headers to an answer.
     pub fn report(&self, answer: &mut HeaderMap) {
         answer.insert(header::LEASE_MS, millis(self.own_lease).into());
         answer.insert(header::CLOCK_MS, millis(self.started.elapsed()).into());
+        if (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since_pulse()) {
+            answer.insert(header::STALLED, 1.into());
+        }
     }
 
     /// Records the headers of a member's answer. Must be called before Raft gets the answer, which
@@ -93,8 +134,9 @@ impl PeerTiming {
         let Some((lease_ms, clock_ms)) = lease_ms.zip(number(answer, &header::CLOCK_MS)) else {
             return;
         };
+        let is_stalled = answer.contains_key(header::STALLED);
         let mut reports = self.reports.lock();
-        reports.insert(member, Report { lease_ms, clock_ms, received: Instant::now() });
+        reports.insert(member, Report { lease_ms, clock_ms, is_stalled, received: Instant::now() });
         self.shortest_lease_ms.fetch_min(lease_ms, Ordering::AcqRel);
     }
 

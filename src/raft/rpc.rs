@@ -65,6 +65,8 @@ pub mod header {
     /// The time at which a call or an answer was sent, in milliseconds on the monotonic clock of the
     /// called node. See [`crate::raft::peer_timing`].
     pub const CLOCK_MS: HeaderName = HeaderName::from_static("roster-clock-ms");
+    /// In an answer: present while the called node does not serve its clients' heartbeats.
+    pub const STALLED: HeaderName = HeaderName::from_static("roster-stalled");
 }
 
 /// Asks a node for its identity, cluster and leader. Any node may send it, and it is answered even

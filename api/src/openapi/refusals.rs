@@ -13,9 +13,10 @@ pub(crate) use crate::error::sets::*;
 /// is a bit set of error codes; codes with the same HTTP status share one response.
 pub(crate) enum Refused<const CODES: u64> {}
 
-/// Errors of every operation that needs a token: missing or wrong tokens, invalid parameters, and
-/// too many connections.
-pub(crate) const ANY: u64 = UNAUTHENTICATED | FORBIDDEN | UNKNOWN_FIELD | INVALID | OVERLOADED;
+/// Errors of every operation that needs a token: missing or wrong tokens, invalid parameters, a
+/// quota that is reached, and too many connections.
+pub(crate) const ANY: u64 =
+    UNAUTHENTICATED | FORBIDDEN | UNKNOWN_FIELD | INVALID | RATE_LIMITED | OVERLOADED;
 
 /// Errors of reads: those in [`ANY`], and those of a node that cannot serve at the moment.
 pub(crate) const READ: u64 = ANY | NO_LEADER | NOT_READY | READ_ONLY | TIMEOUT;
@@ -30,7 +31,7 @@ pub(crate) const WRITE: u64 = READ | TOO_LARGE;
 pub(crate) const BODY: u64 = MALFORMED | CONTENT_TYPE | TOO_LARGE;
 
 /// Errors of operations that accept an idempotency key.
-pub(crate) const ONCE: u64 = KEY_REUSED | RATE_LIMITED;
+pub(crate) const ONCE: u64 = KEY_REUSED;
 
 impl<const CODES: u64> IntoResponses for Refused<CODES> {
     fn responses() -> BTreeMap<String, RefOr<Response>> {

@@ -15,8 +15,8 @@ use crate::lists::{ListId, Page, Paging};
 use crate::long_poll::{Poll, app_changed, changes_app, in_app};
 use crate::openapi::parameters::{After, Cascade, WhichApps};
 use crate::openapi::refusals::{
-    APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, RATE_LIMITED, READ,
-    Refused, UNKNOWN_APP, WRITE,
+    APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Refused,
+    UNKNOWN_APP, WRITE,
 };
 use crate::openapi::schemas::Tag;
 use crate::state::Api;
@@ -144,7 +144,7 @@ pub(super) async fn read(api: Api, App(name): App, mut params: Params) -> Handle
             headers(("ETag" = Tag)),
         ),
         (status = 201, description = "The app was created.", body = AppView, headers(("ETag" = Tag))),
-        Refused::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED | RATE_LIMITED }>,
+        Refused::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED }>,
     ),
 )]
 pub(super) async fn put(

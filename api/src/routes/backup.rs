@@ -16,7 +16,7 @@ use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
 use crate::extract::{Params, Reading};
-use crate::openapi::refusals::{RATE_LIMITED, READ, Refused};
+use crate::openapi::refusals::{READ, Refused};
 use crate::state::Api;
 
 /// The size of the buffer in which a backup is collected and then sent as one piece of the body.
@@ -57,7 +57,7 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(500);
             body = String,
             content_type = "application/octet-stream",
         ),
-        Refused::<{ READ | RATE_LIMITED }>,
+        Refused::<{ READ }>,
     ),
 )]
 pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {

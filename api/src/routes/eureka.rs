@@ -27,6 +27,7 @@ use tokio::sync::Mutex;
 
 use crate::access::Subject;
 use crate::answer::Answer;
+use crate::background;
 use crate::discovery::{Member, apps, cached_lists, instance_count, joined};
 use crate::error::{ApiError, Invalid, decided};
 use crate::extract::{App, Content, Id, Key, LINEARIZABLE_READ, Params, Reading, form_pairs};
@@ -35,10 +36,10 @@ use crate::openapi::parameters::{
     EurekaDirty, EurekaHeartbeat, EurekaRegions, EurekaStatus, EurekaStatusAfter, EurekaVip,
 };
 use crate::openapi::refusals::{
-    BODY, RATE_LIMITED, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
-    UNKNOWN_ROUTE, UNKNOWN_SESSION, WRITE,
+    BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
+    UNKNOWN_SESSION, WRITE,
 };
-use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery};
+use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy};
 use crate::shared_answers::{Compression, Question};
 use crate::state::{Api, ApiState};
 use crate::wire::eureka::{
@@ -465,12 +466,12 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
         return Ok(Delta { read_at, revision, quiet_since, hash, apps: Vec::new() });
     };
     let here = api.clone();
-    let encoded = api.run_in_background(async move {
+    let encode = async move {
         let counts =
             cached_lists(&here.cache::<EurekaLists>().counts, &version.catalog, None).await;
         (hash(&counts), encode_changes(format, &version.catalog, &changed))
-    });
-    let (hash, apps) = encoded.await?;
+    };
+    let (hash, apps) = background::run(&*api.registry, encode, IfBusy::Refuse).await?;
     Ok(Delta { read_at, revision, quiet_since, hash, apps })
 }
 
@@ -671,7 +672,7 @@ async fn change(
     request_body = Value,
     responses(
         (status = 204, description = "The instance is registered."),
-        Refused::<{ WRITE | BODY | UNKNOWN_ROUTE | RATE_LIMITED }>,
+        Refused::<{ WRITE | BODY | UNKNOWN_ROUTE }>,
     ),
 )]
 pub(super) async fn register(

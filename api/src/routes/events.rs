@@ -29,6 +29,9 @@ const STEP: usize = 256;
 /// limit, a search for rare events could take very long.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 
+/// Size in bytes at which a page is full, however few events it has.
+const PAGE_BYTES: usize = 8 << 20;
+
 /// Lists events from the history. A page may have fewer events than the limit even if more pages
 /// follow.
 #[utoipa::path(
@@ -217,7 +220,7 @@ impl Page {
                 wanted.reverse();
             }
             for (ordinal, notice) in wanted {
-                if self.view.len() == self.limit {
+                if self.view.len() == self.limit || self.view.bytes() >= PAGE_BYTES {
                     return Some(Next { revision, ordinal });
                 }
                 let matched = filter_event(notice, &Wanted::default());

@@ -14,7 +14,7 @@ use crate::extract::{Content, Key, Params, Session};
 use crate::heartbeat_batch::HEARTBEATS_BYTES_MAX;
 use crate::openapi::parameters::{Acked, CreatingApp, IncarnationGuard, ObservedBy};
 use crate::openapi::refusals::{
-    ADDRESS_REUSED, BODY, RATE_LIMITED, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
+    ADDRESS_REUSED, BODY, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
     UNKNOWN_SESSION, WRITE,
 };
 use crate::openapi::schemas::Tag;
@@ -52,7 +52,7 @@ use crate::wire::session::SessionHeartbeatBody;
         ),
         Refused::<{
             WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION
-            | STALE_INCARNATION | ADDRESS_REUSED | RATE_LIMITED
+            | STALE_INCARNATION | ADDRESS_REUSED
         }>,
     ),
 )]

@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-use roster_registry::catalog::{Catalog, Instance};
+use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{Command, Deregister, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey};
 use roster_storage::version::Version;
 
 use crate::answer::{Answer, HandlerResult};
-use crate::background::INLINE_ITEMS_MAX;
+use crate::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
 use crate::error::{ApiError, decided_with_session};
 use crate::extract::{App, Content, Key, Params, Reading, When};
 use crate::filter::Wanted;
 use crate::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_body};
-use crate::long_poll::{Poll, changes_list, in_app, instance_changed, members_changed};
+use crate::long_poll::{Poll, in_app, instance_changed, members_changed};
 use crate::openapi::parameters::{After, BecauseOf, IncarnationGuard, Registering, WhichInstances};
 use crate::openapi::refusals::{
-    BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, RATE_LIMITED, READ, Refused,
-    STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
+    BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
+    UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
 };
 use crate::openapi::schemas::Tag;
 use crate::registry::{Consistency, LastHeartbeat};
@@ -61,7 +61,7 @@ use crate::wire::scalar::reason;
         ),
         Refused::<{
             WRITE | BODY | UNKNOWN_APP | UNKNOWN_SESSION | INSTANCE_EXISTS
-            | PRECONDITION_FAILED | RATE_LIMITED
+            | PRECONDITION_FAILED
         }>,
     ),
 )]
@@ -236,7 +236,7 @@ struct ListQuery {
     paging: Paging,
     heartbeats: bool,
     listed: ListId,
-    wanted: Wanted,
+    wanted: Arc<Wanted>,
 }
 
 async fn query(api: &Api, mut params: Params, app: Option<AppName>) -> Result<ListQuery, ApiError> {
@@ -244,8 +244,8 @@ async fn query(api: &Api, mut params: Params, app: Option<AppName>) -> Result<Li
     let heartbeats = params.flag("heartbeats")?.unwrap_or(false);
     let (filter, search, state) = (params.text("filter"), params.text("q"), params.text("state"));
     params.end()?;
-    let wanted = Wanted::parse(api.node(), filter.as_deref(), search.as_deref()).await?;
-    let wanted = wanted.in_states(state.as_deref())?;
+    let wanted = Wanted::parse(api, filter.as_deref(), search.as_deref()).await?;
+    let wanted = Arc::new(wanted.in_states(state.as_deref())?);
     let listed = ListId { filter, search, state, ..ListId::new("instances", app) };
     Ok(ListQuery { reading, paging, heartbeats, listed, wanted })
 }
@@ -273,7 +273,7 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
         let wanted = &query.wanted;
         let known = |version: &Version, index| members_changed(version, &name, wanted, index);
         let interest = in_app(&name, [Kind::App, Kind::Instance], None);
-        api.await_change(poll, interest, |event| changes_list(event, wanted), known).await?;
+        api.await_wanted(poll, interest, wanted, known).await?;
     }
     let ListQuery { reading, paging, heartbeats, listed, wanted } = query;
     let page = api.page(listed, reading, paging).await?;
@@ -282,13 +282,17 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
     if page.after.is_none() && count <= page.limit && all && !heartbeats {
         return whole(&api, name, page).await;
     }
-    let looked_at = if all { count.min(page.limit) } else { count };
-    if looked_at > INLINE_ITEMS_MAX {
+    if wanted.is_costly() || !is_small(app) {
         return render_in_background(&api, page, wanted, heartbeats).await;
     }
     let matches = page.matches(&wanted).await?;
     let heard = if heartbeats { Some(last_heard(&api, &page, &matches).await?) } else { None };
     Ok(render(&page, &matches, heard))
+}
+
+/// Returns whether an app's instances can be listed without delaying heartbeats.
+fn is_small(app: &AppEntry) -> bool {
+    app.instances.len() <= INLINE_ITEMS_MAX && app.instance_bytes <= INLINE_BYTES_MAX
 }
 
 /// Answers with all instances of an app, using the cache of encoded lists.
@@ -297,9 +301,7 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
     let encoded = match api.lists.known(&name, app) {
         Some(known) => known,
-        None if app.instances.len() <= INLINE_ITEMS_MAX => {
-            api.lists.encoded(page.catalog(), &name, app)
-        }
+        None if is_small(app) => api.lists.encoded(page.catalog(), &name, app),
         None => {
             let (limit, read) = (page.limit, page.version.clone());
             let question = Question::long(format!("instances {name:?} {limit}"), Compression::None);
@@ -344,7 +346,7 @@ pub(super) async fn search(api: Api, params: Params) -> HandlerResult {
 async fn render_in_background(
     api: &Api,
     page: Page,
-    wanted: Wanted,
+    wanted: Arc<Wanted>,
     heartbeats: bool,
 ) -> HandlerResult {
     if !heartbeats {

@@ -10,8 +10,8 @@ use crate::lists::{ListId, Paging};
 use crate::long_poll::Poll;
 use crate::openapi::parameters::{Checking, Idempotent, UnderToken};
 use crate::openapi::refusals::{
-    BODY, LIST, LOCK_HELD, ONCE, RATE_LIMITED, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION,
-    UNKNOWN_LOCK, UNKNOWN_SESSION, WRITE,
+    BODY, LIST, LOCK_HELD, ONCE, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
+    UNKNOWN_SESSION, WRITE,
 };
 use crate::openapi::schemas::Tag;
 use crate::state::Api;
@@ -24,6 +24,9 @@ use crate::wire::lock::{
 /// Defines the handlers that locks and elections share: list, read, release, check and break. For
 /// each handler, the caller gives a doc comment, a function name, an OpenAPI operation id, and the
 /// types that differ between locks and elections.
+/// Number of holders and waiters up to which a lock is rendered on the request's own thread.
+const INLINE_REQUESTS_MAX: usize = 64;
+
 macro_rules! common_routes {
     (
         $kind:ident, $tag:literal, $unknown:ident;
@@ -75,7 +78,9 @@ macro_rules! common_routes {
         ) -> HandlerResult {
             let key = LockKey::new(LockKind::$kind, name);
             let lock = api.read_lock(&key, params).await?;
-            Ok(Answer::json(&$view::new(&key.name, &lock)).etag(lock.revision))
+            let is_short = lock.len() <= INLINE_REQUESTS_MAX;
+            let answer = async move { Answer::json(&$view::new(&key.name, &lock)).etag(lock.revision) };
+            if is_short { Ok(answer.await) } else { api.run_when_free(answer).await }
         }
 
         $(#[$release_doc])+
@@ -195,7 +200,7 @@ common_routes! {
     request_body = AcquireBody,
     responses(
         (status = 200, description = "The lock is held.", body = AcquiredView),
-        Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD | RATE_LIMITED }>,
+        Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
 )]
 pub(super) async fn acquire(
@@ -237,7 +242,7 @@ pub(super) async fn acquire(
     request_body = CampaignBody,
     responses(
         (status = 200, description = "The state of the candidacy.", body = CampaignView),
-        Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD | RATE_LIMITED }>,
+        Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
 )]
 pub(super) async fn campaign(

@@ -4,11 +4,10 @@ use axum::response::{IntoResponse, Response};
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
 
-use crate::background;
 use crate::error::ApiError;
 use crate::extract::Params;
 use crate::openapi::refusals::{ANY, NOT_READY, Refused, TIMEOUT};
-use crate::registry::{Exposition, IfBusy};
+use crate::registry::Exposition;
 use crate::state::Api;
 
 /// Returns all metrics of this node for Prometheus. Works without a leader and while the node is
@@ -40,7 +39,7 @@ pub(super) async fn metrics(
     let form = wanted(&headers);
     let registry = api.registry.clone();
     let render = async move { registry.metrics(form) };
-    let text = background::run(&*api.registry, render, IfBusy::Wait).await?;
+    let text = api.run_when_free(render).await?;
     Ok(([(CONTENT_TYPE, form.content_type())], text).into_response())
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn targets(
     let app = params.name("app", AppName::new)?;
     let filter = params.text("filter");
     params.end()?;
-    let wanted = Wanted::parse(api.node(), filter.as_deref(), None).await?;
+    let wanted = Wanted::parse(&api, filter.as_deref(), None).await?;
     let subject = app.as_ref().map_or(Subject::Everything, Subject::from);
     let version = api.read_even_without_leader(subject).await?;
     let text = format!("prometheus {app:?} {filter:?}");

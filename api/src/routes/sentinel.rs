@@ -36,8 +36,8 @@ use crate::long_poll::in_app;
 use crate::machine_refusals::MachineRefusal;
 use crate::openapi::parameters::{MachineFields, RemovedFields};
 use crate::openapi::refusals::{
-    FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, RATE_LIMITED, READ_ONLY, Refused,
-    STALE_INCARNATION, TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
+    FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused, STALE_INCARNATION,
+    TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
 };
 use crate::openapi::shapes::{MachineForm, Machines, RemovedForm, SentinelAnswer, SentinelVersion};
 use crate::registry::{
@@ -215,8 +215,7 @@ fn units(text: &str) -> usize {
         ),
         (status = 400, description = "A value that should be a number is not one.", body = BadRequest),
         Refused::<{
-            UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE
-            | RATE_LIMITED | UNKNOWN_SESSION | STALE_INCARNATION
+            UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE | UNKNOWN_SESSION | STALE_INCARNATION
         }>,
     ),
 )]

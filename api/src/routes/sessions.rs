@@ -130,7 +130,8 @@ pub(super) async fn read(api: Api, Session(session): Session, mut params: Params
     let version = api.read(&interest, reading).await?;
     // The caller's grants may have shrunk during the wait.
     api.registry.session_ids_from(Level::Read).read(&session)?;
-    if version.catalog.instances_of_session(id).nth(INLINE_ITEMS_MAX).is_none() {
+    if version.catalog.session(id).is_none_or(|it| usize::from(it.attachments) <= INLINE_ITEMS_MAX)
+    {
         return show(&version.catalog, id);
     }
     api.run_in_background(async move { show(&version.catalog, id) }).await?

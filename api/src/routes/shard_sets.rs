@@ -13,8 +13,8 @@ use crate::error::ApiError;
 use crate::extract::{Content, Params, Reading, Set, When};
 use crate::lists::{ListId, Paging};
 use crate::openapi::refusals::{
-    BODY, LIST, NO_SCALING, PRECONDITION_FAILED, RATE_LIMITED, READ, Refused, SHARD_SET_EXISTS,
-    UNKNOWN_APP, UNKNOWN_SHARD_SET, WRITE,
+    BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Refused, SHARD_SET_EXISTS, UNKNOWN_APP,
+    UNKNOWN_SHARD_SET, WRITE,
 };
 use crate::openapi::schemas::Tag;
 use crate::state::Api;
@@ -103,7 +103,6 @@ pub(super) fn known<'a>(
         ),
         Refused::<{
             WRITE | BODY | UNKNOWN_APP | SHARD_SET_EXISTS | PRECONDITION_FAILED
-            | RATE_LIMITED
         }>,
     ),
 )]

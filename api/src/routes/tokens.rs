@@ -1,18 +1,23 @@
 //! `/v1/tokens` manages access tokens. `/v1/whoami` returns the caller's name and grants.
 
+use std::sync::Arc;
+
+use roster_registry::access;
+use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
+use roster_registry::names::TokenName;
 
 use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
 use crate::extract::{Content, Params, Reading, Token, When};
 use crate::openapi::refusals::{
-    ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, RATE_LIMITED, READ, Refused, TOKEN_EXISTS,
-    UNKNOWN_TOKEN, WRITE,
+    ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Refused, TOKEN_EXISTS, UNKNOWN_TOKEN,
+    WRITE,
 };
 use crate::openapi::schemas::Tag;
 use crate::state::Api;
-use crate::wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
+use crate::wire::token::{TokenBody, TokenChanged, TokenList, TokenView, UsageView, WhoamiView};
 
 /// Lists all tokens in the order of their names.
 #[utoipa::path(
@@ -28,8 +33,18 @@ pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
     params.end()?;
     let version = api.read(Subject::Tokens, reading).await?;
     let tokens = version.catalog.access().tokens.iter();
-    let tokens = tokens.map(|(name, token)| TokenView::new(name, token)).collect();
+    let tokens = tokens.map(|(name, token)| view(&api, &version.catalog, name, token)).collect();
     Ok(Answer::json(&TokenList { tokens, revision: version.revision().0 }))
+}
+
+fn view<'a>(
+    api: &Api,
+    catalog: &Catalog,
+    name: &'a TokenName,
+    token: &'a Arc<access::Token>,
+) -> TokenView<'a> {
+    let usage = UsageView::all(&api.accounts.of_token(name, token), catalog.usage_of(name));
+    TokenView::new(name, token, usage)
 }
 
 /// Reads a token.
@@ -50,7 +65,7 @@ pub(super) async fn read(api: Api, Token(name): Token, mut params: Params) -> Ha
     let version = api.read(Subject::Tokens, reading).await?;
     let token = version.catalog.access().tokens.get(&name);
     let token = token.ok_or_else(|| Refusal::UnknownToken(name.clone()))?;
-    Ok(Answer::json(&TokenView::new(&name, token)).etag(token.revision))
+    Ok(Answer::json(&view(&api, &version.catalog, &name, token)).etag(token.revision))
 }
 
 /// Creates a token, changes its grants, or gives it a new secret. Repeating the request changes
@@ -66,7 +81,7 @@ pub(super) async fn read(api: Api, Token(name): Token, mut params: Params) -> Ha
         (status = 200, description = "The token was changed.", body = TokenChanged, headers(("ETag" = Tag))),
         (status = 201, description = "The token was created.", body = TokenChanged, headers(("ETag" = Tag))),
         Refused::<{
-            WRITE | BODY | TOKEN_EXISTS | PRECONDITION_FAILED | RATE_LIMITED | NEEDS_UPGRADE
+            WRITE | BODY | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE
         }>,
     ),
 )]
@@ -85,7 +100,7 @@ pub(super) async fn put(
     Ok(Answer::json(&view).created(created).at(revision).etag(revision))
 }
 
-/// Revokes a token. Each node refuses the token's requests and ends its watches as soon as it has
+/// Revokes a token and ends its sessions. Each node refuses the token's requests and ends its watches as soon as it has
 /// applied the change.
 #[utoipa::path(
     delete,
@@ -111,7 +126,7 @@ pub(super) async fn delete(
     Ok(Answer::json(&TokenChanged::new(&name, revision)).at(revision))
 }
 
-/// Returns the caller's name and grants.
+/// Returns the caller's name, grants and quotas.
 #[utoipa::path(
     get,
     path = "/v1/whoami",
@@ -122,6 +137,10 @@ pub(super) async fn delete(
 pub(super) async fn whoami(api: Api, params: Params) -> HandlerResult {
     params.end()?;
     let name = api.registry.caller_name();
-    let view = api.registry.check_grants(|grants| Ok(WhoamiView::new(name, grants)))?;
+    let catalog = &api.registry.newest().catalog;
+    let of_token = name.as_ref().filter(|name| catalog.access().tokens.contains_key(*name));
+    let usage = of_token.map(|name| UsageView::all(&api.registry.budget, catalog.usage_of(name)));
+    let usage = usage.unwrap_or_default();
+    let view = api.registry.check_grants(|grants| Ok(WhoamiView::new(name, grants, usage)))?;
     Ok(Answer::json(&view))
 }

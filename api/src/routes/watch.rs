@@ -94,7 +94,7 @@ async fn options(
     }
     Ok(WatchOptions {
         interest,
-        wanted: Wanted::parse(api.node(), filter.as_deref(), None).await?,
+        wanted: Wanted::parse(api, filter.as_deref(), None).await?,
         set,
         format: format(headers),
         from,

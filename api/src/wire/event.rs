@@ -225,6 +225,7 @@ impl<'a> EventView<'a> {
             Event::TokenPut { name, grants } => {
                 view.value = Some(EventValue::Token(GrantedView { name: name.as_str(), grants }));
             }
+            Event::Audited { what, .. } => view.detail = Some(what.clone()),
             Event::AppDeleted { .. }
             | Event::RingDeleted { .. }
             | Event::TokenDeleted { .. }
@@ -553,6 +554,11 @@ impl HistoryView {
     /// Returns the number of events so far.
     pub fn len(&self) -> usize {
         self.count
+    }
+
+    /// Returns the size of the events so far.
+    pub fn bytes(&self) -> usize {
+        self.events.len()
     }
 
     pub fn add(&mut self, change: &Change, matched: &MatchedEvent) {

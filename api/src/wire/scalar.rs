@@ -9,7 +9,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use chrono::DateTime;
 use roster_registry::limits::{
-    METADATA_BYTES_MAX, REASON_BYTES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, WEIGHT_MAX,
+    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, REASON_BYTES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX,
+    TTL_MS_MIN, WEIGHT_MAX,
 };
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Unexpected, Visitor};
@@ -319,7 +320,12 @@ fn is_host_name(text: &str) -> bool {
 pub(crate) fn metadata_within<'a>(
     metadata: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Result<(), Invalid> {
-    let bytes: usize = metadata.map(|(k, v)| k.len() + v.len()).sum();
+    let (entries, bytes) =
+        metadata.fold((0, 0), |(entries, bytes), (k, v)| (entries + 1, bytes + k.len() + v.len()));
+    if entries > METADATA_ENTRIES_MAX {
+        let why = format!("has {entries} entries; the limit is {METADATA_ENTRIES_MAX}");
+        return Err(Invalid::new("metadata", why));
+    }
     if bytes > METADATA_BYTES_MAX {
         let why = format!("is {bytes} bytes; the limit is {METADATA_BYTES_MAX}");
         return Err(Invalid::new("metadata", why));

@@ -1,15 +1,20 @@
 //! Tokens and their grants.
 
+use std::collections::BTreeMap;
+
 use roster_registry::access::{Digest, Grants, LOCAL, Secret, Token};
 use roster_registry::command::{Condition, PutToken};
 use roster_registry::limits::GRANTS_MAX;
 use roster_registry::names::{Revision, TokenName};
+use roster_registry::quota::{Quota, Quotas, Usage};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use utoipa::ToSchema;
+use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, Type};
 
 use super::instance::expires_in;
-use super::scalar::{Millis, Moment, short_text};
+use super::scalar::{Integer, Millis, Moment, short_text};
+use crate::budget::{Budget, Resource};
 use crate::error::Invalid;
 use crate::openapi::schemas::{Expires, Sha256Text, ShortText};
 
@@ -28,6 +33,10 @@ pub(crate) struct TokenBody {
     /// `join`, `operate` and `admin`; each includes those before it. At most 64 grants.
     #[schema(value_type = Vec<String>, max_items = 64)]
     grants: Vec<SmolStr>,
+    /// The quotas that differ from their defaults.
+    #[serde(default)]
+    #[schema(schema_with = quotas_schema)]
+    quotas: BTreeMap<Quota, Integer<u64>>,
     /// The SHA-256 of the token's whole text, `rst_<name>_<secret>`. Required for a new token. For
     /// an existing token, it replaces the secret.
     #[schema(value_type = Option<Sha256Text>)]
@@ -70,6 +79,7 @@ impl TokenBody {
         Ok(PutToken {
             name,
             grants: Grants(grants),
+            quotas: self.quotas.into_iter().map(|(quota, limit)| (quota, limit.0)).collect(),
             note: short_text("note", self.note.unwrap_or_default())?,
             secret,
             expires_in_ms: self.expires.as_deref().map(expires_in).transpose()?,
@@ -99,10 +109,52 @@ fn digest(text: &str) -> Result<Digest, Invalid> {
 pub(crate) struct TokenView<'a> {
     name: &'a str,
     grants: Vec<String>,
+    /// The quotas that were set for the token.
+    #[schema(schema_with = quotas_schema)]
+    quotas: &'a Quotas,
+    usage: Vec<UsageView>,
     note: &'a str,
     /// The secrets that are valid, oldest first. Empty if all have expired.
     secrets: Vec<SecretView>,
     revision: u64,
+}
+
+/// A quota of a token with its use. `objects` and `bytes` count for the whole cluster, the others
+/// for the node that answers.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct UsageView {
+    quota: &'static str,
+    used: u64,
+    /// Null if there is no limit.
+    #[schema(required)]
+    limit: Option<u64>,
+}
+
+impl UsageView {
+    /// Returns all quotas of the token that has this `budget` and has `stored` this much.
+    pub fn all(budget: &Budget, stored: Usage) -> Vec<Self> {
+        let used = |quota| match quota {
+            Quota::Objects => stored.objects,
+            Quota::Bytes => stored.bytes,
+            Quota::Connections => budget.used(Resource::Connections),
+            Quota::Watches => budget.used(Resource::Watches),
+            Quota::BytesInFlight => budget.used(Resource::Traffic),
+            Quota::BackgroundPercent => budget.used_background_percent(),
+        };
+        let view = |quota: Quota| Self {
+            quota: quota.as_str(),
+            used: used(quota),
+            limit: budget.quota(quota),
+        };
+        Quota::ALL.map(view).into()
+    }
+}
+
+fn quotas_schema() -> Object {
+    let limit = || ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0));
+    let object =
+        ObjectBuilder::new().additional_properties(Some(AdditionalProperties::FreeForm(false)));
+    Quota::ALL.iter().fold(object, |object, quota| object.property(quota.as_str(), limit())).build()
 }
 
 /// A valid secret of a token.
@@ -115,7 +167,7 @@ struct SecretView {
 }
 
 impl<'a> TokenView<'a> {
-    pub fn new(name: &'a TokenName, token: &'a Token) -> Self {
+    pub fn new(name: &'a TokenName, token: &'a Token, usage: Vec<UsageView>) -> Self {
         let secret = |secret: &Secret| SecretView {
             created_at: Moment(secret.created_at_ms),
             expires_at: secret.expires_wall_ms.map(Moment),
@@ -123,6 +175,8 @@ impl<'a> TokenView<'a> {
         Self {
             name: name.as_str(),
             grants: texts(&token.grants),
+            quotas: &token.quotas,
+            usage,
             note: &token.note,
             secrets: token.secrets.iter().map(secret).collect(),
             revision: token.revision.0,
@@ -164,10 +218,13 @@ pub(crate) struct WhoamiView {
     #[schema(value_type = Option<String>, required)]
     name: Option<TokenName>,
     grants: Vec<String>,
+    /// The quotas of the caller's token. Absent if there is no token.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    usage: Vec<UsageView>,
 }
 
 impl WhoamiView {
-    pub fn new(name: Option<TokenName>, grants: &Grants) -> Self {
-        Self { name, grants: texts(grants) }
+    pub fn new(name: Option<TokenName>, grants: &Grants, usage: Vec<UsageView>) -> Self {
+        Self { name, grants: texts(grants), usage }
     }
 }

@@ -46,6 +46,7 @@ impl Catalog {
             members_changed: at.revision,
             empty_since_ms: Some(self.clock.cluster_ms),
             documents_changed: Revision(0),
+            token: self.touched.author.clone(),
         };
         self.insert_app(name.clone(), record);
     }

@@ -9,6 +9,7 @@ use crate::command::{LEVEL, newer_level};
 use crate::compact_map::CompactMap;
 use crate::eviction::TtlScale;
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
+use crate::quota::Usage;
 
 /// A batch of records with the sum of their hashes. Batches can be hashed in parallel.
 #[derive(Debug, Default)]
@@ -210,6 +211,8 @@ impl CatalogBuilder {
             let suspect =
                 |(_, live): &&(_, Arc<Instance>)| catalog.suspects.contains(&live.session);
             app.suspects = instances.iter().filter(suspect).count() as u64;
+            let bytes = instances.iter().map(|(id, live)| Usage::of_instance(id, live).bytes);
+            app.instance_bytes = bytes.sum();
             catalog.instances += instances.len() as u64;
             app.instances = CompactMap::from_sorted(instances);
         }
@@ -230,12 +233,14 @@ impl CatalogBuilder {
                 held.push(((id, InstanceKey::new(AppName::clone(&app), instance)), ()));
             }
         }
-        Catalog {
+        let mut catalog = Catalog {
             sessions: CompactMap::from_sorted(self.sessions),
             held: CompactMap::from_sorted(held),
             hash: self.hash,
             ..self.catalog
-        }
+        };
+        catalog.ledger = catalog.recomputed_ledger();
+        catalog
     }
 }
 

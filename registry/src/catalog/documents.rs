@@ -35,6 +35,7 @@ impl Catalog {
             by: c.by.clone(),
             revision: at.revision,
             changed_at_ms: self.clock.wall_ms,
+            token: self.touched.author.clone(),
         });
         let taken = known.map_or(0, |app| app.document_bytes) - old.map_or(0, |old| old.counted());
         check_documents_room(taken + document.counted())?;

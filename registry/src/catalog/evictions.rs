@@ -159,6 +159,7 @@ impl Catalog {
             expires_wall_ms: expires_in_ms.map(|ms| self.clock.wall_ms.saturating_add(ms)),
             since_ms: self.clock.wall_ms,
             revision: at.revision,
+            token: self.touched.author.clone(),
         }
     }
 

@@ -15,7 +15,8 @@ use crate::command::{
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::limits::{
-    METADATA_BYTES_MAX, SESSION_ATTACHMENTS_MAX, TTL_MS_DEFAULT, TTL_MS_MAX, TTL_MS_MIN,
+    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, SESSION_ATTACHMENTS_MAX, TTL_MS_DEFAULT, TTL_MS_MAX,
+    TTL_MS_MIN,
 };
 use crate::names::{AppName, Incarnation, InstanceKey, SessionId};
 
@@ -93,7 +94,9 @@ impl Catalog {
         let (session, mut value) = named.unwrap_or_else(|| {
             let created_app = || self.apps.get(&c.key.app).map(|app| app.name.clone());
             let app = app.or_else(created_app).unwrap_or_else(|| Arc::new(c.key.app.clone()));
-            (self.next_session(), Session::of_instance(ttl_ms, app, c.key.id.clone()))
+            let mut private = Session::of_instance(ttl_ms, app, c.key.id.clone());
+            private.token.clone_from(&self.touched.author);
+            (self.next_session(), private)
         });
         value.touched = at.revision;
         value.attachments += 1;
@@ -206,7 +209,10 @@ impl Catalog {
         items
             .into_iter()
             .map(|item| match item {
-                BatchItem::Register(c) => self.register(at, c, events).map(Reply::Registered),
+                BatchItem::Register(c) => {
+                    self.check_quotas_of_item(&c)?;
+                    self.register(at, c, events).map(Reply::Registered)
+                }
                 BatchItem::Deregister(c) => self.deregister(at, &c, events),
                 BatchItem::Displace(c) => self.displace(at, c, events),
             })
@@ -392,6 +398,10 @@ fn patched(
             bytes: bytes as u64,
             limit: METADATA_BYTES_MAX as u64,
         });
+    }
+    if new.len() > METADATA_ENTRIES_MAX {
+        let (entries, limit) = (new.len() as u64, METADATA_ENTRIES_MAX as u64);
+        return Err(Refusal::TooMuchMetadata { entries, limit });
     }
     Ok(new)
 }

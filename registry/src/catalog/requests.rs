@@ -5,7 +5,7 @@
 
 use super::{ApplyResult, At, CachedResponse, Catalog};
 use crate::command::{Outcome, Refusal, Request};
-use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_ENTRIES_MAX, IDEMPOTENCY_MS};
+use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_MS};
 
 impl Catalog {
     /// Applies a request. If it was applied before, returns the first response again, with its
@@ -24,17 +24,22 @@ impl Catalog {
             }
             return first.outcome.clone();
         }
-        if self.cached_responses.len() >= IDEMPOTENCY_ENTRIES_MAX
-            || self.cached_response_bytes >= IDEMPOTENCY_BYTES_MAX
-        {
+        let token = self.touched.author.clone();
+        let own_bytes = token.as_ref().map_or(0, |token| self.usage_of(token).response_bytes);
+        if own_bytes + self.usage().response_bytes >= IDEMPOTENCY_BYTES_MAX {
             return here(Err(Refusal::TooManyKeys));
         }
         let outcome = here(decide(self));
+        // The client is told to repeat such a request once there is room.
+        if matches!(outcome.result, Err(Refusal::QuotaReached { .. })) {
+            return outcome;
+        }
         let cached = CachedResponse {
             digest: request.digest,
             bytes: request.key.as_str().len() as u64 + size_of(&outcome),
             outcome: outcome.clone(),
             until_ms: self.clock.cluster_ms.saturating_add(IDEMPOTENCY_MS),
+            token,
         };
         self.insert_cached_response(request.key.clone(), request.part, cached);
         outcome

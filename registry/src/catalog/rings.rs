@@ -104,6 +104,7 @@ impl Catalog {
             Arc::make_mut(ring).set_epoch(at.revision);
             let ring = ring.clone();
             self.rehash_ring(&name, before, &ring);
+            self.charge_ring(&name);
             events.push(Event::RingPut { app: name, ring });
         }
     }

@@ -18,6 +18,7 @@ impl Catalog {
         let ttl_ms = c.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
         let mut value = Session::of_ttl(ttl_ms).named(c.name.clone());
         value.touched = at.revision;
+        value.token.clone_from(&self.touched.author);
         self.insert_session(session, value);
         events.push(Event::SessionPut { session, ttl_ms, touched: at.revision });
         Reply::SessionOpened { session, ttl_ms }
@@ -55,7 +56,7 @@ impl Catalog {
     }
 
     /// Ends a session with everything attached to it. Returns the number of removed instances.
-    fn end_session(
+    pub(super) fn end_session(
         &mut self,
         at: At,
         session: SessionId,

@@ -46,6 +46,7 @@ impl Catalog {
                 epoch: at.revision,
                 scaling: None,
                 without_workers_since_ms: None,
+                token: self.touched.author.clone(),
             };
             let table = self.new_shard_table(&record);
             self.insert_shard_set(c.set.clone(), record, table);

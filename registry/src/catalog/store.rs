@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
+use super::usage::ring_slots;
 use super::{
     App, AppRecord, CachedResponse, Catalog, Clock, Document, Instance, Override, Record, Session,
     ShardSet, ShardSetRecord, StateHash, Timer,
@@ -20,6 +21,7 @@ use crate::names::{
     AppName, DocumentName, IdempotencyKey, InstanceKey, LockKey, Revision, SessionId, ShardId,
     ShardSetName, TokenName,
 };
+use crate::quota::Usage;
 use crate::records::kind;
 use crate::ring::Ring;
 use crate::shards::scaling;
@@ -33,6 +35,7 @@ pub struct Inconsistent(pub(super) String);
 impl Catalog {
     pub(super) fn insert_app(&mut self, name: AppName, record: AppRecord) {
         self.hash.change_app(&name, None, Some(&record));
+        self.charge(record.token.as_ref(), Usage::default(), Usage::of_app(&name));
         let (instances, documents) = (CompactMap::default(), OrdMap::new());
         let app = App {
             name: Arc::new(name.clone()),
@@ -40,6 +43,8 @@ impl Catalog {
             instances,
             documents,
             document_bytes: 0,
+            instance_bytes: 0,
+            ring_slots: 0,
             ring: None,
             worker_sets: 0,
             suspects: 0,
@@ -56,6 +61,7 @@ impl Catalog {
         debug_assert!(app.documents.is_empty(), "documents are removed before their app");
         debug_assert!(app.ring.is_none(), "the ring is removed before its app");
         self.hash.change_app(name, Some(&app.record), None);
+        self.charge(app.record.token.as_ref(), Usage::of_app(name), Usage::default());
         self.move_timer(empty_app_timer(&app), None, || Timer::EmptyApp(name.clone()));
     }
 
@@ -96,7 +102,8 @@ impl Catalog {
         mut instance: Instance,
         change: impl FnOnce(&mut AppRecord),
     ) -> Option<Inserted> {
-        let session = instance.session;
+        let (session, size) = (instance.session, Usage::of_instance(&key.id, &instance));
+        let mut old_size = Usage::default();
         let (old, inserted) = self.within_app(&key.app, |app, hash, suspects| {
             app.shapes.share(&mut instance.profile);
             let instance = Arc::new(instance);
@@ -106,7 +113,10 @@ impl Catalog {
             if let Some(old) = &old {
                 app.suspects -= u64::from(suspects.contains(&old.session));
                 hash.subtract_instance(key, old);
+                old_size = Usage::of_instance(&key.id, old);
             }
+            app.instance_bytes = app.instance_bytes + size.bytes - old_size.bytes;
+            app.shapes.keep_newest(app.instances.len());
             change_record(app, hash, change);
             (old, Inserted { instance, has_ring: app.ring.is_some() })
         })?;
@@ -115,6 +125,7 @@ impl Catalog {
             "an incarnation keeps its session"
         );
         self.instances += u64::from(old.is_none());
+        self.charge_session(session, old_size, size);
         Some(inserted)
     }
 
@@ -129,6 +140,10 @@ impl Catalog {
         let app = Arc::make_mut(self.apps.get_mut(&key.app)?);
         let old = app.instances.remove(&key.id)?;
         app.suspects -= u64::from(self.suspects.contains(&old.session));
+        let size = Usage::of_instance(&key.id, &old);
+        app.instance_bytes -= size.bytes;
+        app.shapes.keep_newest(app.instances.len());
+        self.charge_session(old.session, size, Usage::default());
         self.hash.subtract_instance(key, &old);
         self.held.remove(&(old.session, key.clone()));
         self.instances -= 1;
@@ -142,16 +157,27 @@ impl Catalog {
         name: DocumentName,
         document: Arc<Document>,
     ) -> Option<()> {
+        let (token, size) = (document.token.clone(), Usage::of_document(&name, &document));
+        self.remove_document(app, &name);
         self.within_app(app, |known, hash, _| {
-            drop_document_record(known, hash, app, &name);
             hash.add(kind::DOCUMENT, &(app, &name), &*document);
             known.document_bytes += document.counted();
             known.documents.insert(name, document);
-        })
+        })?;
+        self.charge(token.as_ref(), Usage::default(), size);
+        Some(())
     }
 
     pub(super) fn remove_document(&mut self, app: &AppName, name: &DocumentName) {
-        self.within_app(app, |known, hash, _| drop_document_record(known, hash, app, name));
+        let removed = self.within_app(app, |known, hash, _| {
+            let old = known.documents.remove(name)?;
+            hash.subtract(kind::DOCUMENT, &(app, name), &*old);
+            known.document_bytes -= old.counted();
+            Some(old)
+        });
+        if let Some(old) = removed.flatten() {
+            self.charge(old.token.as_ref(), Usage::of_document(name, &old), Usage::default());
+        }
     }
 
     /// Sets or removes the ring of an app, which must exist.
@@ -162,6 +188,15 @@ impl Catalog {
             hash.change(kind::RING, app, before, ring.as_deref().map(hashed));
             known.ring = ring;
         });
+        self.charge_ring(app);
+    }
+
+    /// Counts the present size of an app's ring for the app's token.
+    pub(super) fn charge_ring(&mut self, name: &AppName) {
+        let Some(app) = self.apps.get_mut(name).map(Arc::make_mut) else { return };
+        let (token, slots) = (app.record.token.clone(), ring_slots(app));
+        let before = std::mem::replace(&mut app.ring_slots, slots);
+        self.charge(token.as_ref(), Usage::of_ring(before), Usage::of_ring(slots));
     }
 
     /// Changes an app's ring, if it has one. Returns true if anything changed. The state hash and
@@ -269,10 +304,12 @@ impl Catalog {
 
     pub(super) fn insert_session(&mut self, id: SessionId, session: Session) {
         self.hash.add_session(id, &session);
-        let suspect = session.suspect;
+        let (suspect, size) = (session.suspect, Usage::of_session(&session));
         let old = self.sessions.insert(id, session);
-        if let Some(old) = &old {
-            self.hash.subtract_session(id, old);
+        match &old {
+            Some(old) => self.hash.subtract_session(id, old),
+            None if size.objects > 0 => self.charge_session(id, Usage::default(), size),
+            None => {}
         }
         if suspect != old.is_some_and(|old| old.suspect) {
             self.count_suspect(id, suspect);
@@ -297,6 +334,7 @@ impl Catalog {
     pub(super) fn remove_session(&mut self, id: SessionId) -> Option<Session> {
         let old = self.sessions.remove(&id)?;
         self.hash.subtract_session(id, &old);
+        self.charge(old.token.as_ref(), Usage::of_session(&old), Usage::default());
         if old.suspect {
             self.count_suspect(id, false);
         }
@@ -312,6 +350,7 @@ impl Catalog {
     ) -> Option<Override> {
         let old = self.remove_override(&key);
         self.hash.add(kind::OVERRIDE, &key, &value);
+        self.charge(value.token.as_ref(), Usage::default(), Usage::of_override(&key, &value));
         self.move_timer(None, value.expires_at_ms, || Timer::Override(key.clone()));
         self.overrides.insert(key, value);
         old
@@ -320,6 +359,7 @@ impl Catalog {
     pub(super) fn remove_override(&mut self, key: &InstanceKey) -> Option<Override> {
         let old = self.overrides.remove(key)?;
         self.hash.subtract(kind::OVERRIDE, key, &old);
+        self.charge(old.token.as_ref(), Usage::of_override(key, &old), Usage::default());
         self.move_timer(old.expires_at_ms, None, || Timer::Override(key.clone()));
         Some(old)
     }
@@ -354,18 +394,23 @@ impl Catalog {
             self.insert_lock(key.clone(), Revision(0));
         }
         let Some(lock) = self.locks.get_mut(key) else { return };
+        let (session, size) = (lock_request.by.session, Usage::of_lock_request(key, &lock_request));
+        let mut old_size = Usage::default();
         if let Some(old) = lock.lock_request(lock_request.since) {
             self.hash.subtract(kind::LOCK_REQUEST, key, old);
+            old_size = Usage::of_lock_request(key, old);
         }
         self.hash.add(kind::LOCK_REQUEST, key, &lock_request);
         self.lock_requests.insert((lock_request.by.clone(), key.clone()), lock_request.since);
         Arc::make_mut(lock).insert(lock_request);
+        self.charge_session(session, old_size, size);
     }
 
     pub(super) fn remove_lock_request(&mut self, key: &LockKey, lock_request: &LockRequest) {
         let Some(lock) = self.locks.get_mut(key) else { return };
         let Some(old) = Arc::make_mut(lock).remove(lock_request.since) else { return };
         self.hash.subtract(kind::LOCK_REQUEST, key, &old);
+        self.charge_session(old.by.session, Usage::of_lock_request(key, &old), Usage::default());
         self.lock_requests.remove(&(old.by.clone(), key.clone()));
     }
 
@@ -460,7 +505,7 @@ impl Catalog {
     ) -> Option<Arc<CachedResponse>> {
         self.hash.add(kind::CACHED_RESPONSE, &(&key, part), &cached);
         self.due.insert((cached.until_ms, Timer::CachedResponse(key.clone(), part)));
-        self.cached_response_bytes += cached.bytes;
+        self.charge(cached.token.as_ref(), Usage::default(), Usage::of_response(&cached));
         self.cached_responses.insert((key, part), Arc::new(cached))
     }
 
@@ -468,7 +513,7 @@ impl Catalog {
         let Some(old) = self.cached_responses.remove(&(key.clone(), part)) else { return };
         self.hash.subtract(kind::CACHED_RESPONSE, &(key, part), &*old);
         self.due.remove(&(old.until_ms, Timer::CachedResponse(key.clone(), part)));
-        self.cached_response_bytes -= old.bytes;
+        self.charge(old.token.as_ref(), Usage::of_response(&old), Usage::default());
     }
 
     /// Returns all records, in an order that [`super::CatalogBuilder`] accepts.
@@ -556,17 +601,6 @@ fn change_record(app: &mut App, hash: &mut StateHash, change: impl FnOnce(&mut A
     let before = app.record.clone();
     change(&mut app.record);
     hash.change_app(&app.name, Some(&before), Some(&app.record));
-}
-
-fn drop_document_record(
-    app: &mut App,
-    hash: &mut StateHash,
-    app_name: &AppName,
-    name: &DocumentName,
-) {
-    let Some(old) = app.documents.remove(name) else { return };
-    hash.subtract(kind::DOCUMENT, &(app_name, name), &*old);
-    app.document_bytes -= old.counted();
 }
 
 /// The parts of a ring that enter the state hash: the revision of its last change (its epoch), and

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use smol_str::format_smolstr;
+
 use super::apps::check;
 use super::{ApplyResult, At, Catalog};
 use crate::access::{Secret, Token};
@@ -12,7 +14,7 @@ use crate::limits::TOKENS_MAX;
 use crate::names::TokenName;
 
 impl Catalog {
-    /// Creates a token, or replaces its grants and its note. Adds the command's secret to the
+    /// Creates a token, or replaces its grants, quotas and note. Adds the command's secret to the
     /// token's secrets, unless it is already among them, so repeating the command is harmless.
     pub(super) fn put_token(
         &mut self,
@@ -20,7 +22,8 @@ impl Catalog {
         c: PutToken,
         events: &mut Vec<Event>,
     ) -> ApplyResult {
-        let PutToken { name, grants, note, secret, expires_in_ms, overlap_ms, condition } = c;
+        let PutToken { name, grants, quotas, note, secret, expires_in_ms, overlap_ms, condition } =
+            c;
         let known = self.access.tokens.get(&name);
         let exists = || Refusal::TokenExists(name.clone());
         check(condition, known.map(|token| token.revision), exists)?;
@@ -33,7 +36,8 @@ impl Catalog {
             Some(known) if known.grants == grants => known.restricted_at,
             Some(_) | None => at.revision,
         };
-        let mut token = Token { grants, note, secrets, revision: at.revision, restricted_at };
+        let mut token =
+            Token { grants, quotas, note, secrets, revision: at.revision, restricted_at };
         match secret {
             Some(digest) if token.secrets.iter().all(|secret| secret.digest != digest) => {
                 let (cluster_ms, wall_ms) = (self.clock.cluster_ms, self.clock.wall_ms);
@@ -57,12 +61,22 @@ impl Catalog {
         Ok(Reply::TokenPut { created })
     }
 
-    pub(super) fn delete_token(&mut self, c: &DeleteToken, events: &mut Vec<Event>) -> ApplyResult {
+    pub(super) fn delete_token(
+        &mut self,
+        at: At,
+        c: &DeleteToken,
+        events: &mut Vec<Event>,
+    ) -> ApplyResult {
         let unknown = || Refusal::UnknownToken(c.name.clone());
         let revision = self.access.tokens.get(&c.name).ok_or_else(unknown)?.revision;
         check(c.condition, Some(revision), || Refusal::TokenExists(c.name.clone()))?;
         self.set_token(&c.name, None);
         events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
+        let of_token = self.sessions().filter(|(_, known)| known.token.as_ref() == Some(&c.name));
+        let reason = Reason::operator(&format_smolstr!("token {} was revoked", c.name));
+        for session in Vec::from_iter(of_token.map(|(id, _)| id)) {
+            self.end_session(at, session, &reason, events);
+        }
         Ok(Reply::TokenDeleted)
     }
 

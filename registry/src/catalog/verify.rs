@@ -9,6 +9,7 @@ use super::store::{empty_app_timer, scaling_timer, ttl_scale_due};
 use super::{App, Catalog, Inconsistent, Session, ShardSet, Timer, recomputed_hash};
 use crate::limits::RING_SLOTS_MAX;
 use crate::names::{AppName, InstanceKey, SessionId, ShardId, ShardSetName};
+use crate::quota::Usage;
 use crate::ring::Ring;
 
 impl Catalog {
@@ -17,6 +18,9 @@ impl Catalog {
     pub fn verify(&self) -> Result<(), Inconsistent> {
         self.verify_records()?;
         self.verify_instances()?;
+        check(self.ledger == self.recomputed_ledger(), || {
+            format!("the usage of the tokens does not match the records: {:?}", self.ledger)
+        })?;
         check(self.state_hash() == recomputed_hash(self.records()), || {
             "the state hash does not match the records".into()
         })
@@ -31,11 +35,6 @@ impl Catalog {
         self.shard_sets.iter().try_for_each(|(name, set)| self.verify_shard_set(name, set))?;
         self.verify_locks()?;
         self.verify_preserved_scopes()?;
-        let cached_response_bytes: u64 =
-            self.cached_responses.values().map(|cached| cached.bytes).sum();
-        check(self.cached_response_bytes == cached_response_bytes, || {
-            format!("cached responses have {cached_response_bytes} bytes")
-        })?;
         check(self.due == self.recomputed_timers(), || "the timers do not match the records".into())
     }
 
@@ -95,6 +94,10 @@ impl Catalog {
 
     fn verify_instances(&self) -> Result<(), Inconsistent> {
         for (name, app) in &self.apps {
+            let bytes = app.instances.iter().map(|(id, live)| Usage::of_instance(id, live).bytes);
+            check(app.instance_bytes == bytes.sum::<u64>(), || {
+                format!("the instances of app {name} do not have {} bytes", app.instance_bytes)
+            })?;
             for (id, instance) in &app.instances {
                 let key = InstanceKey::new(name.clone(), id.clone());
                 let private = self.instance_of(instance.session).is_some_and(|only| only == key);

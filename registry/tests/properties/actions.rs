@@ -30,6 +30,7 @@ use roster_registry::names::{
     AppName, DocumentName, Incarnation, InstanceId, InstanceKey, LockKey, LockKind, Revision,
     SessionId, ShardId, ShardSetName, TokenName,
 };
+use roster_registry::quota::Quotas;
 use roster_registry::shards::Shard;
 use roster_registry::shards::scaling::ScalingPolicy;
 use smol_str::SmolStr;
@@ -424,6 +425,7 @@ impl World {
                 Command::PutToken(PutToken {
                     name,
                     grants: Grants(vec![grant.parse().expect("a grant")]),
+                    quotas: Quotas::new(),
                     note: SmolStr::default(),
                     secret: secret.map(|byte| Digest([byte; 32])),
                     expires_in_ms,

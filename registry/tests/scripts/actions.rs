@@ -70,6 +70,7 @@ use roster_registry::command::{
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{AppName, DocumentName, InstanceKey, LockKey, LockKind, Revision};
+use roster_registry::quota::Quotas;
 use roster_registry::shards::scaling::ScalingPolicy;
 use smol_str::SmolStr;
 
@@ -379,6 +380,7 @@ impl<'a> Words<'a> {
         Ok(PutToken {
             name: parsed(self.first()?)?,
             grants: Grants(grants.collect::<Result<_, _>>()?),
+            quotas: Quotas::new(),
             note: SmolStr::default(),
             secret: self.number("secret")?.map(|byte| Digest([byte; 32])),
             expires_in_ms: self.ms("expires")?,

@@ -170,6 +170,7 @@ fn format_event(event: &Event) -> String {
         Event::AlarmPut { scope, self_preservation } => {
             format!("self-preservation of {scope:?} on {}", missing(self_preservation))
         }
+        Event::Audited { name, what } => format!("{name}: {what}"),
         Event::TokenPut { name, .. } => format!("token {name} put"),
         Event::TokenDeleted { name, reason } => format!("token {name} deleted: {}", why(reason)),
         Event::AlarmEnded { scope, self_preservation, reason } => {

@@ -1,0 +1,206 @@
+//! Counts the memory of requests, answers and watches towards the caller's [`Budget`], until it is
+//! freed: for an answer, that is when the client has taken its last byte.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::{FutureExt, TryStreamExt};
+use http::Method;
+use http_body::Body as _;
+use parking_lot::Mutex;
+use roster_registry::events::{Change, EventFilter};
+use roster_registry::names::Revision;
+
+use crate::budget::{Budget, Claim, Resource};
+use crate::error::ApiError;
+use crate::lists::Frames;
+use crate::registry::{Feed, FeedItem};
+
+/// Memory of a request without its body, in bytes.
+pub(crate) const REQUEST_BYTES: usize = 4 * 1024;
+
+/// Size in bytes from which an answer, or a watch's next changes, are counted. Smaller ones are a
+/// part of what each connection and each watch may take.
+const COUNTED_BYTES_MIN: usize = 16 * 1024;
+
+/// Memory for each buffer of an answer, in bytes. Smaller buffers are not worth sharing.
+const FRAME_BYTES: usize = 64;
+
+/// Memory for each app and lock that a watch names, in bytes.
+const WATCHED_NAME_BYTES: usize = 512;
+
+/// The requests that keep something alive or give it up, and those that show what is wrong. They
+/// pass whatever the quotas say.
+const UPKEEP: [(Method, &str); 14] = [
+    (Method::PUT, "/v1/apps/{app}/instances/{id}/heartbeat"),
+    (Method::PUT, "/v1/sessions/{session}/heartbeat"),
+    (Method::POST, "/v1/heartbeats"),
+    (Method::PUT, "/eureka/apps/{app}/{id}"),
+    (Method::GET, "/registry/machine"),
+    (Method::POST, "/registry/machine"),
+    (Method::DELETE, "/v1/apps/{app}/instances/{id}"),
+    (Method::DELETE, "/v1/sessions/{session}"),
+    (Method::DELETE, "/eureka/apps/{app}/{id}"),
+    (Method::POST, "/v1/locks/{name}/release"),
+    (Method::POST, "/v1/elections/{name}/resign"),
+    (Method::POST, "/v1/shard-sets/{set}/workers/{id}/release"),
+    (Method::GET, "/v1/whoami"),
+    (Method::GET, "/metrics"),
+];
+
+/// The routes that change nothing, although their method is `POST`.
+const COMPUTING: [&str; 3] =
+    ["/v1/apps/{app}/ring/owners", "/v1/apps/{app}/ring/simulate", "/v1/shard-sets/{set}/plan"];
+
+/// The claims of one request. The middleware puts it into the request's extensions, and it begins
+/// to count once the caller is known.
+#[derive(Clone)]
+pub(crate) struct InFlight {
+    resource: Resource,
+    is_read: bool,
+    admitted: Arc<Mutex<Option<(Budget, Vec<Claim>)>>>,
+}
+
+impl InFlight {
+    /// `template` is the path of the request's route.
+    pub fn new(method: &Method, template: Option<&str>) -> Self {
+        let is_upkeep = UPKEEP.iter().any(|(of, path)| of == method && Some(*path) == template);
+        let resource = if is_upkeep { Resource::Upkeep } else { Resource::Traffic };
+        let is_read = method.is_safe() || template.is_some_and(|path| COMPUTING.contains(&path));
+        Self { resource, is_read, admitted: Arc::default() }
+    }
+
+    pub fn is_upkeep(&self) -> bool {
+        self.resource == Resource::Upkeep
+    }
+
+    /// Begins to count the request, unless its caller has too much in flight.
+    pub fn admit(&self, budget: &Budget) -> Result<(), ApiError> {
+        let claim = budget.claim(self.resource, REQUEST_BYTES)?;
+        *self.admitted.lock() = Some((budget.clone(), vec![claim]));
+        Ok(())
+    }
+
+    /// Counts more bytes until the request is answered, unless its caller has too much in flight.
+    pub fn grow(&self, bytes: usize) -> Result<(), ApiError> {
+        if let Some((budget, claims)) = &mut *self.admitted.lock() {
+            claims.push(budget.claim(self.resource, bytes)?);
+        }
+        Ok(())
+    }
+
+    /// See [`Budget::take_turn`].
+    pub async fn take_turn(&self) {
+        let budget = self.admitted.lock().as_ref().map(|(budget, _)| budget.clone());
+        if let Some(budget) = budget {
+            budget.take_turn().await;
+        }
+    }
+
+    /// Ends the request's claims, and counts its answer instead. If the caller has too much in
+    /// flight, an answer is replaced by an error, unless it tells the outcome of a write.
+    pub fn answer(&self, response: &mut Response) {
+        let Some((budget, claims)) = self.admitted.lock().take() else { return };
+        drop(claims);
+        let bytes = response.body().size_hint().exact().unwrap_or(0) as usize;
+        if bytes < COUNTED_BYTES_MIN {
+            return;
+        }
+        // A body of known size is in memory, so reading it neither waits nor fails.
+        let frames = std::mem::take(response.body_mut()).into_data_stream().try_collect();
+        let mut frames: Vec<Bytes> = frames.now_or_never().and_then(Result::ok).unwrap_or_default();
+        let room = budget.check_room(self.resource);
+        let own = budget.claim_anyway(self.resource, frames.len() * FRAME_BYTES);
+        let shared = budget.claim_shared(address_of(&frames), bytes);
+        match room {
+            Err(full) if self.is_read && !self.is_upkeep() => *response = full.into_response(),
+            Ok(()) | Err(_) => {
+                let last = frames.pop().map(|last| holding(last, (own, shared)));
+                frames.extend(last);
+                *response.body_mut() = Body::new(Frames::new(frames));
+            }
+        }
+    }
+}
+
+/// Returns a number that is the same for answers that consist of the same buffers in memory.
+fn address_of(frames: &[Bytes]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for frame in frames.iter().filter(|frame| frame.len() > FRAME_BYTES) {
+        (frame.as_ptr(), frame.len()).hash(&mut hasher);
+    }
+    hasher.finish()
+}
+
+/// Returns the same bytes, which drop `claims` once they are sent.
+pub(crate) fn holding(bytes: Bytes, claims: impl Send + 'static) -> Bytes {
+    struct Holding<C>(Bytes, C);
+
+    impl<C> AsRef<[u8]> for Holding<C> {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    Bytes::from_owner(Holding(bytes, claims))
+}
+
+/// The claims for a subscription to changes.
+pub(crate) struct WatchClaims {
+    budget: Budget,
+    _watch: Claim,
+    _names: Option<Claim>,
+    /// For the changes that the reader got last. They may have left the watch cache by now.
+    changes: Vec<Arc<Claim>>,
+}
+
+impl WatchClaims {
+    /// Fails if the caller has too many watches.
+    pub fn new(budget: &Budget, interest: &EventFilter) -> Result<Self, ApiError> {
+        let names =
+            interest.apps.iter().flatten().count() + interest.locks.iter().flatten().count();
+        let bytes = Some(names * WATCHED_NAME_BYTES).filter(|bytes| *bytes >= COUNTED_BYTES_MIN);
+        Ok(Self {
+            budget: budget.clone(),
+            _watch: budget.claim(Resource::Watches, 1)?,
+            _names: bytes.map(|bytes| budget.claim(Resource::Traffic, bytes)).transpose()?,
+            changes: Vec::new(),
+        })
+    }
+
+    /// Returns the feed with these claims attached. It ends as lagging if it has changes for a
+    /// caller with too much in flight.
+    pub fn attach(self, feed: Box<dyn Feed>) -> Box<dyn Feed> {
+        Box::new(CountedFeed { feed, claims: self })
+    }
+}
+
+struct CountedFeed {
+    feed: Box<dyn Feed>,
+    claims: WatchClaims,
+}
+
+#[async_trait]
+impl Feed for CountedFeed {
+    async fn next(&mut self, max_wait: Duration) -> FeedItem {
+        let WatchClaims { budget, changes: held, .. } = &mut self.claims;
+        *held = Vec::new();
+        let item = self.feed.next(max_wait).await;
+        let bytes = |change: &Arc<Change>| change.bytes() as usize;
+        if let FeedItem::Changes(changes) = &item
+            && changes.iter().map(bytes).sum::<usize>() >= COUNTED_BYTES_MIN
+        {
+            if budget.check_room(Resource::Traffic).is_err() {
+                return FeedItem::Lagging(Revision(changes[0].at.revision.0 - 1));
+            }
+            let claim = |change| budget.claim_shared(Arc::as_ptr(change) as u64, bytes(change));
+            *held = changes.iter().map(claim).collect();
+        }
+        item
+    }
+}

@@ -1,0 +1,40 @@
+//! Events for the commands of operators that change nothing that watchers see. Without them, the
+//! history could not show who sent such a command.
+
+use smol_str::{SmolStr, ToSmolStr, format_smolstr};
+
+use super::Catalog;
+use crate::command::Command;
+use crate::events::Event;
+use crate::eviction::Scope;
+
+impl Catalog {
+    /// Returns the event to add if `command` succeeds; `None` if it has events of its own.
+    pub(super) fn audit_event(&self, command: &Command) -> Option<Event> {
+        let apps = |scope: &Scope| scope.app().map_or_else(|| "*".into(), ToSmolStr::to_smolstr);
+        let (name, what): (SmolStr, SmolStr) = match command {
+            Command::PutShardSet(c) => (c.set.to_smolstr(), "set this shard set".into()),
+            Command::DeleteShardSet(c) => (c.set.to_smolstr(), "deleted this shard set".into()),
+            Command::PutOverride(c) if self.instance(&c.key).is_none() => {
+                (c.key.to_smolstr(), "set an override for this absent instance".into())
+            }
+            Command::ClearOverride(c) if self.instance(&c.key).is_none() => {
+                (c.key.to_smolstr(), "ended the override of this absent instance".into())
+            }
+            Command::PutEvictionOverride(c) => {
+                (apps(&c.scope), format_smolstr!("set evictions to {}", c.mode.as_str()))
+            }
+            Command::ClearEvictionOverride(c) => {
+                (apps(&c.scope), "ended the override of evictions".into())
+            }
+            Command::SetVoters(c) => {
+                ("cluster".into(), format_smolstr!("set the number of voters to {}", c.count))
+            }
+            Command::RaiseLevel(c) => {
+                ("cluster".into(), format_smolstr!("raised the level to {}", c.level))
+            }
+            _ => return None,
+        };
+        Some(Event::Audited { name, what })
+    }
+}

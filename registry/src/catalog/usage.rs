@@ -1,0 +1,285 @@
+//! Counts what each token has stored, and refuses commands that would store more than its quotas
+//! allow.
+//!
+//! An object counts for the token that created it, a document or an override for the one that last
+//! wrote it, and an instance or a lock request for the token of its session.
+
+use imbl::OrdMap;
+
+use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
+use crate::command::{BatchItem, Command, Patch, Refusal, Register};
+use crate::limits::{IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT};
+use crate::lock::LockRequest;
+use crate::names::{AppName, DocumentName, InstanceId, InstanceKey, LockKey, SessionId, TokenName};
+use crate::quota::{Quota, Usage};
+
+/// Memory of an object without its texts, in bytes.
+const OBJECT_BYTES: usize = 640;
+
+/// Like [`OBJECT_BYTES`], for an app or a lock request, which may be the first in maps of their own.
+const CONTAINER_BYTES: usize = 2_048;
+
+/// Memory of a shard in one shard set, and of a slot on a ring, in bytes.
+const SHARD_BYTES: u64 = 256;
+const SLOT_BYTES: u64 = 16;
+
+/// Number of copies of a name that the state keeps, in the record and in its indexes.
+const NAME_COPIES: usize = 3;
+
+/// The sums of all objects, without the shard sets, which are few enough to be added when needed.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Ledger {
+    total: Usage,
+    by_token: OrdMap<TokenName, Usage>,
+}
+
+impl Ledger {
+    fn change(&mut self, token: Option<&TokenName>, before: Usage, now: Usage) {
+        self.total = self.total + now - before;
+        let Some(token) = token else { return };
+        let used = self.by_token.entry(token.clone()).or_default();
+        *used = *used + now - before;
+        if *used == Usage::default() {
+            self.by_token.remove(token);
+        }
+    }
+}
+
+impl Usage {
+    fn of_object(bytes: usize) -> Self {
+        Self { objects: 1, bytes: bytes as u64, response_bytes: 0 }
+    }
+
+    pub(super) fn of_app(name: &AppName) -> Self {
+        Self::of_object(CONTAINER_BYTES + NAME_COPIES * name.as_str().len())
+    }
+
+    pub(super) fn of_ring(slots: usize) -> Self {
+        Self { bytes: slots as u64 * SLOT_BYTES, ..Self::default() }
+    }
+
+    pub(super) fn of_instance(id: &InstanceId, instance: &Instance) -> Self {
+        let id_bytes = NAME_COPIES * id.as_str().len();
+        Self::of_object(OBJECT_BYTES + id_bytes + instance.profile.memory_bytes())
+    }
+
+    /// A private session is a part of its instance.
+    pub(super) fn of_session(session: &Session) -> Self {
+        match session.is_private() {
+            true => Self::default(),
+            false => Self::of_object(OBJECT_BYTES + session.name().len()),
+        }
+    }
+
+    pub(super) fn of_lock_request(lock: &LockKey, request: &LockRequest) -> Self {
+        let names = lock.name.as_str().len() + request.by.owner.len();
+        Self::of_object(CONTAINER_BYTES + NAME_COPIES * names + request.value.len())
+    }
+
+    pub(super) fn of_document(name: &DocumentName, document: &Document) -> Self {
+        let texts = name.as_str().len() + document.value.len() + document.by.len();
+        Self::of_object(OBJECT_BYTES + texts)
+    }
+
+    pub(super) fn of_override(key: &InstanceKey, value: &Override) -> Self {
+        let names = key.app.as_str().len() + key.id.as_str().len();
+        Self::of_object(OBJECT_BYTES + names + value.reason.len())
+    }
+
+    pub(super) fn of_response(cached: &CachedResponse) -> Self {
+        Self { response_bytes: cached.bytes.max(IDEMPOTENCY_BYTES_COUNTED_MIN), ..Self::default() }
+    }
+
+    fn of_shard_set(set: &ShardSet) -> Self {
+        Self { objects: 1, bytes: set.table.shard_count() as u64 * SHARD_BYTES, response_bytes: 0 }
+    }
+}
+
+/// What a command would add to the state.
+#[derive(Clone, Copy)]
+struct Growth {
+    /// False if an object only becomes larger.
+    adds_object: bool,
+    /// The session for whose token the growth counts, if not for the command's author.
+    session: Option<SessionId>,
+}
+
+impl Growth {
+    fn of(adds_object: bool, adds_bytes: bool, session: Option<SessionId>) -> Option<Self> {
+        (adds_object || adds_bytes).then_some(Self { adds_object, session })
+    }
+}
+
+impl Catalog {
+    /// Records that an object of `token` has changed its size from `before` to `now`.
+    pub(super) fn charge(&mut self, token: Option<&TokenName>, before: Usage, now: Usage) {
+        self.freed_bytes += before.bytes + before.response_bytes;
+        if before != now {
+            self.ledger.change(token, before, now);
+        }
+    }
+
+    /// Like [`Self::charge`], for an object that is attached to a session.
+    pub(super) fn charge_session(&mut self, session: SessionId, before: Usage, now: Usage) {
+        self.charge(self.token_of(session).cloned().as_ref(), before, now);
+    }
+
+    fn token_of(&self, session: SessionId) -> Option<&TokenName> {
+        self.sessions.get(&session)?.token.as_ref()
+    }
+
+    /// Returns what a token has stored.
+    pub fn usage_of(&self, token: &TokenName) -> Usage {
+        let sets = self.shard_sets.values().filter(|set| set.record.token.as_ref() == Some(token));
+        let counted = self.ledger.by_token.get(token).copied().unwrap_or_default();
+        sets.fold(counted, |sum, set| sum + Usage::of_shard_set(set))
+    }
+
+    /// Returns what all clients together have stored.
+    pub fn usage(&self) -> Usage {
+        self.shard_sets.values().fold(self.ledger.total, |sum, set| sum + Usage::of_shard_set(set))
+    }
+
+    /// Returns the bytes of all objects that were replaced or removed since this node loaded the
+    /// state. The difference between two versions is the memory that keeping the older one costs.
+    pub fn freed_bytes(&self) -> u64 {
+        self.freed_bytes
+    }
+
+    /// Returns whether a command by `author` would store more than is stored now.
+    pub fn would_grow(&self, command: &Command, author: Option<&TokenName>) -> bool {
+        let item_grows = |item: &BatchItem| match item {
+            BatchItem::Register(c) => self.growth_by_registration(c, author).is_some(),
+            BatchItem::Deregister(_) | BatchItem::Displace(_) => false,
+        };
+        match command {
+            Command::Batch(batch) => batch.items.iter().any(item_grows),
+            command => self.growth(command, author).is_some(),
+        }
+    }
+
+    /// Refuses a command that would store more for a token that has reached a quota. The items of a
+    /// batch are left to [`Self::check_quotas_of_item`].
+    pub(super) fn check_quotas(&self, command: &Command) -> Result<(), Refusal> {
+        let Some(author) = &self.touched.author else { return Ok(()) };
+        self.check_growth(author, self.growth(command, Some(author)))
+    }
+
+    pub(super) fn check_quotas_of_item(&self, item: &Register) -> Result<(), Refusal> {
+        let Some(author) = &self.touched.author else { return Ok(()) };
+        self.check_growth(author, self.growth_by_registration(item, Some(author)))
+    }
+
+    fn check_growth(&self, author: &TokenName, growth: Option<Growth>) -> Result<(), Refusal> {
+        let Some(Growth { adds_object, session }) = growth else { return Ok(()) };
+        let other = session.and_then(|id| self.token_of(id)).filter(|other| *other != author);
+        for name in other.into_iter().chain([author]) {
+            let Some(token) = self.access.tokens.get(name) else { continue };
+            let check = |quota, used, default| match token.quota(quota, default) {
+                Some(limit) if used >= limit => {
+                    Err(Refusal::QuotaReached { token: name.clone(), quota, limit })
+                }
+                Some(_) | None => Ok(()),
+            };
+            let used = self.usage_of(name);
+            if adds_object {
+                check(Quota::Objects, used.objects, QUOTA_OBJECTS_DEFAULT)?;
+            }
+            check(Quota::Bytes, used.bytes, QUOTA_BYTES_DEFAULT)?;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if a command stores nothing more. An object that passes from one token to
+    /// another is a new one for the latter.
+    fn growth(&self, command: &Command, author: Option<&TokenName>) -> Option<Growth> {
+        let replacing = |old: Option<(&Option<TokenName>, usize)>, bytes: usize| {
+            let own = old.filter(|(token, _)| token.as_ref() == author);
+            Growth::of(own.is_none(), own.is_some_and(|(_, before)| bytes > before), None)
+        };
+        match command {
+            Command::Register(c) => self.growth_by_registration(c, author),
+            Command::Patch(c) => {
+                let live = self.instance(&c.key)?;
+                Growth::of(false, enlarges(c, live), Some(live.session))
+            }
+            Command::AcquireLock(c) => {
+                let known = self.lock_request_of(&c.by, &c.lock);
+                let is_larger = known.is_some_and(|known| c.value.len() > known.value.len());
+                Growth::of(known.is_none(), is_larger, Some(c.by.session))
+            }
+            Command::PutDocument(c) => {
+                let old = self.document(&c.app, &c.name);
+                let old = old.map(|old| (&old.token, old.value.len() + old.by.len()));
+                replacing(old, c.value.len() + c.by.len())
+            }
+            Command::PutOverride(c) => {
+                let old = self.override_of(&c.key).map(|old| (&old.token, old.reason.len()));
+                replacing(old, c.reason.len())
+            }
+            Command::PutApp(c) => Growth::of(self.app(&c.app).is_none(), false, None),
+            Command::PutRing(c) => Growth::of(false, self.ring(&c.app).is_none(), None),
+            Command::PutShardSet(c) => Growth::of(self.shard_set(&c.set).is_none(), true, None),
+            Command::OpenSession(_) => Growth::of(true, false, None),
+            _ => None,
+        }
+    }
+
+    fn growth_by_registration(&self, c: &Register, author: Option<&TokenName>) -> Option<Growth> {
+        let Some(live) = self.instance(&c.key) else { return Growth::of(true, false, c.session) };
+        let stays = !c.takeover && !self.is_restored(live);
+        let session = c.session.or(stays.then_some(live.session));
+        let token = session.map_or(author, |session| self.token_of(session));
+        let is_larger = c.profile.memory_bytes() > live.profile.memory_bytes()
+            || c.profile.weight() > live.profile.weight();
+        Growth::of(token != self.token_of(live.session), is_larger, session)
+    }
+
+    /// Adds up all objects from scratch.
+    pub(super) fn recomputed_ledger(&self) -> Ledger {
+        let mut ledger = Ledger::default();
+        let mut add = |token: Option<&TokenName>, now| ledger.change(token, Usage::default(), now);
+        let mut has_tokens = false;
+        for session in self.sessions.values() {
+            has_tokens |= session.token.is_some();
+            add(session.token.as_ref(), Usage::of_session(session));
+        }
+        let token_of = |session| if has_tokens { self.token_of(session) } else { None };
+        for (name, app) in &self.apps {
+            add(app.record.token.as_ref(), Usage::of_app(name) + Usage::of_ring(ring_slots(app)));
+            for (id, instance) in &app.instances {
+                add(token_of(instance.session), Usage::of_instance(id, instance));
+            }
+            for (name, document) in &app.documents {
+                add(document.token.as_ref(), Usage::of_document(name, document));
+            }
+        }
+        for (key, lock) in &self.locks {
+            for request in lock.lock_requests() {
+                add(token_of(request.by.session), Usage::of_lock_request(key, request));
+            }
+        }
+        for (key, value) in &self.overrides {
+            add(value.token.as_ref(), Usage::of_override(key, value));
+        }
+        for cached in self.cached_responses.values() {
+            add(cached.token.as_ref(), Usage::of_response(cached));
+        }
+        ledger
+    }
+}
+
+/// Returns the number of slots on an app's ring, including the vacant ones.
+pub(super) fn ring_slots(app: &App) -> usize {
+    app.ring.as_ref().map_or(0, |ring| ring.slots())
+}
+
+/// Returns whether a patch makes any part of an instance larger.
+fn enlarges(patch: &Patch, live: &Instance) -> bool {
+    let profile = &live.profile;
+    let mut entries = patch.metadata.entries.iter();
+    entries.any(|(key, value)| {
+        value.as_ref().map(|value| value.len()) > profile.metadata().get(key).map(str::len)
+    }) || patch.payload.as_ref().is_some_and(|payload| payload.len() > profile.payload().len())
+        || patch.weight.is_some_and(|weight| weight > profile.weight())
+}
