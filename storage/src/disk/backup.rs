@@ -61,7 +61,12 @@ impl Backup {
 
     /// Decodes the state, and verifies that its records are consistent with each other.
     pub fn read(&self) -> Result<Version, BackupError> {
-        Ok(format::read(&self.path, &self.file, &|_| {})?.0)
+        let (version, _) = format::read(&self.path, &self.file, &|_| {})?;
+        if Summary::of(&version) != self.summary {
+            let what = "its header does not match its records";
+            return Err(DiskError::damaged(&self.path, 0, what).into());
+        }
+        Ok(version)
     }
 
     /// Like [`Self::read`], but converts the records into the initial state of a new cluster, with

@@ -8,7 +8,7 @@
 //! ...
 //! 0 u32 | number of records u64 | XXH64 of all before u64
 //! block = length u32 (never 0) | XXH64 of the bytes u64 | bytes
-//! compressed bytes = Zstandard frame
+//! compressed bytes = Zstandard frame | skippable frame as padding, if `EXPANSION_MAX` requires it
 //! ```
 //!
 //! A reader verifies the checksum of each block before it decodes the block. At the end it verifies
@@ -58,6 +58,21 @@ const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// small hash table (2^11 entries) is faster and compresses just as well, because most repeated
 /// bytes are in neighbouring records.
 const COMPRESSION: [CParameter; 2] = [CParameter::CompressionLevel(-2), CParameter::HashLog(11)];
+
+/// The maximum ratio of a block's content to its compressed bytes, so that the memory which a reader
+/// needs is bounded by the size of the file. The writer pads the rare block that compresses better.
+const EXPANSION_MAX: usize = 100;
+
+/// The first bytes of a frame that Zstandard skips. Its length follows, little endian.
+const SKIPPABLE_FRAME: [u8; 4] = 0x184D_2A50_u32.to_le_bytes();
+
+/// The highest revision of a backup. A cluster begins at 2^52 at the latest, and never writes
+/// 2^51 entries. A restored cluster continues after its backup, and must stay below 2^53, up to
+/// which all JSON parsers read numbers exactly.
+const BACKUP_REVISION_MAX: Revision = Revision((1 << 52) + (1 << 51));
+
+/// The latest time in a backup, in milliseconds: the year 9000.
+const BACKUP_MS_MAX: u64 = 221_845_392_000_000;
 
 /// The maximum number of threads that decode blocks. More would not help, since a single thread
 /// inserts the decoded records into the state.
@@ -235,7 +250,7 @@ pub(super) fn write(
         }
         match &mut compressor {
             _ if block.is_empty() => return write_footer(out, count),
-            Some(compressor) => write_block(&mut out, &compressor.compress(&block)?)?,
+            Some(compressor) => write_block(&mut out, &compressed(compressor, &block)?)?,
             None => write_block(&mut out, &block)?,
         }
     }
@@ -299,9 +314,21 @@ fn compressor() -> io::Result<Compressor<'static>> {
     Ok(compressor)
 }
 
+fn compressed(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u8>> {
+    let mut bytes = compressor.compress(block)?;
+    let padding = block.len().div_ceil(EXPANSION_MAX).saturating_sub(bytes.len());
+    if padding > 0 {
+        bytes.extend(SKIPPABLE_FRAME);
+        bytes.extend(u32::try_from(padding).map_err(io::Error::other)?.to_le_bytes());
+        bytes.resize(bytes.len() + padding, 0);
+    }
+    Ok(bytes)
+}
+
 fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let length_max = bytes.len().saturating_mul(EXPANSION_MAX).min(BLOCK_BYTES_MAX);
     match get_frame_content_size(bytes) {
-        Ok(Some(length)) if length <= BLOCK_BYTES_MAX as u64 => decompress(bytes, length as usize),
+        Ok(Some(length)) if length <= length_max as u64 => decompress(bytes, length as usize),
         Ok(_) | Err(_) => Err(io::Error::other("a block has no valid length")),
     }
 }
@@ -398,7 +425,8 @@ fn read_restored(
     Ok((restorer.finish().map_err(|e| DiskError::damaged(path, sum.bytes, e))?, sum))
 }
 
-/// Verifies every byte of a file by its checksums, without decoding the records.
+/// Verifies every byte of a backup by its checksums, without decoding the records. Anybody can make
+/// checksums fit, so this also checks the numbers that a restore takes from the header.
 pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
     let mut input = Checked::new(path, file);
     let header = input.header()?;
@@ -406,7 +434,19 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
         block.verify(path)?;
     }
     input.footer()?;
-    header.summary.ok_or_else(|| DiskError::EarlyBackup { path: path.to_owned() })
+    let summary = header.summary.ok_or_else(|| DiskError::EarlyBackup { path: path.to_owned() })?;
+    let Summary { revision, changed_at_ms, level, .. } = summary;
+    let applied = header.applied.map_or(0, |id| id.index);
+    let impossible = if revision > BACKUP_REVISION_MAX || revision.0 != applied {
+        format!("revision {revision}")
+    } else if changed_at_ms > BACKUP_MS_MAX {
+        format!("time {changed_at_ms}")
+    } else if level != header.level {
+        format!("level {level}")
+    } else {
+        return Ok(summary);
+    };
+    Err(DiskError::damaged(path, 0, format!("its header has the impossible {impossible}")))
 }
 
 /// Reads and verifies only the header of a file, and returns its summary.
@@ -507,6 +547,9 @@ impl Block {
         let mut records = Vec::new();
         loop {
             match Record::deserialize(&mut input) {
+                Ok(Record::Clock(clock)) if clock.cluster_ms > BACKUP_MS_MAX => {
+                    return Err(damaged(&"its cluster time is impossible"));
+                }
                 Ok(record) => records.push(record),
                 // The end of the block. If its last record was truncated, the record count in the
                 // file's footer will not match.
@@ -593,6 +636,10 @@ impl<'a> Checked<'a> {
         }
         let checksum = u64::from_be_bytes(self.array()?);
         let at = self.input.sum().bytes;
+        let file = self.file.metadata().map_err(DiskError::io("read", self.path))?;
+        if at + length as u64 > file.len() {
+            return Err(DiskError::damaged(self.path, file.len(), "it ends too early"));
+        }
         let mut bytes = vec![0; length];
         self.fill(&mut bytes)?;
         Ok(Some(Block { at, checksum, bytes }))
@@ -620,5 +667,20 @@ impl<'a> Checked<'a> {
             0 => Ok(Footer { records, sum: self.input.sum() }),
             _more => Err(self.damaged("there is data after its end")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_takes_no_more_memory_than_its_size_in_the_file_allows() {
+        let (block, mut compressor) = (vec![7; BLOCK_BYTES], compressor().expect("its settings"));
+        let written = compressed(&mut compressor, &block).expect("it is compressed");
+        assert!(decompressed(&written).expect("what a node writes is read") == block);
+        let without_padding = compressor.compress(&block).expect("it is compressed");
+        let refused = decompressed(&without_padding).map(drop).expect_err("it is refused");
+        assert_eq!(refused.to_string(), "a block has no valid length");
     }
 }

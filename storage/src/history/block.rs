@@ -31,6 +31,9 @@ use serde::{Deserialize, Serialize};
 /// a block. Larger changes are not stored, see [`super::GapReason::TooLarge`].
 pub(super) const CHANGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// The highest ratio that the LZ4 format can reach between a body and its compressed bytes.
+const EXPANSION_MAX: usize = 255;
+
 /// The maximum capacity that a [`Builder`]'s buffer keeps for the next block. Enough for all but
 /// unusually large blocks.
 const KEPT_BYTES: usize = 1024 * 1024;
@@ -179,7 +182,8 @@ pub(super) struct Checked<'a> {
 impl Checked<'_> {
     /// The changes of the block, oldest first.
     pub fn changes(&self) -> Result<Vec<Arc<Change>>, String> {
-        if self.raw_bytes > 2 * CHANGE_BYTES_MAX {
+        if self.raw_bytes > self.body.len().saturating_mul(EXPANSION_MAX).min(2 * CHANGE_BYTES_MAX)
+        {
             return Err(format!("it would be {} bytes large", self.raw_bytes));
         }
         let raw = lz4_flex::block::decompress(self.body, self.raw_bytes)
@@ -312,5 +316,14 @@ mod tests {
             assert!(check(&block.row, &flipped).is_err(), "flipped at {offset}");
             assert!(check(&block.row, &bytes[..offset]).is_err(), "cut at {offset}");
         }
+    }
+
+    #[test]
+    fn a_length_that_the_body_cannot_hold_is_refused_before_memory_is_allocated() {
+        let block = block(&[change(5)]);
+        let bytes = joined(&block);
+        let checked = check(&block.row, &bytes).expect("it is whole");
+        let forged = Checked { raw_bytes: 1_000_000, ..checked };
+        assert_eq!(forged.changes(), Err("it would be 1000000 bytes large".to_owned()));
     }
 }

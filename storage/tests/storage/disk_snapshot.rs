@@ -329,6 +329,23 @@ async fn a_backup_of_a_newer_level_is_refused_with_the_reason() {
     assert!(refused.contains("level 99") && refused.contains("newer version"), "{refused}");
 }
 
+#[test]
+fn a_backup_with_an_impossible_revision_is_refused_although_its_checksums_fit() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("backup");
+    let open_at = |revision| {
+        let applied = Some(LogId::new_term_index(1, revision));
+        let version = Version { applied, ..Version::default() };
+        write_backup(fs::File::create(&path).expect("a file"), &version).expect("it is written");
+        Backup::open(&path)
+    };
+    open_at(1 << 52).expect("a cluster can begin there");
+    for revision in [(1 << 53) - 1, u64::MAX] {
+        let refused = open_at(revision).expect_err("it is refused").to_string();
+        assert!(refused.contains(&format!("the impossible revision {revision}")), "{refused}");
+    }
+}
+
 /// The number of records in the missing block.
 fn records_missing(all: &[Vec<u8>], less: &[Vec<u8>]) -> u64 {
     let missing = all.iter().find(|block| !less.contains(block)).expect("one is missing");
