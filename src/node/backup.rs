@@ -14,6 +14,7 @@ use roster_storage::version::Version;
 
 use crate::config::{Config, ConfigError};
 use crate::node::identity::{DataDir, Identity};
+use crate::node::owner::as_owner;
 use crate::node::process::make_files_private;
 use crate::node::start_error::StartError;
 
@@ -75,15 +76,17 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
 /// entries may never have been committed.
 ///
 /// # Errors
-/// The node runs, or the folder has no data or is damaged.
-pub fn read_stopped_node(folder: &Path) -> Result<Version, StartError> {
-    if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
-        let problem = format!("{} has no data of a node", folder.display());
-        return Err(ConfigError { setting: "--data-dir".into(), problem }.into());
-    }
+/// The node runs, or the folder has no data, has a symbolic link or is damaged.
+pub fn read_stopped_node(folder: &Path) -> Result<Version, String> {
     make_files_private();
-    let _locked = DataDir::open(folder)?;
-    disk::read_stopped_node(folder).map_err(StartError::Disk)
+    as_owner(folder, |folder| {
+        if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
+            let problem = format!("{} has no data of a node", folder.display());
+            return Err(ConfigError { setting: "--data-dir".into(), problem }.to_string());
+        }
+        let _locked = DataDir::open(folder).map_err(|e| e.to_string())?;
+        disk::read_stopped_node(folder).map_err(|e| e.to_string())
+    })
 }
 
 /// Returns the state with which a new cluster begins, and logs which data was restored.

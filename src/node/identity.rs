@@ -3,7 +3,8 @@
 //! cluster id. So a node detects the folder of another node, an emptied disk and the data of
 //! another cluster (invariant S14).
 
-use std::fs::{self, File, Permissions};
+use std::ffi::OsStr;
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 use roster_registry::names::NodeId;
 use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
 use roster_storage::raft_types::PeerNode;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::config::ClusterList;
@@ -24,6 +26,9 @@ pub const HISTORY_DIR: &str = "history";
 
 /// Name of the folder for the files of the last unfit disk, within the data folder.
 const SET_ASIDE_DIR: &str = "set-aside";
+
+/// The folders with the data of the present disk.
+const DISK_DIRS: [&str; 3] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
@@ -119,6 +124,11 @@ pub enum IdentityError {
     )]
     Locked(String),
     #[error(
+        "--data-dir: {0} is a symbolic link, and Roster follows none in a data folder. Replace it \
+         with the file or folder itself, or name another folder"
+    )]
+    Link(String),
+    #[error(
         "--data-dir {path}: this folder belongs to node {found}, not to node {wanted} (--node-id); \
          name the right folder"
     )]
@@ -136,12 +146,18 @@ pub enum IdentityError {
 }
 
 impl DataDir {
-    /// Creates the folder if necessary and locks it.
+    /// Creates the folder if necessary and locks it. Refuses a folder with a symbolic link, by
+    /// which a user who can write to the folder could direct this process to other files.
     pub fn open(path: &Path) -> Result<Self, IdentityError> {
         let unusable =
             |source| IdentityError::Unusable { path: path.display().to_string(), source };
         fs::create_dir_all(path).map_err(unusable)?;
-        let lock = File::create(path.join(LOCK)).map_err(unusable)?;
+        let is_own =
+            |name: &OsStr| DISK_DIRS.iter().chain(&[SET_ASIDE_DIR]).any(|own| name == *own);
+        if let Some(link) = find_link(path, &is_own).map_err(unusable)? {
+            return Err(IdentityError::Link(link.display().to_string()));
+        }
+        let lock = private_file().truncate(false).open(path.join(LOCK)).map_err(unusable)?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { path: path.into(), _lock: lock }),
             Err(fs::TryLockError::WouldBlock) => {
@@ -224,7 +240,7 @@ impl DataDir {
         }
         fs::create_dir_all(&aside)?;
         fs::copy(self.path.join(FILE), aside.join(FILE))?;
-        for name in [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR] {
+        for name in DISK_DIRS {
             if self.path.join(name).exists() {
                 fs::rename(self.path.join(name), aside.join(name))?;
             }
@@ -244,13 +260,40 @@ impl DataDir {
     /// node's own user can read it.
     pub fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temporary = self.path.join(format!("{name}.tmp"));
-        let mut file =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        let mut file = private_file().truncate(true).open(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&temporary, self.path.join(name))?;
         File::open(&self.path)?.sync_all()
     }
+}
+
+/// Returns the options to write a file that only this user can read, and that is no symbolic link.
+fn private_file() -> OpenOptions {
+    let mut options = File::options();
+    options.write(true).create(true).mode(0o600).custom_flags(OFlags::NOFOLLOW.bits() as i32);
+    options
+}
+
+/// Returns a symbolic link in `folder`, or anywhere below those of its folders whose names `enters`
+/// accepts.
+fn find_link(folder: &Path, enters: &dyn Fn(&OsStr) -> bool) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let found = entry.file_type().and_then(|kind| {
+            if kind.is_dir() && enters(&entry.file_name()) {
+                return find_link(&entry.path(), &|_| true);
+            }
+            Ok(kind.is_symlink().then(|| entry.path()))
+        });
+        match found {
+            Ok(None) => {}
+            // A node that still runs has deleted it.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            found => return found,
+        }
+    }
+    Ok(None)
 }
 
 /// Returns 128 random bits in hexadecimal.
@@ -311,5 +354,20 @@ mod tests {
         fs::write(dir.path().join(FILE), b"{").expect("written");
         let error = data.identity(1).expect_err("is refused").to_string();
         assert!(error.contains("identity.json") && error.contains("--replace-disk"), "{error}");
+    }
+
+    #[test]
+    fn a_folder_with_a_link_is_refused_and_the_target_is_left_alone() {
+        let target = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(target.path(), "precious").expect("written");
+        for name in [LOCK, "identity.json.tmp", "snapshots", "log/SYNCED", "history/blobs/1"] {
+            let dir = tempfile::tempdir().expect("a folder");
+            let link = dir.path().join(name);
+            fs::create_dir_all(link.parent().expect("a folder")).expect("made");
+            std::os::unix::fs::symlink(target.path(), &link).expect("a link");
+            let error = DataDir::open(dir.path()).expect_err("is refused").to_string();
+            assert!(error.contains(&format!("{name} is a symbolic link")), "{error}");
+            assert_eq!(fs::read_to_string(target.path()).expect("read"), "precious");
+        }
     }
 }

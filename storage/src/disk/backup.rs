@@ -1,16 +1,15 @@
 //! Backups: the state of a cluster in one file. It has the format of a snapshot, but is compressed,
 //! contains no secrets, and belongs to no node.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use roster_registry::catalog::{Catalog, Restore};
 
 use super::snapshot_format::{self as format, FileChecksum};
-use super::{Disk, DiskError, LOG_DIR, LogOptions, Summary};
+use super::{Disk, DiskError, LogOptions, Summary};
 use crate::version::Version;
 
 /// The reason why a file cannot be used as a backup.
@@ -91,20 +90,8 @@ impl Backup {
 /// The result may include the effects of log entries that were never committed.
 pub fn read_stopped_node(folder: &Path) -> Result<Version, DiskError> {
     let disk = Disk::open(folder, LogOptions::default(), Arc::new(()), None)?;
-    let log = folder.join(LOG_DIR);
-    keep_owner(&log).map_err(DiskError::io("keep the owner of the files in", &log))?;
     let applied = disk.state_machine.published().load().revision();
     let entries = disk.log.read(applied.0 + 1, u64::MAX);
     let replayed = entries.and_then(|entries| disk.state_machine.replay(entries));
     replayed.map_err(DiskError::io("apply the log in", folder))
-}
-
-/// Changes the owner of all files in a folder to the owner of the folder. This is needed when root
-/// opens the log, which may create files that the node's user cannot read.
-fn keep_owner(folder: &Path) -> io::Result<()> {
-    let owner = fs::metadata(folder)?;
-    for file in fs::read_dir(folder)? {
-        chown(file?.path(), Some(owner.uid()), Some(owner.gid()))?;
-    }
-    Ok(())
 }
