@@ -62,6 +62,10 @@ struct Create {
     /// command as root or as the node's user
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// With --data-dir: leave out the log entry of this revision and all later ones, if nodes stop
+    /// at that entry
+    #[arg(long, value_name = "REVISION", requires = "data_dir")]
+    before: Option<u64>,
     #[command(flatten)]
     connection: ConnectionOptions,
 }
@@ -92,7 +96,7 @@ impl Create {
             .map_err(|e| format!("cannot write to {}: {e}", folder.display()))?;
         match &self.data_dir {
             Some(data_dir) => {
-                let version = read_stopped_node(data_dir)?;
+                let version = read_stopped_node(data_dir, self.before.map(Revision))?;
                 write_backup(file.as_file(), &version).map_err(|e| problem(file.path(), &e))?;
             }
             None => fetch(&self.connection.connection()?, file.as_file_mut()).await?,

@@ -7,6 +7,7 @@ mod expired;
 pub mod expiry_loop;
 pub mod forward;
 pub mod forward_at_startup;
+mod forwarded;
 pub mod heartbeat_calls;
 pub mod rebalance;
 mod renew;
@@ -708,8 +709,10 @@ mod tests {
     use std::thread;
 
     use roster_api::registry::HeartbeatTarget;
-    use roster_registry::command::{Command, OpenSession};
+    use roster_registry::access::SessionKey;
+    use roster_registry::command::{Command, LEVEL, OpenSession, RaiseLevel, SetVoters};
     use roster_registry::events::Change;
+    use roster_registry::limits::{COMMAND_BYTES_MAX, TTL_MS_MAX};
     use roster_storage::disk::{Disk, LogOptions};
     use roster_storage::raft_types::PeerNode;
     use roster_storage::version::{Observer, Version};
@@ -873,6 +876,35 @@ mod tests {
             let written = write.await.expect("it is answered");
             assert!(matches!(written.as_slice(), [Proposed::Decided(_)]), "{written:?}");
         }
+        leader.raft.shutdown().await.expect("it stops");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_forwarded_command_that_would_stop_the_nodes_is_not_appended() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let held = BlockingObserver { leases: Arc::new(Leases::new()), held: Arc::default() };
+        let leader = single_node(&held, folder.path()).await;
+        let encoded = |command| EncodedCommand::new(&command).expect("it is small");
+        let open = |ttl_ms| {
+            encoded(Command::OpenSession(OpenSession { ttl_ms, name: "s".into(), request: None }))
+        };
+        let raw = |bytes: Vec<u8>| EncodedCommand::from_bytes(bytes.into());
+        let session_key = SessionKey::new([1; 16]);
+        let upgrade = Command::RaiseLevel(RaiseLevel { level: LEVEL + 1, session_key });
+        for (command, reason) in [
+            (raw(b"\x01no command".to_vec()), "cannot be read"),
+            (raw(vec![1; COMMAND_BYTES_MAX + 1]), "the limit is"),
+            (encoded(upgrade), "newer version"),
+            (encoded(Command::SetVoters(SetVoters { count: 3 })), "needs level 1"),
+            (open(Some(TTL_MS_MAX + 1)), "a TTL"),
+        ] {
+            let refused = leader.propose_forwarded(vec![open(None), command]).await;
+            let why = refused.expect_err("it is refused");
+            assert!(why.contains(reason), "{why}");
+        }
+        let opened = leader.propose_forwarded(vec![open(None)]).await.expect("it is appended");
+        assert!(matches!(opened.as_slice(), [Proposed::Decided(_)]), "{opened:?}");
+        assert_eq!(leader.published.load().catalog.sessions().count(), 1);
         leader.raft.shutdown().await.expect("it stops");
     }
 

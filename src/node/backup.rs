@@ -9,6 +9,7 @@
 use std::path::Path;
 
 use roster_registry::catalog::{Catalog, Restore};
+use roster_registry::names::Revision;
 use roster_storage::disk::{self, Backup, BackupError};
 use roster_storage::version::Version;
 
@@ -72,12 +73,12 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
     }
 }
 
-/// Reads the state in the data folder of a stopped node, with all entries of its log. The last
-/// entries may never have been committed.
+/// Reads the state in the data folder of a stopped node, with all entries of its log, or those
+/// before the revision `before`. The last entries may never have been committed.
 ///
 /// # Errors
 /// The node runs, or the folder has no data, has a symbolic link or is damaged.
-pub fn read_stopped_node(folder: &Path) -> Result<Version, String> {
+pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, String> {
     make_files_private();
     as_owner(folder, |folder| {
         if !Identity::read_unlocked(folder).is_some_and(|identity| identity.log_begun) {
@@ -85,7 +86,7 @@ pub fn read_stopped_node(folder: &Path) -> Result<Version, String> {
             return Err(ConfigError { setting: "--data-dir".into(), problem }.to_string());
         }
         let _locked = DataDir::open(folder).map_err(|e| e.to_string())?;
-        disk::read_stopped_node(folder).map_err(|e| e.to_string())
+        disk::read_stopped_node(folder, before).map_err(|e| e.to_string())
     })
 }
 

@@ -443,7 +443,8 @@ async fn status(State(peer): State<Peer>) -> Answer {
 async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
     peer.ensure_in_time(&headers, &body)?;
     let question: super::rpc::Propose = parse(&body)?;
-    render(&peer.running()?.leader.propose(question.commands).await)
+    let proposed = peer.running()?.leader.propose_forwarded(question.commands).await;
+    render(&proposed.map_err(|why| Refused(StatusCode::BAD_REQUEST, why))?)
 }
 
 async fn read_index(State(peer): State<Peer>) -> Answer {

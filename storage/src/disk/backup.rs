@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use roster_registry::catalog::{Catalog, Restore};
+use roster_registry::names::Revision;
 
 use super::snapshot_format::{self as format, FileChecksum};
 use super::{Disk, DiskError, LogOptions, Summary};
@@ -87,11 +88,17 @@ impl Backup {
 }
 
 /// Reads the state from the disk of a stopped node: the newest snapshot with the whole log applied.
-/// The result may include the effects of log entries that were never committed.
-pub fn read_stopped_node(folder: &Path) -> Result<Version, DiskError> {
+/// The result may include the effects of log entries that were never committed. With `before`, leaves
+/// out the entry of that revision and all later ones.
+pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Version, DiskError> {
     let disk = Disk::open(folder, LogOptions::default(), Arc::new(()), None)?;
     let applied = disk.state_machine.published().load().revision();
-    let entries = disk.log.read(applied.0 + 1, u64::MAX);
+    let entries = match before.unwrap_or(Revision(u64::MAX)) {
+        end if end > applied => disk.log.read(applied.0 + 1, end.0),
+        _ => Err(io::Error::other(format!(
+            "its snapshot has revision {applied} already; name a later one with --before"
+        ))),
+    };
     let replayed = entries.and_then(|entries| disk.state_machine.replay(entries));
     replayed.map_err(DiskError::io("apply the log in", folder))
 }

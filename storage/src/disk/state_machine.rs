@@ -245,7 +245,14 @@ fn apply_command(
     decoder: &Decoder,
     changes: &mut Vec<Arc<Change>>,
 ) -> io::Result<Outcome> {
-    let unreadable = |e| io::Error::new(io::ErrorKind::InvalidData, format!("entry {id}: {e}"));
+    let unreadable = |e| {
+        let why = format!(
+            "entry {id}: {e}. If no version of Roster can read it, stop all nodes, run `roster \
+             backup BACKUPS --data-dir DATA --before {}`, and restore that backup",
+            id.index
+        );
+        io::Error::new(io::ErrorKind::InvalidData, why)
+    };
     let command = decoder.decode(&proposal.command).map_err(unreadable)?;
     let at = At {
         revision: Revision(id.index),

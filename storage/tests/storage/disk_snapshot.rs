@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use futures::stream;
 use openraft::Membership;
-use openraft::storage::RaftLogStorage;
+use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
+use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use roster_registry::access::SessionKey;
 use roster_registry::catalog::{Record, Restore, recomputed_hash};
@@ -21,9 +22,9 @@ use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, ShardSe
 use roster_registry::shards::scaling::ScalingPolicy;
 use roster_storage::disk::{
     Backup, Disk, DiskError, Incoming, LogOptions, SNAPSHOTS_DIR, SnapshotFile, StateMachine,
-    write_backup,
+    read_stopped_node, write_backup,
 };
-use roster_storage::raft_types::{Entry, EntryPayload, LogId, PeerNode};
+use roster_storage::raft_types::{Entry, EntryPayload, LogId, PeerNode, TypeConfig};
 use roster_storage::version::{Observer, Published, Version};
 use twox_hash::XxHash64;
 
@@ -605,6 +606,24 @@ async fn a_purged_log_without_its_snapshot_is_refused() {
     fs::remove_file(&path).expect("it is removed");
     let error = open(folder.path()).err().expect("it must not open");
     assert!(matches!(error, DiskError::Missing { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn the_state_before_an_unreadable_entry_is_saved_only_on_request() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut disk = open(folder.path()).expect("it opens");
+    let command = EncodedCommand::from_bytes(b"of an unknown format".to_vec().into());
+    let unreadable = entry(3, EntryPayload::Normal(Proposal { stamp: Stamp::default(), command }));
+    let entries = [membership(0), register(1), register(2), unreadable, register(4)];
+    let (sender, written) = TypeConfig::oneshot();
+    disk.log.append(entries, IOFlushed::signal(sender)).await.expect("it is appended");
+    written.await.expect("an answer").expect("it is durable");
+    drop(disk);
+
+    let advice = read_stopped_node(folder.path(), None).expect_err("it stops").to_string();
+    assert!(advice.contains("or a newer one") && advice.contains("--before 3`"), "{advice}");
+    let saved = read_stopped_node(folder.path(), Some(Revision(3))).expect("it is read");
+    assert_eq!((saved.revision(), saved.catalog.instance_count()), (Revision(2), 2));
 }
 
 fn open(folder: &Path) -> Result<Disk, DiskError> {

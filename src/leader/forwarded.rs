@@ -1,0 +1,78 @@
+//! Checks the commands that another node forwards, before the leader appends them. A committed entry
+//! that cannot be stored, read or applied would stop every node, at each start.
+
+use roster_registry::command::{BatchItem, Command, EncodedCommand, Register};
+use roster_registry::limits::{COMMAND_BYTES_MAX, SHARD_COPIES_MAX, TTL_MS_MAX, WEIGHT_MAX};
+use tokio::task::yield_now;
+
+use super::Leader;
+use crate::raft::rpc::Proposed;
+
+/// Size of the commands that are checked before other tasks of the thread get a turn.
+const BYTES_AT_ONCE: usize = 64 * 1024;
+
+impl Leader {
+    /// Like [`Self::propose`], for commands that this node has not encoded itself. An error means
+    /// that none of them was appended.
+    pub async fn propose_forwarded(
+        &self,
+        commands: Vec<EncodedCommand>,
+    ) -> Result<Vec<Proposed>, String> {
+        let level = self.published.peek(|version| version.catalog.clock().level);
+        let mut bytes = 0;
+        for command in &commands {
+            if bytes > BYTES_AT_ONCE {
+                bytes = 0;
+                yield_now().await;
+            }
+            check(command, level).map_err(|why| {
+                format!(
+                    "a forwarded command was refused, and nothing was done: {why}. Check which \
+                     version of Roster the sending node runs"
+                )
+            })?;
+            bytes += command.len();
+        }
+        Ok(self.propose(commands).await)
+    }
+}
+
+/// Checks that all nodes of a cluster with this `level` can store, read and apply a command.
+fn check(encoded: &EncodedCommand, level: u32) -> Result<(), String> {
+    if encoded.len() > COMMAND_BYTES_MAX {
+        return Err(format!("it has {} bytes; the limit is {COMMAND_BYTES_MAX}", encoded.len()));
+    }
+    let command = encoded.decode().map_err(|e| e.to_string())?;
+    if command.level() > level {
+        return Err(format!("it needs level {}, and the cluster has {level}", command.level()));
+    }
+    if !has_valid_numbers(&command) {
+        return Err("it has a TTL, a weight or a count that the API does not accept".into());
+    }
+    Ok(())
+}
+
+/// Returns whether the numbers with which the state machine computes are within the limits. The API
+/// ensures this for the commands of its own node.
+fn has_valid_numbers(command: &Command) -> bool {
+    let is_ttl = |ms: Option<u64>| ms.is_none_or(|ms| ms <= TTL_MS_MAX);
+    let is_weight = |weight: u16| (1..=WEIGHT_MAX).contains(&weight);
+    let is_instance = |c: &Register| is_weight(c.profile.weight());
+    match command {
+        Command::OpenSession(c) => is_ttl(c.ttl_ms),
+        Command::PutApp(c) => {
+            [c.policy.ttl_ms, c.policy.ttl_min_ms, c.policy.ttl_max_ms].into_iter().all(is_ttl)
+        }
+        Command::Register(c) => is_instance(c),
+        Command::Patch(c) => c.weight.is_none_or(is_weight),
+        Command::Batch(c) => c.items.iter().all(|item| match item {
+            BatchItem::Register(c) => is_instance(c),
+            BatchItem::Deregister(_) | BatchItem::Displace(_) => true,
+        }),
+        Command::PutShardSet(c) => {
+            (1..=SHARD_COPIES_MAX).contains(&c.config.copies)
+                && c.config.scaling.as_ref().is_none_or(|scaling| scaling.min <= scaling.max)
+        }
+        _ => true,
+    }
+}
