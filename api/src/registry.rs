@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, Outcome, TooLarge};
-use roster_registry::events::{Change, EventFilter};
+use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::{
     AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
 };
@@ -109,8 +109,9 @@ pub trait Node: Send + Sync + 'static {
     ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable>;
 
     /// Returns the revision ranges for which this node's event history is complete, as pairs of
-    /// first and last revision in ascending order.
-    async fn covered_ranges(&self) -> Vec<(Revision, Revision)>;
+    /// first and last revision in ascending order. Here and in the next two methods, `kinds` are those
+    /// that the caller wants to read: administrative events have a history of their own.
+    async fn covered_ranges(&self, kinds: Kinds) -> Vec<(Revision, Revision)>;
 
     /// Returns the revision after which to start reading to get all changes since `wall_ms`
     /// (milliseconds since 1970). Returns 0 if the history has no change that old.
@@ -118,11 +119,11 @@ pub trait Node: Send + Sync + 'static {
     /// A change may have an earlier timestamp than its predecessor, because the clocks of
     /// successive leaders may differ by minutes. Such a change counts as being as recent as its
     /// predecessor.
-    async fn start_revision_for_time(&self, wall_ms: u64) -> Revision;
+    async fn start_revision_for_time(&self, kinds: Kinds, wall_ms: u64) -> Revision;
 
     /// Returns the last revision in the history whose time is before a wall-clock time, given in
     /// milliseconds since 1970; 0 if there is none.
-    async fn last_revision_before(&self, wall_ms: u64) -> Revision;
+    async fn last_revision_before(&self, kinds: Kinds, wall_ms: u64) -> Revision;
 
     /// Runs long work on background threads of low priority and returns when it is done. Dropping
     /// the future stops the work at its next yield. If [`Unavailable::nothing_was_done`] is true

@@ -24,11 +24,14 @@ const FORMAT: u32 = 1;
 /// Name of the folder for the event history, within the data folder.
 pub const HISTORY_DIR: &str = "history";
 
+/// Name of the folder for the history of administrative events, within the data folder.
+pub const ADMIN_HISTORY_DIR: &str = "admin-history";
+
 /// Name of the folder for the files of the last unfit disk, within the data folder.
 const SET_ASIDE_DIR: &str = "set-aside";
 
 /// The folders with the data of the present disk.
-const DISK_DIRS: [&str; 3] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
+const DISK_DIRS: [&str; 4] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR, ADMIN_HISTORY_DIR];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {

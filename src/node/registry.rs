@@ -14,7 +14,7 @@ use roster_api::registry::{
 };
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::command::{Command, EncodedCommand, Outcome, RaiseLevel};
-use roster_registry::events::EventFilter;
+use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
 use roster_storage::raft_types::PeerNode;
 use roster_storage::version::Version;
@@ -215,7 +215,7 @@ impl Registry for Node {
     }
 
     async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable> {
-        Ok(self.serving()?.watches.query_history(query).await)
+        Ok(self.serving()?.watches.trail(query.interest.kinds).query_history(query).await)
     }
 
     async fn heartbeat(
@@ -243,23 +243,23 @@ impl roster_api::registry::Node for Node {
         applied.or_else(|| self.stored_access.clone())
     }
 
-    async fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
+    async fn covered_ranges(&self, kinds: Kinds) -> Vec<(Revision, Revision)> {
         match self.running.get() {
-            Some(running) => running.watches.covered_ranges().await,
+            Some(running) => running.watches.trail(kinds).covered_ranges().await,
             None => Vec::new(),
         }
     }
 
-    async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
+    async fn start_revision_for_time(&self, kinds: Kinds, wall_ms: u64) -> Revision {
         match self.running.get() {
-            Some(running) => running.watches.start_revision_for_time(wall_ms).await,
+            Some(running) => running.watches.trail(kinds).start_revision_for_time(wall_ms).await,
             None => Revision(0),
         }
     }
 
-    async fn last_revision_before(&self, wall_ms: u64) -> Revision {
+    async fn last_revision_before(&self, kinds: Kinds, wall_ms: u64) -> Revision {
         match self.running.get() {
-            Some(running) => running.watches.last_revision_before(wall_ms).await,
+            Some(running) => running.watches.trail(kinds).last_revision_before(wall_ms).await,
             None => Revision(0),
         }
     }

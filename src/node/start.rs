@@ -501,7 +501,7 @@ async fn open_disk(
                 folder.display()
             );
         }
-        watches.keep_history(folder, limits);
+        watches.keep_history(node.data.path(), limits);
     }
     Ok(OpenedDisk { disk, leases, watches })
 }

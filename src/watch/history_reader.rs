@@ -1,5 +1,5 @@
 //! Reads past changes: recent ones from memory (the watch cache), older ones from the history on
-//! disk. Skips revisions that this node does not keep; [`Watches::covered_ranges`] lists those that
+//! disk. Skips revisions that this node does not keep; [`Trail::covered_ranges`] lists those that
 //! it keeps.
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use roster_registry::names::Revision;
 use roster_storage::history::{Gap, GapReason, History, Since};
 use tokio::time::sleep;
 
-use crate::watch::Watches;
+use crate::watch::trail::Trail;
 
 /// Maximum number of changes read at a time from the in-memory cache, to hold its lock briefly.
 const STEP: usize = 1_024;
@@ -26,7 +26,7 @@ const CACHE_POLLS_MAX: u32 = 500;
 /// Delay before a reader checks again whether changes were written to the history.
 const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Watches {
+impl Trail {
     /// Reads one page of past changes in the requested order. Returns an empty page while the
     /// changes for it are still being written to disk; the caller then asks again.
     pub async fn query_history(&self, query: HistoryQuery) -> HistoryPage {
@@ -73,6 +73,18 @@ impl Watches {
         Ok(matching(changes, query, downto.max(query.after)))
     }
 
+    /// Like [`Self::read_history`], but also returns `None` if the history has no changes and none
+    /// are about to be written. A reader must not wait for such a history.
+    async fn read_unless_empty<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&History) -> T + Send + 'static,
+    ) -> Option<T> {
+        let read = move |history: &History| {
+            (history.pending_bytes() > 0 || history.newest().is_some()).then(|| read(history))
+        };
+        self.read_history(read).await.flatten()
+    }
+
     async fn forwards(&self, query: HistoryQuery, floor: Revision) -> HistoryPage {
         let to_memory = floor.min(query.upto);
         let asked = query.clone();
@@ -80,7 +92,7 @@ impl Watches {
             let read = history.after(asked.after, &asked.interest, asked.count);
             (read, history.appended())
         };
-        match self.read_history(read).await {
+        match self.read_unless_empty(read).await {
             Some((Ok((changes, upto)), _)) if upto > query.after => {
                 matching(changes, &query, upto.min(query.upto))
             }
@@ -105,7 +117,7 @@ impl Watches {
             let read = history.before(next(asked.upto), &asked.interest, asked.count);
             (read, history.newest(), history.appended())
         };
-        match self.read_history(read).await {
+        match self.read_unless_empty(read).await {
             // The next changes are still in the history's write buffer, for up to a second. Return
             // an empty page, so that the caller asks again.
             Some((Err(Gap { reason: GapReason::NotYet, .. }), newest, appended))
@@ -204,16 +216,19 @@ fn matching(mut changes: Vec<Arc<Change>>, query: &HistoryQuery, reached: Revisi
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use roster_registry::catalog::At;
     use roster_registry::command::{AppPolicy, Stamp};
-    use roster_registry::events::{Event, WatchCacheLimits};
+    use roster_registry::events::{Event, EventFilter, Kind, Kinds, Reason, WatchCacheLimits};
     use roster_storage::history::HistoryLimits;
-    use roster_storage::version::Observer;
+    use roster_storage::raft_types::LogId;
+    use roster_storage::version::{Observer, Version};
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::watch::WatchLimits;
+    use crate::watch::{WatchLimits, Watches};
 
     fn change(revision: u64, minute: u64) -> Arc<Change> {
         let stamp = Stamp { cluster_ms: revision, wall_ms: minute * 60_000 };
@@ -234,7 +249,7 @@ mod tests {
             WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
         let watches = Watches::new(limits, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
-        watches.keep_history(temp_dir.path().join("history"), unlimited);
+        watches.keep_history(temp_dir.path(), unlimited);
         for (revision, minute) in (1..).zip(MINUTES) {
             watches.cache().lock().push(change(revision, minute));
             // The cache holds only four changes. `before_snapshot` waits until these are on disk,
@@ -244,9 +259,71 @@ mod tests {
             }
         }
         for (since, after) in [(9, 0), (10, 1), (11, 2), (12, 3), (13, 3), (14, 6), (15, 7)] {
-            let found = watches.start_revision_for_time(since * 60_000).await;
+            let found = watches.all.start_revision_for_time(since * 60_000).await;
             assert_eq!(found, Revision(after), "changes since minute {since}");
         }
+        watches.stop();
+    }
+
+    /// Starts after `revision`, with next to no room for ordinary changes in memory and on disk.
+    fn cramped(data: &Path, revision: u64) -> Watches {
+        let cache = WatchCacheLimits { changes_max: 1, bytes_max: u64::MAX };
+        let limits =
+            WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
+        let watches = Watches::new(limits, Handle::current(), CancellationToken::new());
+        watches.begin(Revision(revision));
+        watches.keep_history(data, HistoryLimits { bytes_max: 1, age_max_ms: u64::MAX });
+        watches
+    }
+
+    /// Lists the changes with administrative events up to a revision, oldest first.
+    async fn administrative(watches: &Watches, upto: Revision) -> Vec<Arc<Change>> {
+        let kinds = Kinds::from(Kind::Token);
+        let interest = EventFilter { kinds, ..EventFilter::default() };
+        let mut query =
+            HistoryQuery { interest, after: Revision(0), upto, newest_first: false, count: 10 };
+        let mut changes = Vec::new();
+        while query.after < upto {
+            let page = watches.trail(kinds).query_history(query.clone()).await;
+            changes.extend(page.changes);
+            query.after = page.reached;
+        }
+        changes
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_ordinary_changes_erases_no_administrative_one() {
+        let data = tempfile::tempdir().expect("a folder");
+        let watches = cramped(data.path(), 1);
+        let name = "ci".parse().expect("a name");
+        let revoked = Event::TokenDeleted { name, reason: Reason::Operator };
+        let by = Some("ops".parse().expect("a name"));
+        let revoked = Arc::new(Change::new(change(2, 10).at, vec![revoked]).requested_by(by));
+        // One batch, so that the cache drops the first change before any writer can copy it.
+        let flood = (3..=100).map(|revision| change(revision, 20));
+        let batch: Vec<_> = std::iter::once(revoked.clone()).chain(flood).collect();
+        let last = Revision(100);
+        let applied = Some(LogId::new_term_index(1, last.0));
+        watches.applied(&Arc::new(Version { applied, ..Version::default() }), &batch);
+        let expected = [revoked];
+        assert_eq!(administrative(&watches, last).await, expected);
+
+        watches.before_snapshot(last);
+        watches.stop();
+        let restarted = cramped(data.path(), last.0);
+        assert_eq!(administrative(&restarted, last).await, expected);
+        let trail = restarted.trail(Kind::Token.into());
+        assert_eq!(trail.covered_ranges().await, [(Revision(2), last)]);
+        assert_eq!(trail.last_revision_before(15 * 60_000).await, Revision(2));
+        restarted.stop();
+    }
+
+    #[tokio::test]
+    async fn a_reader_does_not_wait_for_a_history_without_changes() {
+        let data = tempfile::tempdir().expect("a folder");
+        let watches = cramped(data.path(), 50);
+        watches.before_snapshot(Revision(50));
+        assert!(administrative(&watches, Revision(50)).await.is_empty());
         watches.stop();
     }
 }

@@ -348,6 +348,8 @@ impl Writer {
             }
             Err(Compacted { floor }) => {
                 history.note_gap(floor, self.reason(floor));
+                // Readers wait for the revisions before the gap, and no change may follow it soon.
+                self.unwritten_since.get_or_insert_with(Instant::now);
                 true
             }
         }

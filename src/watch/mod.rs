@@ -9,12 +9,13 @@
 
 pub mod history_reader;
 pub mod history_writer;
+pub mod trail;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::path::PathBuf;
+use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -29,12 +30,14 @@ use roster_registry::names::{AppName, LockKey, Revision, SessionId};
 use roster_storage::history::{History, HistoryLimits};
 use roster_storage::version::{Observer, Version};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::node::identity::{ADMIN_HISTORY_DIR, HISTORY_DIR};
 use crate::watch::history_writer::HistoryHandle;
+use crate::watch::trail::Trail;
 
 /// Maximum number of changes that one read takes from the watch cache or the history.
 const STEP: usize = 256;
@@ -57,8 +60,10 @@ const HISTORY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// changes that the reader needs.
 const HISTORY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Maximum number of concurrent reads of the on-disk event history.
-const HISTORY_READERS_MAX: usize = 4;
+/// Limits of the administrative events in memory, and their size on disk.
+const ADMINISTRATIVE_CACHE: WatchCacheLimits =
+    WatchCacheLimits { changes_max: usize::MAX, bytes_max: 4 << 20 };
+const ADMINISTRATIVE_DISK_BYTES: u64 = 16 << 20;
 
 /// Limits for the number of watchers and their queues.
 #[derive(Clone, Copy, Debug)]
@@ -75,28 +80,25 @@ pub struct WatchLimits {
 /// This node's watchers, and their two sources of past changes: the watch cache, which keeps the
 /// most recent changes in memory, and the event history on disk.
 pub struct Watches {
-    cache: Arc<Mutex<WatchCache>>,
+    /// All changes. Watchers read from it.
+    all: Trail,
+    /// A copy of the administrative events, those of [`Kind::Token`]. It has its own cache, writer
+    /// and disk space, so that no amount of other changes pushes them out.
+    administrative: Trail,
     /// Notified when the watch cache has grown.
     grown: Notify,
     /// Last revision that was dispatched to the watchers.
     dispatched: AtomicU64,
-    /// Limits concurrent reads of the on-disk event history, since each read occupies a thread.
-    readers: Semaphore,
     watchers: RwLock<Watchers>,
     count: AtomicUsize,
     counts: Counts,
     limits: WatchLimits,
-    /// Runtime on whose threads the on-disk event history is read.
-    background: Handle,
     stopping: CancellationToken,
     /// Set while this node cannot apply committed entries because its disk is full. Its watchers
     /// are then asked to resume on another node.
     behind: AtomicBool,
     /// The clients' access tokens as of the last applied entry, kept to detect when one changes.
     access: Mutex<Arc<Access>>,
-    /// The on-disk event history, which serves changes that are too old for the in-memory `cache`.
-    /// Unset if this node keeps no history.
-    history: OnceLock<HistoryHandle>,
 }
 
 /// Watch counters since the node started; see the fields of the same names in [`WatchLoad`].
@@ -194,33 +196,32 @@ impl Watches {
     /// Creates the state with no watchers and no cached changes. `background` is the runtime on
     /// which the on-disk event history is read.
     pub fn new(limits: WatchLimits, background: Handle, stopping: CancellationToken) -> Self {
-        let cache = WatchCache::starting_after(Revision(0), limits.cache);
         Self {
-            cache: Arc::new(Mutex::new(cache)),
+            all: Trail::new(limits.cache, background.clone(), stopping.clone()),
+            administrative: Trail::new(ADMINISTRATIVE_CACHE, background, stopping.clone()),
             grown: Notify::new(),
             dispatched: AtomicU64::new(0),
-            readers: Semaphore::new(HISTORY_READERS_MAX),
             watchers: RwLock::default(),
             count: AtomicUsize::new(0),
             counts: Counts::default(),
             limits,
-            background,
             stopping,
             behind: AtomicBool::new(false),
             access: Mutex::default(),
-            history: OnceLock::new(),
         }
     }
 
     /// Sets the revision of the state at startup. The dispatcher begins with the changes after it.
     pub fn begin(&self, revision: Revision) {
-        self.cache.lock().reset_to(revision);
+        for trail in self.trails() {
+            trail.cache().lock().reset_to(revision);
+        }
         self.dispatched.store(revision.0, Ordering::Release);
     }
 
     pub fn load(&self) -> WatchLoad {
         let (cache_changes, cache_bytes) = {
-            let cache = self.cache.lock();
+            let cache = self.cache().lock();
             (cache.len(), cache.bytes())
         };
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -238,44 +239,58 @@ impl Watches {
 
     /// Returns the on-disk event history, unless it is not open or has failed.
     pub fn history_now(&self) -> Option<Arc<History>> {
-        self.history.get()?.reader().filter(|history| history.check_enabled().is_ok())
-    }
-
-    /// Starts writing changes to the on-disk event history in `folder`.
-    pub fn keep_history(&self, folder: PathBuf, limits: HistoryLimits) {
-        // Cannot fail, since this function is called only once, at startup.
-        drop(self.history.set(history_writer::start(folder, self.cache.clone(), limits)));
+        self.all.writer()?.reader().filter(|history| history.check_enabled().is_ok())
     }
 
     /// Returns the revision up to which all changes are dispatched and are in the on-disk event
     /// history, so that the cache may drop them. `None` if there is no history.
     fn releasable_upto(&self) -> Option<Revision> {
-        let stored = self.history.get()?.durable_upto()?;
+        let stored = self.all.writer()?.durable_upto()?;
         Some(stored.min(Revision(self.dispatched.load(Ordering::Acquire))))
     }
 
     pub fn cache(&self) -> &Mutex<WatchCache> {
-        &self.cache
+        self.all.cache()
     }
 
-    /// Waits until the on-disk event history is open and returns it; `None` if there is none.
-    pub async fn opened_history(&self) -> Option<Arc<History>> {
-        let handle = self.history.get()?;
-        while handle.is_opening() && !self.stopping.is_cancelled() {
-            sleep(HISTORY_PAUSE).await;
+    /// Starts writing the on-disk event history, in the node's data folder.
+    pub fn keep_history(&self, data: &Path, limits: HistoryLimits) {
+        self.all.keep_history(data.join(HISTORY_DIR), limits);
+        let limits = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
+        self.administrative.keep_history(data.join(ADMIN_HISTORY_DIR), limits);
+    }
+
+    /// Returns the trail from which past events of these kinds are read.
+    pub fn trail(&self, kinds: Kinds) -> &Trail {
+        if kinds == Kinds::from(Kind::Token) { &self.administrative } else { &self.all }
+    }
+
+    fn trails(&self) -> [&Trail; 2] {
+        [&self.all, &self.administrative]
+    }
+
+    fn writers(&self) -> impl Iterator<Item = &HistoryHandle> {
+        self.trails().into_iter().filter_map(Trail::writer)
+    }
+
+    /// Copies the administrative events among `changes`, which reach to `upto`, to their own trail.
+    fn keep_administrative(&self, changes: &[Arc<Change>], upto: Revision) {
+        let mut cache = self.administrative.cache().lock();
+        let mut has_grown = false;
+        for change in changes {
+            let events = change.events.iter().filter(|event| event.kind() == Kind::Token);
+            let events: Vec<_> = events.cloned().collect();
+            if !events.is_empty() {
+                cache
+                    .push(Arc::new(Change::new(change.at, events).requested_by(change.by.clone())));
+                has_grown = true;
+            }
         }
-        handle.reader().filter(|history| history.check_enabled().is_ok())
-    }
-
-    /// Reads the history on the background threads, since reading waits for the disk. `None` if
-    /// there is no history.
-    pub async fn read_history<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&History) -> T + Send + 'static,
-    ) -> Option<T> {
-        let history = self.opened_history().await?;
-        let _turn = self.readers.acquire().await.ok()?;
-        self.background.spawn_blocking(move || read(&history)).await.ok()
+        cache.advance_to(upto);
+        drop(cache);
+        if has_grown && let Some(history) = self.administrative.writer() {
+            history.wake();
+        }
     }
 
     /// Records whether full disks keep this node from applying committed entries. While that is so,
@@ -312,7 +327,7 @@ impl Watches {
 
     /// Stops writing the on-disk event history. Blocks while the writer does its last sync.
     pub fn stop(&self) {
-        if let Some(history) = self.history.get() {
+        for history in self.writers() {
             history.stop();
         }
     }
@@ -320,7 +335,7 @@ impl Watches {
     /// Counts all changes as dispatched if there is no watcher, and returns whether it did. A
     /// watcher that is added afterwards misses nothing, since it starts by reading the cache.
     fn skip_if_unwatched(&self) -> bool {
-        let newest = self.cache.lock().newest();
+        let newest = self.cache().lock().newest();
         // The state machine calls this, and must not wait while a watcher is added or removed.
         let is_unwatched = self.watchers.try_read().is_some_and(|all| all.by_topic.is_empty());
         if is_unwatched {
@@ -334,9 +349,9 @@ impl Watches {
         if self.skip_if_unwatched() {
             return false;
         }
-        let newest = self.cache.lock().newest();
+        let newest = self.cache().lock().newest();
         let dispatched = Revision(self.dispatched.load(Ordering::Acquire));
-        let step = self.cache.lock().after(dispatched, STEP);
+        let step = self.cache().lock().after(dispatched, STEP);
         let Ok((changes, upto)) = step else {
             wake(&self.skip_dropped_changes()).await;
             return true;
@@ -361,7 +376,7 @@ impl Watches {
     /// watcher's queue as overflowed, so that each watcher reads those changes from the on-disk
     /// history. Returns the watchers to wake.
     fn skip_dropped_changes(&self) -> Vec<Arc<Watcher>> {
-        let floor = self.cache.lock().floor();
+        let floor = self.cache().lock().floor();
         let watchers = self.watchers.read();
         let all: Vec<_> = watchers.all().cloned().collect();
         for watcher in &all {
@@ -450,7 +465,7 @@ pub async fn close_watchers(watches: Arc<Watches>) {
 impl Observer for Watches {
     fn applied(&self, version: &Arc<Version>, changes: &[Arc<Change>]) {
         let releasable = self.releasable_upto();
-        let mut cache = self.cache.lock();
+        let mut cache = self.cache().lock();
         if let Some(upto) = releasable {
             cache.release(upto);
         }
@@ -459,26 +474,29 @@ impl Observer for Watches {
         }
         cache.advance_to(version.revision());
         drop(cache);
+        self.keep_administrative(changes, version.revision());
         self.notify_of_changed_tokens(version);
         if !self.skip_if_unwatched() {
             self.grown.notify_one();
         }
-        if let Some(history) = self.history.get() {
+        if let Some(history) = self.all.writer() {
             history.wake();
         }
     }
 
     fn replaced(&self, version: &Arc<Version>) {
-        self.cache.lock().reset_to(version.revision());
+        for trail in self.trails() {
+            trail.cache().lock().reset_to(version.revision());
+        }
         self.notify_of_changed_tokens(version);
         self.grown.notify_one();
-        if let Some(history) = self.history.get() {
+        for history in self.writers() {
             history.jumped(version.revision());
         }
     }
 
     fn before_snapshot(&self, upto: Revision) {
-        if let Some(history) = self.history.get() {
+        for history in self.writers() {
             history.before_snapshot(upto);
         }
     }
@@ -668,7 +686,7 @@ impl Subscription {
     /// cache or the on-disk history.
     async fn is_kept(&self) -> Result<(), SubscribeError> {
         let (floor, restart_from) = {
-            let cache = self.watches().cache.lock();
+            let cache = self.watches().cache().lock();
             (cache.floor(), cache.newest())
         };
         if self.position >= floor {
@@ -679,6 +697,7 @@ impl Subscription {
             false => {
                 let position = self.position;
                 self.watches()
+                    .all
                     .read_history(move |history| history.covers_or_will(position, floor))
                     .await
             }
@@ -701,7 +720,7 @@ impl Subscription {
         // a change that arrives just after the read would otherwise be lost.
         self.watcher.queue.lock().overflowed = false;
         let (newest, read) = {
-            let cache = self.watches().cache.lock();
+            let cache = self.watches().cache().lock();
             (cache.newest(), cache.after(self.position, STEP))
         };
         let Ok((changes, upto)) = read else { return Step::NotCached };
@@ -717,7 +736,7 @@ impl Subscription {
         }
         let (watcher, position) = (self.watcher.clone(), self.position);
         let read = move |history: &History| history.after(position, &watcher.interest, STEP);
-        let read = self.watches().read_history(read).await;
+        let read = self.watches().all.read_history(read).await;
         match read {
             Some(Ok((changes, upto))) if upto > position => {
                 self.missing_since = None;
@@ -736,7 +755,7 @@ impl Subscription {
     }
 
     fn compacted(&self) -> FeedItem {
-        FeedItem::Compacted { restart_from: self.watches().cache.lock().newest() }
+        FeedItem::Compacted { restart_from: self.watches().cache().lock().newest() }
     }
 
     fn item(&mut self, mut changes: Vec<Arc<Change>>, upto: Revision) -> Step {

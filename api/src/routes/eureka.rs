@@ -492,9 +492,12 @@ async fn changed(
 ) -> Result<Option<Changed>, ApiError> {
     let clock = version.catalog.clock();
     let now_ms = clock.wall_ms.saturating_add(quiet.as_millis() as u64);
-    let since = api.registry.start_revision_for_time(now_ms.saturating_sub(DELTA_MS)).await;
+    let since = api
+        .registry
+        .start_revision_for_time(Kind::Instance.into(), now_ms.saturating_sub(DELTA_MS))
+        .await;
     let after = since.max(clock.began_after);
-    let covered = api.registry.covered_ranges().await;
+    let covered = api.registry.covered_ranges(Kind::Instance.into()).await;
     if !covered.iter().any(|(first, last)| first.0 <= after.0 + 1 && *last >= after) {
         return Ok(None);
     }

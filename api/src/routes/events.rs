@@ -83,18 +83,19 @@ async fn read(
     newest: Revision,
 ) -> Result<Body, ApiError> {
     let EventsRequest { interest, by, reasons, newest_first, since, until, paging } = asked;
+    let kinds = interest.kinds;
     let after = match since {
         None => began_after,
         Some(Bound::Revision(revision)) => revision.max(began_after),
         Some(Bound::WallMs(wall_ms)) => {
-            api.registry.start_revision_for_time(wall_ms).await.max(began_after)
+            api.registry.start_revision_for_time(kinds, wall_ms).await.max(began_after)
         }
     };
     let upto = match until {
         None => newest,
         Some(Bound::Revision(revision)) => revision.min(newest),
         Some(Bound::WallMs(wall_ms)) => {
-            api.registry.last_revision_before(wall_ms.saturating_add(1)).await.min(newest)
+            api.registry.last_revision_before(kinds, wall_ms.saturating_add(1)).await.min(newest)
         }
     };
     let mut page = Page {
@@ -109,7 +110,7 @@ async fn read(
         page.go_on(cursor)?;
     }
     let next = page.fill(api).await?;
-    let covered = api.registry.covered_ranges().await;
+    let covered = api.registry.covered_ranges(kinds).await;
     let next_cursor = next.map(|next| next.text(newest_first));
     let body = page.view.body(next_cursor, &covered, Revision(began_after.0 + 1));
     Ok(body.into())

@@ -364,7 +364,7 @@ async fn was_displaced(api: &Api, version: &Version, key: &InstanceKey) -> bool 
     let now_ms = version.catalog.clock().wall_ms;
     let since_ms = now_ms.saturating_sub(api.options.sentinel.ttl_ms());
     let upto = version.revision();
-    let after = api.registry.start_revision_for_time(since_ms).await;
+    let after = api.registry.start_revision_for_time(Kind::Instance.into(), since_ms).await;
     let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
     let mut query = HistoryQuery { interest, after, upto, newest_first: true, count: 1 };
     let begun = Instant::now();

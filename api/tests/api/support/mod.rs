@@ -26,7 +26,7 @@ use roster_registry::command::{
     AppPolicy, Command, Condition, EncodedCommand, LEVEL, Outcome, PutApp, RaiseLevel, Rebalance,
     Stamp,
 };
-use roster_registry::events::{Change, EventFilter, WatchCache, WatchCacheLimits};
+use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
 use roster_storage::history::Since;
 use roster_storage::raft_types::LogId;
@@ -388,12 +388,12 @@ impl Node for SingleNode {
         Some(self.version().catalog.access().clone())
     }
 
-    async fn covered_ranges(&self) -> Vec<(Revision, Revision)> {
+    async fn covered_ranges(&self, _: Kinds) -> Vec<(Revision, Revision)> {
         let log = self.log.log.lock();
         vec![(Revision(log.floor().0 + 1), log.newest())]
     }
 
-    async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
+    async fn start_revision_for_time(&self, _: Kinds, wall_ms: u64) -> Revision {
         let log = self.log.log.lock();
         let (changes, _) = log.after(log.floor(), usize::MAX).expect("they are kept");
         let mut since = Since::new(wall_ms, u64::MAX);
@@ -401,7 +401,7 @@ impl Node for SingleNode {
         since.after()
     }
 
-    async fn last_revision_before(&self, wall_ms: u64) -> Revision {
+    async fn last_revision_before(&self, _: Kinds, wall_ms: u64) -> Revision {
         let (changes, _) = self.log.log.lock().before(Revision(u64::MAX), usize::MAX);
         let found = changes.iter().find(|change| change.at.stamp.wall_ms < wall_ms);
         found.map(|change| change.at.revision).unwrap_or_default()

@@ -1,0 +1,78 @@
+//! A trail of past changes: the newest in a watch cache, and all in a history on disk.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use roster_registry::events::{WatchCache, WatchCacheLimits};
+use roster_registry::names::Revision;
+use roster_storage::history::{History, HistoryLimits};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::HISTORY_PAUSE;
+use super::history_writer::{self, HistoryHandle, SharedWatchCache};
+
+/// Maximum number of concurrent reads of the on-disk event history.
+const HISTORY_READERS_MAX: usize = 4;
+
+pub struct Trail {
+    cache: SharedWatchCache,
+    /// The on-disk event history, which serves changes that are too old for the in-memory `cache`.
+    /// Unset if this node keeps no history.
+    history: OnceLock<HistoryHandle>,
+    /// Limits concurrent reads of the on-disk event history, since each read occupies a thread.
+    readers: Semaphore,
+    /// Runtime on whose threads the on-disk event history is read.
+    background: Handle,
+    stopping: CancellationToken,
+}
+
+impl Trail {
+    pub fn new(limits: WatchCacheLimits, background: Handle, stopping: CancellationToken) -> Self {
+        Self {
+            cache: Arc::new(Mutex::new(WatchCache::starting_after(Revision(0), limits))),
+            history: OnceLock::new(),
+            readers: Semaphore::new(HISTORY_READERS_MAX),
+            background,
+            stopping,
+        }
+    }
+
+    pub fn cache(&self) -> &Mutex<WatchCache> {
+        &self.cache
+    }
+
+    /// Starts writing changes to the on-disk event history in `folder`.
+    pub fn keep_history(&self, folder: PathBuf, limits: HistoryLimits) {
+        // Cannot fail, since this function is called only once, at startup.
+        drop(self.history.set(history_writer::start(folder, self.cache.clone(), limits)));
+    }
+
+    /// Returns the writer of the history; `None` if this node keeps no history.
+    pub fn writer(&self) -> Option<&HistoryHandle> {
+        self.history.get()
+    }
+
+    /// Waits until the on-disk event history is open and returns it; `None` if there is none.
+    pub async fn opened_history(&self) -> Option<Arc<History>> {
+        let handle = self.history.get()?;
+        while handle.is_opening() && !self.stopping.is_cancelled() {
+            sleep(HISTORY_PAUSE).await;
+        }
+        handle.reader().filter(|history| history.check_enabled().is_ok())
+    }
+
+    /// Reads the history on the background threads, since reading waits for the disk. `None` if
+    /// there is no history.
+    pub async fn read_history<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&History) -> T + Send + 'static,
+    ) -> Option<T> {
+        let history = self.opened_history().await?;
+        let _turn = self.readers.acquire().await.ok()?;
+        self.background.spawn_blocking(move || read(&history)).await.ok()
+    }
+}
