@@ -69,10 +69,7 @@ fn has_valid_numbers(command: &Command) -> bool {
             BatchItem::Register(c) => is_instance(c),
             BatchItem::Deregister(_) | BatchItem::Displace(_) => true,
         }),
-        Command::PutShardSet(c) => {
-            (1..=SHARD_COPIES_MAX).contains(&c.config.copies)
-                && c.config.scaling.as_ref().is_none_or(|scaling| scaling.min <= scaling.max)
-        }
+        Command::PutShardSet(c) => (1..=SHARD_COPIES_MAX).contains(&c.config.copies),
         _ => true,
     }
 }
