@@ -19,7 +19,7 @@ use http::{Extensions, HeaderMap, HeaderValue};
 use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
 };
-use roster_registry::command::{Command, LeaveQueue, Outcome, Refusal};
+use roster_registry::command::{BatchItem, Command, LeaveQueue, Outcome, Refusal};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
@@ -40,6 +40,7 @@ use crate::registry::{
     HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewed, SubscribeError,
 };
 use crate::traffic::AccessIssue;
+use crate::wire::eureka::authorize_vips;
 use crate::wire::scalar::unix_ms;
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
@@ -386,6 +387,29 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
     Ok(())
 }
 
+/// Checks that a caller with these grants may propose a command. An instance can also be found by
+/// names in its payload, which is opaque to [`Command::authorize`].
+fn authorize_command(command: &Command, grants: &Grants) -> Result<(), Missing> {
+    command.authorize(grants)?;
+    match command {
+        Command::Register(c) => authorize_vips(&c.key.app, c.profile.payload(), grants),
+        Command::Patch(c) => {
+            c.payload.iter().try_for_each(|payload| authorize_vips(&c.key.app, payload, grants))
+        }
+        Command::Batch(c) => c.items.iter().try_for_each(|item| authorize_item(item, grants)),
+        _ => Ok(()),
+    }
+}
+
+/// Like [`authorize_command`], for one item of a batch.
+pub(crate) fn authorize_item(item: &BatchItem, grants: &Grants) -> Result<(), Missing> {
+    item.authorize(grants)?;
+    match item {
+        BatchItem::Register(c) => authorize_vips(&c.key.app, c.profile.payload(), grants),
+        BatchItem::Deregister(_) | BatchItem::Displace(_) => Ok(()),
+    }
+}
+
 /// A wrapper around the registry that checks one caller's grants on every call. The methods of the
 /// trait [`Node`], such as those for the node's status, need no grants and are available through
 /// `Deref`.
@@ -482,7 +506,7 @@ impl GuardedRegistry {
 
     /// See [`Registry::propose`].
     pub async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
-        let author = self.author(|grants| command.authorize(grants))?;
+        let author = self.author(|grants| authorize_command(&command, grants))?;
         self.budget.check_state(&self.registry.newest().catalog, &command)?;
         let Some(author) = author else {
             return Ok(self.registry.propose(command, None).await?);
@@ -496,7 +520,7 @@ impl GuardedRegistry {
         // restriction, check again and retry.
         let newest = self.registry.read(Consistency::Stale, Some(outcome.revision)).await;
         newest.map_err(ApiError::of_read)?;
-        let author = self.author(|grants| command.authorize(grants))?;
+        let author = self.author(|grants| authorize_command(&command, grants))?;
         Ok(self.registry.propose(command, author).await?)
     }
 

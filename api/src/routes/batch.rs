@@ -8,6 +8,7 @@ use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
 use roster_registry::limits::{BATCH_ITEMS_MAX, COMMAND_BYTES_MAX};
 use roster_registry::names::{InstanceKey, Revision};
 
+use crate::access::authorize_item;
 use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, decided};
 use crate::extract::{Content, Params};
@@ -50,7 +51,7 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
     let mut keys = Vec::with_capacity(read.len());
     for item in read {
         let allowed =
-            item.and_then(|item| match api.registry.check_grants(|it| item.authorize(it)) {
+            item.and_then(|item| match api.registry.check_grants(|it| authorize_item(&item, it)) {
                 Ok(()) => Ok(item),
                 Err(forbidden) => Err(ItemFailed::from(&forbidden)),
             });

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use http::header::HeaderName;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, Uri};
+use roster_registry::access::{Grants, Level};
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
@@ -262,11 +263,31 @@ fn spellings(catalog: &Catalog, name: &AppName) -> BTreeSet<AppName> {
 
 /// Returns the apps that make up the service `name` for this caller: those with this name in any
 /// case that it may read. The usual spellings are included even if no such app exists yet.
+///
+/// An app of another spelling is left out if a token may join it, but not `name`, because that
+/// token could take the service's traffic. The usual spellings are exempt while the app `name` has
+/// nobody to take it, so that `cart` finds the `CART` of a Eureka client.
 fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
-    let mut names = spellings(&api.registry.newest().catalog, name);
+    let version = api.registry.newest();
+    let catalog = &version.catalog;
+    let mut names = spellings(catalog, name);
     let usual = [name.as_str().to_uppercase(), name.as_str().to_lowercase(), name.to_string()];
-    names.extend(usual.into_iter().filter_map(|name| AppName::new(name).ok()));
+    names.extend(usual.iter().filter_map(|name| AppName::new(name.as_str()).ok()));
     names.retain(|name| api.registry.authorize(Subject::from(name)).is_ok());
+    let own = catalog.app(name).filter(|_| names.contains(name));
+    let is_vacant = || own.is_none_or(|app| app.instances.iter().all(|(_, live)| is_machine(live)));
+    let may_join =
+        |grants: &Grants, app: &AppName| grants.require(Level::Join, app.as_str()).is_ok();
+    let is_open_to_others = |other: &AppName| {
+        let mut grants = catalog.access().tokens.values().map(|token| &token.grants);
+        grants.any(|grants| may_join(grants, other) && !may_join(grants, name))
+    };
+    names.retain(|other| {
+        other == name
+            || catalog.app(other).is_none()
+            || (usual.iter().any(|usual| usual.as_str() == other.as_str()) && is_vacant())
+            || !is_open_to_others(other)
+    });
     names
 }
 

@@ -43,8 +43,8 @@ use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfB
 use crate::shared_answers::{Compression, Question};
 use crate::state::{Api, ApiState};
 use crate::wire::eureka::{
-    Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
-    status, status_named, vips, write_xml,
+    Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, is_shown, payload_dirtied,
+    read_xml, status, status_named, vips, write_xml,
 };
 use crate::wire::scalar::unix_ms;
 use crate::wire::sentinel::is_machine;
@@ -235,8 +235,7 @@ fn member<'a>(
     id: &'a InstanceId,
     live: &'a Instance,
 ) -> Option<Member<'a>> {
-    let is_shown = app.as_str().to_uppercase() == app.as_str() && !is_machine(live);
-    Member::of(catalog, app, id, live).filter(|_| is_shown)
+    Member::of(catalog, app, id, live).filter(|_| is_shown(app) && !is_machine(live))
 }
 
 fn members<'a>(

@@ -198,6 +198,73 @@ async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_ma
 }
 
 #[tokio::test]
+async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() {
+    let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
+    let server = Server::with(ApiOptions { eureka: true, ..options });
+    let cart = server.token("cart", "1", &["join CART*", "join cart"]).await;
+    let spring = server.token("spring", "1", &["join CART"]).await;
+    let record = |field: &str, names: &str| {
+        json!({"instance": {"hostName": "a", "ipAddr": "10.0.0.1", "port": 1, field: names}})
+            .to_string()
+    };
+    let register = "POST /eureka/apps/CART";
+    for field in ["vipAddress", "secureVipAddress"] {
+        assert_eq!(server.call_as(&spring, register, &record(field, "cart")).await.status, 204);
+        for names in ["pay", "PAY", "cart,pay", "cart, Pay"] {
+            let reply = server.call_as(&cart, register, &record(field, names)).await;
+            assert_eq!(reply.problem(), (403, "forbidden".into()), "{field} {names}");
+            assert!(reply.text().contains("join PAY"), "{}", reply.text());
+        }
+    }
+
+    let payload = STANDARD.encode(r#"{"vipAddress":"pay"}"#);
+    let native = json!({"payload": payload}).to_string();
+    for (line, body, status) in [
+        ("PUT /v1/apps/CART/instances/b", native.as_str(), 403),
+        ("PATCH /v1/apps/CART/instances/a", native.as_str(), 403),
+        ("PUT /v1/apps/CART/instances/b/heartbeat", native.as_str(), 403),
+        // An instance without a VIP address has the name of its app as one.
+        ("PUT /v1/apps/CART,PAY/instances/b", "{}", 403),
+        ("PUT /v1/apps/CART/instances/b", "{}", 201),
+        // Eureka's clients do not see this app.
+        ("PUT /v1/apps/cart/instances/b", native.as_str(), 201),
+    ] {
+        let reply = server.call_as(&cart, line, body).await;
+        assert_eq!(reply.status, status, "{line}: {}", reply.text());
+    }
+    let batch = json!({"items": [
+        {"op": "register", "app": "CART", "id": "c"},
+        {"op": "register", "app": "CART", "id": "d", "payload": payload},
+    ]});
+    let reply = server.call_as(&cart, "POST /v1/instances:batch", &batch.to_string()).await.json();
+    assert_eq!(reply["results"][0]["id"], "c", "{reply}");
+    assert_eq!(reply["results"][1]["code"], "forbidden", "{reply}");
+}
+
+#[tokio::test]
+async fn a_grant_for_another_spelling_takes_no_traffic_of_a_service_of_consul() {
+    let server = secured();
+    let reader = server.token("reader", "1", &["read *"]).await;
+    let register = async |token: &str, grants: &[&str], app: &str| {
+        let token = server.token(token, "1", grants).await;
+        let line = format!("PUT /v1/apps/{app}/instances/a");
+        let reply = server.call_as(&token, &line, r#"{"ip":"10.0.0.1","port":80}"#).await;
+        assert_eq!(reply.status, 201, "{}", reply.text());
+    };
+    let apps = async || -> Vec<Value> {
+        let found = server.call_as(&reader, "GET /v1/catalog/service/pay", "").await.json();
+        found.as_array().expect("a list").iter().map(|one| one["ServiceName"].clone()).collect()
+    };
+    register("mixed", &["join Pay"], "Pay").await;
+    register("upper", &["join PAY"], "PAY").await;
+    assert_eq!(apps().await, ["PAY"], "as a client of Eureka registers");
+    register("lower", &["join pay"], "pay").await;
+    assert_eq!(apps().await, ["pay"]);
+    server.token("upper", "1", &["join PAY", "join pay"]).await;
+    assert_eq!(apps().await, ["PAY", "pay"]);
+}
+
+#[tokio::test]
 async fn an_unknown_name_and_a_wrong_secret_get_the_same_answer() {
     let server = secured();
     server.token("ci", "right", &["read *"]).await;
