@@ -23,6 +23,8 @@ x-environment: &environment
   # this machine can, because the ports below are published on 127.0.0.1. Before you publish them on other addresses, secure
   # the nodes: docs/security.md describes ROSTER_CERTS, which takes the place of this setting.
   ROSTER_ALLOW_UNAUTHENTICATED: "true"
+  # Refuse all other names but localhost, so that a web page cannot reach the published ports under a name of its own.
+  ROSTER_HOST_NAMES: roster,roster-1,roster-2,roster-3
 
 services:
   roster-1:

@@ -14,7 +14,7 @@ use std::time::Duration;
 use axum::extract::MatchedPath;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER};
+use http::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{Extensions, HeaderMap, HeaderValue};
 use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
@@ -32,7 +32,7 @@ use crate::budget::{Accounts, Budget};
 use crate::conventions::AUDIT;
 use crate::error::{ApiError, Invalid};
 use crate::extract::{ClientConnection, ConnectionKind, DocumentKey, Reading};
-use crate::foreign_paths::{is_consul_request, is_eureka_route};
+use crate::foreign_paths::{MACHINE, is_changed_by_get, is_consul_request, is_eureka_route};
 use crate::in_flight::WatchClaims;
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{
@@ -93,7 +93,8 @@ impl Identity {
             return Self::of_text(&text).ok_or_else(wrong_token);
         }
         let needs_token = options.authentication == Authentication::Required;
-        refuse_foreign_pages(headers, extensions, options.is_local && !needs_token)?;
+        let host_names = options.host_names.as_deref().filter(|_| !needs_token);
+        refuse_foreign_pages(headers, extensions, host_names)?;
         Ok(if needs_token { Self::Anonymous } else { Self::Anybody })
     }
 
@@ -172,12 +173,12 @@ fn is_health_check(extensions: &Extensions) -> bool {
 
 /// Refuses a request without a token if a browser sent it for a page of another site (cross-site
 /// request forgery). Browsers reveal the page's site in `Sec-Fetch-Site`, `Origin` or `Referer`,
-/// which other clients do not send. If the node listens only on its own machine (`is_local`),
-/// `Host` must also be `localhost` or an IP address, to prevent DNS rebinding.
+/// which other clients do not send. If the node knows its `host_names`, `Host` must also be one of
+/// them, `localhost` or an IP address, to prevent DNS rebinding.
 fn refuse_foreign_pages(
     headers: &HeaderMap,
     extensions: &Extensions,
-    is_local: bool,
+    host_names: Option<&[String]>,
 ) -> Result<(), ApiError> {
     // Most requests have so few headers that a linear search is faster than a hash lookup.
     let text =
@@ -187,10 +188,17 @@ fn refuse_foreign_pages(
         let rest = page.split_once("//").map(|(_, rest)| rest);
         rest.and_then(|rest| rest.split('/').next()) != Some(host)
     };
+    let route = || extensions.get::<MatchedPath>().map(MatchedPath::as_str);
+    let is_browser = || text(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
     let is_foreign = match text(SEC_FETCH_SITE) {
         Some(site) => ["cross-site", "same-site"].contains(&site),
         // Over plain HTTP, browsers omit `Sec-Fetch-Site`, so check the other headers.
-        None => [ORIGIN, REFERER].into_iter().filter_map(text).any(is_other),
+        None => match [ORIGIN, REFERER].map(text) {
+            // A page can have both left out of a `GET`, whose answer it cannot read. That does harm
+            // only where a `GET` changes something.
+            [None, None] => is_browser() && route().is_some_and(is_changed_by_get),
+            pages => pages.into_iter().flatten().any(is_other),
+        },
     };
     if is_foreign {
         let why = "cross-site requests need a token. If this one came through a proxy, let the proxy \
@@ -198,24 +206,24 @@ fn refuse_foreign_pages(
         return Err(ApiError::forbidden(why));
     }
     // Sentinel's clients are exempt from the `Host` check below: even when given an IP address,
-    // they send its name from a reverse DNS lookup as `Host`.
-    let is_of_sentinel = || {
-        extensions.get::<MatchedPath>().is_some_and(|route| route.as_str() == "/registry/machine")
-    };
-    if is_local && !is_of_this_machine(host) && !is_of_sentinel() {
+    // they send its name from a reverse DNS lookup as `Host`. Unlike browsers, they send no
+    // `Accept`.
+    let is_of_sentinel =
+        || route() == Some(MACHINE) && !headers.contains_key(ACCEPT) && !is_browser();
+    if host_names.is_some_and(|names| !is_of_this_node(host, names)) && !is_of_sentinel() {
         let why = format!(
-            "this node serves only clients on its own machine, and not under the name {host:?}; use \
-             localhost or an IP address. If a proxy sent this request, let the proxy set the Host \
-             header to one of these"
+            "this node does not serve clients under the name {host:?}; use localhost or an IP \
+             address, or add the name to --host-names. If a proxy sent this request, let the proxy \
+             set the Host header to one of these"
         );
         return Err(ApiError::forbidden(why));
     }
     Ok(())
 }
 
-/// Returns whether a `Host` header is `localhost` or an IP address. Any other name may belong to an
-/// attacker, who makes it resolve to this machine (DNS rebinding).
-fn is_of_this_machine(host: &str) -> bool {
+/// Returns whether a `Host` header is one of `names`, `localhost` or an IP address. Any other name
+/// may belong to an attacker, who makes it resolve to this machine (DNS rebinding).
+fn is_of_this_node(host: &str, names: &[String]) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -225,6 +233,7 @@ fn is_of_this_machine(host: &str) -> bool {
         || name == "localhost"
         || name.ends_with(".localhost")
         || address.parse::<IpAddr>().is_ok()
+        || names.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
 /// Creates the error for an unknown token name or a wrong secret. Both cases get the same error, so

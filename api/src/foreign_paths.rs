@@ -1,4 +1,4 @@
-//! Recognizes the paths of Consul and Eureka, whose clients send tokens in their own ways.
+//! Recognizes the paths of Consul, Eureka and Sentinel, whose clients send tokens in their own ways.
 
 use axum::extract::MatchedPath;
 use http::Extensions;
@@ -48,3 +48,11 @@ pub(crate) fn is_eureka_route(route: &MatchedPath) -> bool {
 
 /// The common prefix of all paths of Eureka's API.
 pub(crate) const EUREKA_PATHS: &str = "/eureka/";
+
+/// The path of Sentinel's heartbeats.
+pub(crate) const MACHINE: &str = "/registry/machine";
+
+/// Returns whether a `GET` of this route changes the state, as in Sentinel's dashboard.
+pub(crate) fn is_changed_by_get(route: &str) -> bool {
+    [MACHINE, "/app/{app}/machine/remove.json"].contains(&route)
+}

@@ -56,7 +56,7 @@ use registry::Registry;
 use retry_after::RetryAfter;
 
 /// Creates the service for the whole API, to be served on any listener. The `Host` header is only
-/// validated if [`ApiOptions::is_local`] is set. Otherwise any host name is accepted, because
+/// validated if [`ApiOptions::host_names`] is set. Otherwise any host name is accepted, because
 /// Sentinel's clients send whatever name their DNS resolver returns for the node.
 pub fn service(registry: Arc<dyn Registry>, options: ApiOptions) -> ApiService {
     ApiService::new(registry, options)

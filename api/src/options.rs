@@ -22,10 +22,10 @@ pub enum Authentication {
 #[derive(Clone, Debug)]
 pub struct ApiOptions {
     pub authentication: Authentication,
-    /// True if the node listens only for clients on its own machine. The node then refuses requests
-    /// without a token unless their `Host` is `localhost` or an IP address, because a malicious web
-    /// page could send such requests through a browser (DNS rebinding).
-    pub is_local: bool,
+    /// The names under which clients call this node, if they are known. The node then refuses
+    /// requests without a token unless their `Host` is one of them, `localhost` or an IP address,
+    /// because a malicious web page could send such requests through a browser (DNS rebinding).
+    pub host_names: Option<Vec<String>>,
     /// Maximum size of a request body in bytes; larger ones get 413 `too-large`.
     pub body_bytes_max: usize,
     pub limits: NodeLimits,
@@ -46,7 +46,7 @@ impl Default for ApiOptions {
     fn default() -> Self {
         Self {
             authentication: Authentication::default(),
-            is_local: false,
+            host_names: None,
             // Twice the size of a batch of 5,000 typical registrations.
             body_bytes_max: 4 * 1024 * 1024,
             limits: NodeLimits::default(),

@@ -26,7 +26,7 @@ use crate::access::{GivenSession, PREFIX};
 use crate::budget::Resource;
 use crate::conventions::{Conventions, ResponseFuture, RouteContext};
 use crate::extract::ClientConnection;
-use crate::foreign_paths::EUREKA_PATHS;
+use crate::foreign_paths::{EUREKA_PATHS, MACHINE};
 use crate::in_flight::REQUEST_BYTES;
 use crate::in_use::InUse;
 use crate::options::{ApiOptions, Authentication};
@@ -144,9 +144,6 @@ where
         Either::Left(active_request.respond_with(|| renewal.boxed()))
     }
 }
-
-/// The path of Sentinel's heartbeats.
-const MACHINE: &str = "/registry/machine";
 
 /// Moves the token of a Sentinel heartbeat from the end of its path to the `Authorization` header.
 /// Sentinel's clients cannot be configured to send headers, so users append the token to the path

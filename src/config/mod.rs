@@ -45,6 +45,8 @@ pub struct Config {
     pub admin_socket: PathBuf,
     pub peer_listen: SocketAddr,
     pub security: Security,
+    /// See [`roster_api::ApiOptions::host_names`].
+    pub host_names: Option<Vec<String>>,
     pub advertise_api: String,
     pub advertise_peer: String,
     /// The nodes of a new cluster, or only this node if it joins a running cluster.
@@ -238,6 +240,7 @@ impl Settings {
             admin_socket,
             peer_listen,
             security,
+            host_names: host_names(self.host_names.as_deref(), listen.ip())?,
             advertise_api,
             advertise_peer,
             cluster,
@@ -382,7 +385,7 @@ impl Settings {
 /// Checks the address of a port that has neither TLS nor tokens. Returns an error if other machines
 /// can reach the address, unless the operator allowed that with --allow-unauthenticated.
 fn check_exposure(setting: &str, ip: IpAddr, allowed: bool) -> Result<(), ConfigError> {
-    if ip.is_loopback() || allowed {
+    if ip.to_canonical().is_loopback() || allowed {
         return Ok(());
     }
     Err(wrong(
@@ -393,6 +396,19 @@ fn check_exposure(setting: &str, ip: IpAddr, allowed: bool) -> Result<(), Config
              instead"
         ),
     ))
+}
+
+/// Parses `--host-names`. Without it, a node on a loopback address has no further names, and those
+/// of any other node are unknown.
+fn host_names(given: Option<&str>, listen: IpAddr) -> Result<Option<Vec<String>>, ConfigError> {
+    let Some(given) = given else { return Ok(listen.to_canonical().is_loopback().then(Vec::new)) };
+    let names = given.split(',').map(str::trim).filter(|name| !name.is_empty());
+    let names: Vec<_> = names.map(str::to_owned).collect();
+    if let Some(name) = names.iter().find(|name| name.contains([':', '/', ' ', '*'])) {
+        let problem = format!("{name:?} is not a host name; write whole names, without a port");
+        return Err(wrong("--host-names", problem));
+    }
+    Ok(Some(names))
 }
 
 /// Returns the API address to advertise to clients. A wildcard address such as 0.0.0.0 is replaced
@@ -434,8 +450,9 @@ mod tests {
     ];
 
     /// Settings that are off by default, so [`EXAMPLE`] shows sample values instead of defaults.
-    const OFF_BY_DEFAULT: [&str; 8] = [
+    const OFF_BY_DEFAULT: [&str; 9] = [
         "certs",
+        "host_names",
         "join",
         "listen_plain",
         "restore",
@@ -489,6 +506,18 @@ mod tests {
             .filter(|key| !completed.given().contains_key(key))
             .collect();
         assert_eq!(unset, OFF_BY_DEFAULT);
+    }
+
+    #[test]
+    fn a_node_knows_its_host_names_if_it_is_told_them_or_listens_on_loopback() {
+        let names =
+            |given: Option<&str>, ip: &str| host_names(given, ip.parse().expect("an address"));
+        for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+            assert_eq!(names(None, loopback).expect("valid"), Some(Vec::new()), "{loopback}");
+        }
+        assert_eq!(names(None, "0.0.0.0").expect("valid"), None);
+        assert_eq!(names(Some("a, b"), "0.0.0.0").expect("valid").expect("known"), ["a", "b"]);
+        assert!(names(Some("a:7400"), "0.0.0.0").is_err());
     }
 
     #[test]

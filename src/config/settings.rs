@@ -190,6 +190,10 @@ settings! {
     /// each node with both settings, then with --certs alone
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     allow_unauthenticated: bool as "BOOL";
+    /// Names under which clients call this node, besides localhost and IP addresses. A node that
+    /// needs no tokens refuses other names, so that web pages cannot reach it by DNS rebinding
+    /// [default: none if --listen is a loopback address, otherwise all]
+    host_names: String as "NAME,…";
 
     ["Heartbeats and expiry"]
     /// Heartbeat requests per second, over all nodes, above which the cluster lengthens TTLs up to

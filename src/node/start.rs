@@ -105,7 +105,7 @@ pub async fn run(
     let peer = peer.map_err(StartError::Listen)?;
     let plain_api = match config.listen_plain {
         Some(address) => {
-            if !address.ip().is_loopback() {
+            if !address.ip().to_canonical().is_loopback() {
                 tracing::warn!(
                     "--listen-plain {address}: whoever can read the traffic of this port can read \
                      the tokens in it"
@@ -252,7 +252,7 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
         eureka: config.eureka,
         version: crate::VERSION.into(),
         authentication,
-        is_local: config.listen.ip().is_loopback(),
+        host_names: config.host_names.clone(),
         settings: config.settings.clone(),
         log: crate::logging::recent::lines,
     }

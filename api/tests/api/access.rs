@@ -276,11 +276,14 @@ async fn an_unknown_name_and_a_wrong_secret_get_the_same_answer() {
 
 #[tokio::test]
 async fn a_foreign_web_page_cannot_use_a_browser_to_reach_an_open_node() {
-    let server = Server::with(ApiOptions { is_local: true, ..ApiOptions::default() });
+    let server = Server::with(ApiOptions {
+        host_names: Some(vec!["roster".into()]),
+        ..ApiOptions::default()
+    });
     let status = async |headers: &[(&str, &str)]| {
         server.call_with("GET /v1/apps", headers, "").await.status.as_u16()
     };
-    for host in ["localhost:7400", "127.0.0.1:7400", "[::1]:7400", "app.localhost"] {
+    for host in ["localhost:7400", "127.0.0.1:7400", "[::1]:7400", "app.localhost", "roster:7400"] {
         assert_eq!(status(&[("host", host)]).await, 200, "{host}");
     }
     let own = [("host", "localhost:7400"), ("origin", "http://localhost:7400")];
@@ -296,6 +299,34 @@ async fn a_foreign_web_page_cannot_use_a_browser_to_reach_an_open_node() {
     let machine = "POST /registry/machine?app=a&ip=10.0.0.1&port=8719";
     let reply = server.call_with(machine, &[("host", "desk")], "").await;
     assert_eq!(reply.status, 200, "{}", reply.text());
+}
+
+#[tokio::test]
+async fn an_image_on_a_web_page_neither_registers_nor_removes_a_machine() {
+    let server = Server::with(ApiOptions { host_names: Some(Vec::new()), ..ApiOptions::default() });
+    let register = "GET /registry/machine?app=a&ip=10.0.0.1&port=8719";
+    let remove = "GET /app/a/machine/remove.json?ip=10.0.0.1&port=8719";
+    // Over plain HTTP and without a referrer, nothing names the page.
+    let image = |host: &'static str| {
+        vec![("host", host), ("user-agent", "Mozilla/5.0 (X11)"), ("accept", "image/*")]
+    };
+    let mut of_own_name = image("rebound.example:7400");
+    of_own_name.push(("referer", "http://rebound.example:7400/"));
+    let script = vec![("host", "rebound.example:7400"), ("accept", "*/*")];
+    for headers in [image("0.0.0.0:7400"), image("[::ffff:7f00:1]:7400"), of_own_name, script] {
+        for line in [register, remove] {
+            let reply = server.call_with(line, &headers, "").await;
+            assert_eq!(reply.status, 403, "{line} {headers:?}");
+        }
+    }
+    assert_eq!(server.registry.written(), 0);
+
+    let transport = [("host", "desk:7400"), ("user-agent", "Apache-HttpClient/4.5.3 (Java/17)")];
+    assert_eq!(server.call_with(register, &transport, "").await.status, 200);
+    let mut own_page = image("10.0.0.9:7400");
+    assert_eq!(server.call_with("GET /v1/apps", &own_page, "").await.status, 200);
+    own_page.push(("referer", "http://10.0.0.9:7400/"));
+    assert_eq!(server.call_with(remove, &own_page, "").await.status, 200);
 }
 
 #[tokio::test]
