@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 use roster_client::{Action, Call, Client, Error, Event, EventsRequest};
+use roster_registry::duration::parse_utc;
 use serde_json::{Value, json};
 
 use crate::connection::ConnectionOptions;
@@ -130,7 +131,7 @@ impl Collected {
         let diagnostics = get(&client, DIAGNOSTICS).await;
         let took = begin.elapsed().unwrap_or_default();
         let clock = diagnostics.as_ref().ok().and_then(|answer| {
-            let time = humantime::parse_rfc3339(answer["time"].as_str()?).ok()?;
+            let time = parse_utc(answer["time"].as_str()?)?;
             Some((seconds(time) - seconds(begin + took / 2), took.as_secs_f64() / 2.0))
         });
         let others = PATHS.into_iter().filter(|path| *path != DIAGNOSTICS);

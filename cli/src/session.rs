@@ -2,7 +2,7 @@
 //! heartbeat.
 
 use roster_client::{Call, Error, HeartbeatStatus, SessionSettings, path, session_number};
-use roster_registry::duration::Span;
+use roster_registry::duration::{self, Span};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, sleep_until};
@@ -265,7 +265,7 @@ impl KeepAlive {
                         print_answer(self.target.output, &answer, session, text)?;
                     }
                     let Renewed { heartbeat_interval } = answer.json()?;
-                    humantime::parse_duration(&heartbeat_interval).unwrap_or(RETRY_DELAY)
+                    duration::parse(&heartbeat_interval).unwrap_or(RETRY_DELAY)
                 }
                 Err(error) if error.is_retryable() && !is_first && !self.once => {
                     note(&format!("heartbeat failed, retrying: {error}"));

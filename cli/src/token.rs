@@ -7,10 +7,9 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use humantime::parse_rfc3339;
 use roster_client::{Call, Client, Error, Outcome, Revision, path};
 use roster_registry::access::Grant;
-use roster_registry::duration::Span;
+use roster_registry::duration::{Span, parse_utc};
 use roster_registry::names::TokenName;
 use roster_registry::quota::{Quota, Quotas};
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -165,10 +164,10 @@ impl Secret {
     /// Returns the secret's total lifetime, from creation to expiry, in the API's duration format;
     /// `None` if the secret does not expire.
     fn lifetime(&self) -> Option<String> {
-        let time = |text: &str| parse_rfc3339(text).unwrap_or(SystemTime::UNIX_EPOCH);
+        let time = |text: &str| parse_utc(text).unwrap_or(SystemTime::UNIX_EPOCH);
         let lifetime =
             time(self.expires_at.as_ref()?).duration_since(time(&self.created_at)).ok()?;
-        Some(format!("{}ms", lifetime.as_millis()))
+        Some(Span(lifetime).into())
     }
 }
 

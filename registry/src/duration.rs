@@ -1,9 +1,53 @@
-//! Durations as people write them in settings and on the command line.
+//! Durations and times as text. All such text from outside, whether from a request, a setting, the
+//! command line or an answer, is parsed here, after a check against Roster's own limits.
 
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+
+/// Maximum length of a duration or a time.
+pub const TEXT_BYTES_MAX: usize = 64;
+
+/// Maximum number of digits of each number in a duration: three years in milliseconds.
+const DIGITS_MAX: usize = 11;
+
+/// The reason why a text is not a duration.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum InvalidDuration {
+    #[error("it has more than {TEXT_BYTES_MAX} bytes")]
+    TextTooLong,
+    #[error("it may have only numbers, units and spaces")]
+    Character,
+    #[error("a number is too large; use a larger unit, or a shorter time")]
+    TooLarge,
+    #[error("{0}")]
+    Syntax(String),
+}
+
+/// Parses a duration such as `500ms` or `1h 30m`. Its milliseconds fit into a `u64`.
+pub fn parse(text: &str) -> Result<Duration, InvalidDuration> {
+    if text.len() > TEXT_BYTES_MAX {
+        return Err(InvalidDuration::TextTooLong);
+    }
+    if !text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, ' ' | '.' | 'µ')) {
+        return Err(InvalidDuration::Character);
+    }
+    let mut numbers = text.split(|c: char| c.is_alphabetic() || c == '.');
+    if numbers.any(|number| number.bytes().filter(u8::is_ascii_digit).count() > DIGITS_MAX) {
+        return Err(InvalidDuration::TooLarge);
+    }
+    let duration =
+        humantime::parse_duration(text).map_err(|why| InvalidDuration::Syntax(why.to_string()))?;
+    u64::try_from(duration.as_millis()).map(|_| duration).map_err(|_| InvalidDuration::TooLarge)
+}
+
+/// Parses a time as the API writes it: RFC 3339, in UTC.
+pub fn parse_utc(text: &str) -> Option<SystemTime> {
+    let is_plain = text.len() <= TEXT_BYTES_MAX
+        && text.bytes().all(|byte| byte.is_ascii_digit() || b"-T:.Z".contains(&byte));
+    is_plain.then(|| humantime::parse_rfc3339(text).ok()).flatten()
+}
 
 /// A duration as text: `500ms`, `10s`, `5m`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,9 +65,13 @@ impl FromStr for Span {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        humantime::parse_duration(text)
-            .map(Self)
-            .map_err(|_| format!("{text:?} is not a duration such as 500ms, 10s or 5m"))
+        parse(text).map(Self).map_err(|why| {
+            let problem = format!("{text:?} is not a duration such as 500ms, 10s or 5m");
+            match why {
+                InvalidDuration::Syntax(_) => problem,
+                limit => format!("{problem}: {limit}"),
+            }
+        })
     }
 }
 
@@ -32,5 +80,32 @@ impl TryFrom<String> for Span {
 
     fn try_from(text: String) -> Result<Self, String> {
         text.parse()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_beyond_our_limits_is_refused() {
+        for (text, ms) in
+            [("1h 30m", 5_400_000), ("1.5s", 1_500), ("31536000000ms", 31_536_000_000)]
+        {
+            assert_eq!(parse(text), Ok(Duration::from_millis(ms)), "{text}");
+        }
+        assert_eq!(parse(&"1s".repeat(33)), Err(InvalidDuration::TextTooLong));
+        assert_eq!(parse("1h\t30m"), Err(InvalidDuration::Character));
+        for text in ["000000000001s", "000 000 000 001s", "1000000000y"] {
+            assert_eq!(parse(text), Err(InvalidDuration::TooLarge), "{text}");
+        }
+        assert!("000000000001s".parse::<Span>().is_err());
+    }
+
+    #[test]
+    fn a_time_is_read_only_as_the_api_writes_it() {
+        let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_500);
+        assert_eq!(parse_utc("1970-01-01T00:00:01.500Z"), Some(time));
+        assert_eq!(parse_utc("1970-01-01T00:00:01+00:00"), None);
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use chrono::DateTime;
+use roster_registry::duration;
 use roster_registry::limits::{
     METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, REASON_BYTES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX,
     TTL_MS_MIN, WEIGHT_MAX,
@@ -70,14 +71,11 @@ impl<'de> Deserialize<'de> for Millis {
     }
 }
 
-/// Parses a duration. Strings over 64 bytes are refused.
+/// Parses a duration, within the limits of [`duration::parse`].
 pub(crate) fn parse_millis(text: &str) -> Result<Millis, String> {
-    if text.len() > 64 {
-        return Err("is too long for a duration".into());
-    }
-    let span: Duration = humantime::parse_duration(text)
+    let span = duration::parse(text)
         .map_err(|e| format!("must be a duration such as \"10s\" or \"500ms\": {e}"))?;
-    u64::try_from(span.as_millis()).map(Millis).map_err(|_| "is too long".into())
+    Ok(Millis(span.as_millis() as u64))
 }
 
 /// Maximum time that a long poll or a lock request may wait. A longer `wait` fails with
@@ -120,6 +118,9 @@ const LAST_MS: u64 = 253_402_300_799_999;
 
 /// Parses a time (RFC 3339), in UTC (`Z`) or with an offset such as `+08:00`.
 pub(crate) fn parse_time(text: &str) -> Option<Moment> {
+    if text.len() > duration::TEXT_BYTES_MAX {
+        return None;
+    }
     let time = DateTime::parse_from_rfc3339(text).ok()?;
     u64::try_from(time.timestamp_millis()).ok().map(Moment)
 }
@@ -350,7 +351,9 @@ mod tests {
             assert_eq!(Millis(ms).to_string(), text);
             assert_eq!(parse_millis(text), Ok(Millis(ms)));
         }
-        for wrong in ["", "10", "ten", "-1s", "10 bananas", "99999999999999999999h"] {
+        for wrong in
+            ["", "10", "ten", "-1s", "10 bananas", "000000000001s", "99999999999999999999h"]
+        {
             assert!(parse_millis(wrong).is_err(), "{wrong:?}");
         }
     }

@@ -138,8 +138,8 @@ impl Roster {
         let body = format!(r#"{{"ip":"10.0.0.1","port":8080,"ttl":"{ttl}"}}"#);
         let registration = Request::new(Method::PUT, &path).json(body);
         let ttl_text = connection.send(&registration).await?.ok()?.json::<Registered>()?.ttl;
-        let ttl =
-            humantime::parse_duration(&ttl_text).map_err(|e| format!("ttl {ttl_text:?}: {e}"))?;
+        let ttl = roster_registry::duration::parse(&ttl_text)
+            .map_err(|e| format!("ttl {ttl_text:?}: {e}"))?;
         Ok(Lease { ttl, heartbeat: Request::new(Method::PUT, format!("{path}/heartbeat")) })
     }
 

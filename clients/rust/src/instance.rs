@@ -68,7 +68,7 @@ fn as_text<S: Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::O
 
 pub(super) fn span<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(deserializer)?;
-    humantime::parse_duration(&text).map_err(serde::de::Error::custom)
+    roster_registry::duration::parse(&text).map_err(serde::de::Error::custom)
 }
 
 /// The response to a registration.
