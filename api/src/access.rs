@@ -309,11 +309,14 @@ impl Caller {
     ) -> Result<T, ApiError> {
         static EVERYTHING: LazyLock<Grants> = LazyLock::new(Grants::of_everything);
         let token = self.identity.token(access).map_err(|e| e.with_client(self.address))?;
-        check(token.map_or(&EVERYTHING, |token| &token.grants)).map_err(|missing| {
-            let name = self.name().map(|name| format!("token \"{name}\" may not do this: "));
-            let detail = format!("{}{missing}", name.unwrap_or_default());
-            ApiError::forbidden(detail).with_client(self.address)
-        })
+        check(token.map_or(&EVERYTHING, |token| &token.grants))
+            .map_err(|missing| self.forbidden(&missing))
+    }
+
+    fn forbidden(&self, missing: &dyn fmt::Display) -> ApiError {
+        let name = self.name().map(|name| format!("token \"{name}\" may not do this: "));
+        let detail = format!("{}{missing}", name.unwrap_or_default());
+        ApiError::forbidden(detail).with_client(self.address)
     }
 }
 
@@ -473,6 +476,11 @@ impl GuardedRegistry {
         self.caller.check_grants(&self.access(), check)
     }
 
+    /// Creates the error for a grant that the leader has found missing.
+    pub fn forbidden(&self, missing: &dyn fmt::Display) -> ApiError {
+        self.caller.forbidden(missing)
+    }
+
     /// Returns whether the caller's token still permits a running watch with this filter. The
     /// grants are checked again only if a token of the cluster has changed, so the call is usually
     /// cheap.
@@ -553,15 +561,22 @@ impl GuardedRegistry {
         Ok(self.registry.raise_level(level, author).await?)
     }
 
-    /// See [`Registry::change_node`].
+    /// See [`Registry::change_node`]. The audit line comes first, because the change goes on if the
+    /// client closes its connection.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
+        self.log_audit(&match change {
+            NodeChange::Lead => format!("asked to make node {node} the leader"),
+            NodeChange::Remove { .. } => format!("asked to remove node {node}"),
+        });
         Ok(self.registry.change_node(node, change).await??)
     }
 
-    /// See [`Registry::drain`].
+    /// See [`Registry::drain`]. The audit line comes first, as in [`Self::change_node`].
     pub async fn drain(&self, node: NodeId, is_drained: bool) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
+        let verb = if is_drained { "drain" } else { "resume" };
+        self.log_audit(&format!("asked to {verb} node {node}"));
         Ok(self.registry.drain(node, is_drained).await??)
     }
 

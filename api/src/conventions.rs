@@ -103,15 +103,14 @@ pub(crate) struct Conventions {
     ids: RequestIds,
     retry_after: RetryAfter,
     failures: FailureLog,
-    denials: FailureLog,
 }
 
 impl Conventions {
     pub fn new(registry: Arc<dyn Registry>, traffic: Traffic) -> Self {
         let id = registry.response_header().node;
         let (node, ids) = (id.into(), RequestIds::new(id));
-        let (failures, denials) = <(FailureLog, FailureLog)>::default();
-        Self { registry, traffic, node, ids, retry_after: RetryAfter::new(), failures, denials }
+        let failures = FailureLog::default();
+        Self { registry, traffic, node, ids, retry_after: RetryAfter::new(), failures }
     }
 
     /// Wraps all routes in this middleware.
@@ -212,7 +211,7 @@ const ACCESS: &str = "roster::access";
 
 /// The target of audit log lines: requests refused for a missing token or grant, and actions of
 /// operators that the event history does not record.
-pub(crate) const AUDIT: &str = "roster::audit";
+pub const AUDIT: &str = "roster::audit";
 
 /// A request being served.
 pub(crate) struct ActiveRequest {
@@ -316,18 +315,27 @@ fn finish(
     if error.status() == StatusCode::UNAUTHORIZED {
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
-    let denied = match error.status() {
-        StatusCode::UNAUTHORIZED => Some(AccessIssue::Unauthenticated),
-        StatusCode::FORBIDDEN => Some(AccessIssue::Forbidden),
-        _ => None,
-    };
-    if let Some(issue) = denied {
-        conventions.traffic.count_access(issue);
-        conventions.denials.log_denial(&error, id(), (begun.method(), counter.route()));
+    if let Some(denial) = error.denial() {
+        record_denial(&conventions.traffic, denial, Some(id()), (begun.method(), counter.route()));
     }
     conventions.failures.log(&error, id(), counter.route(), &response_header);
     let body = error.body(id(), conventions.registry.leader(), revision);
     *response.body_mut() = Body::from(body);
+}
+
+/// Counts and logs a request that was refused for a missing token or grant. The middleware does so
+/// for errors. A handler must do it if it refuses only some items of a batch.
+pub(crate) fn record_denial(
+    traffic: &Traffic,
+    denial: &ApiError,
+    request_id: Option<&str>,
+    method_and_route: (&str, &str),
+) {
+    traffic.count_access(match denial.status() {
+        StatusCode::UNAUTHORIZED => AccessIssue::Unauthenticated,
+        _ => AccessIssue::Forbidden,
+    });
+    traffic.denials().log_denial(denial, request_id, method_and_route);
 }
 
 /// Renders the raw HTTP/1 response for a connection that exceeds `--max-connections`. The caller
@@ -387,7 +395,7 @@ fn is_sane(id: &[u8]) -> bool {
 /// Logs failed or refused requests, at most [`LINES_PER_SECOND_MAX`] lines per second. The next
 /// line says how many were omitted.
 #[derive(Default)]
-struct FailureLog {
+pub(crate) struct FailureLog {
     second: AtomicU64,
     logged: AtomicU64,
     suppressed_lines: AtomicU64,
@@ -417,7 +425,12 @@ impl FailureLog {
     }
 
     /// Logs a request that was refused for a missing token or grant.
-    fn log_denial(&self, error: &ApiError, request_id: &str, (method, route): (&str, &str)) {
+    fn log_denial(
+        &self,
+        error: &ApiError,
+        request_id: Option<&str>,
+        (method, route): (&str, &str),
+    ) {
         let Some(suppressed_lines) = self.admit(unix_ms() / 1_000) else { return };
         let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let client = error.client().map(tracing::field::display);

@@ -175,6 +175,8 @@ struct Problem {
     unknown: bool,
     /// The client's address, for the log of refused requests.
     client: Option<IpAddr>,
+    /// The refusal of the request's token, if the client gets this error in its place.
+    denial: Option<ApiError>,
     /// The revision at which the request was refused. If `None`, the response reports the revision
     /// that the request read or, if it read nothing, this node's last applied revision.
     revision: Option<Revision>,
@@ -258,6 +260,7 @@ impl ApiError {
             detail: without_secrets(&detail.into()),
             unknown: false,
             client: None,
+            denial: None,
             revision: None,
             incarnation: None,
             epoch: None,
@@ -325,6 +328,17 @@ impl ApiError {
 
     pub fn client(&self) -> Option<IpAddr> {
         self.0.client
+    }
+
+    /// Marks this error as the answer to a request whose token was refused with `denial`.
+    pub fn in_place_of(self, denial: Self) -> Self {
+        self.with(|p| p.denial = Some(denial))
+    }
+
+    /// Returns the refusal for a missing token or grant that this error is, or stands for.
+    pub fn denial(&self) -> Option<&Self> {
+        let is_denial = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&self.0.status);
+        self.0.denial.as_ref().or(is_denial.then_some(self))
     }
 
     pub fn needs_upgrade(detail: impl Into<String>) -> Self {

@@ -4,7 +4,6 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use bytes::Bytes;
 use roster_registry::limits::HEARTBEATS_MAX;
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision};
 use serde::de::{Error, Visitor};
@@ -138,15 +137,18 @@ fn whole_msgpack<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 
 /// Builds the response to a batch of heartbeats from their individual results.
 #[derive(Default)]
-pub struct Summary(HeartbeatsView);
+pub struct Summary {
+    view: HeartbeatsView,
+    forbidden: Option<String>,
+}
 
 impl Summary {
     /// Counts a renewed session, whose TTL as reported to the client is `ttl_ms`. The response
     /// recommends the shortest heartbeat interval of all renewed sessions.
     pub fn renewed(&mut self, ttl_ms: u64) {
-        self.0.renewed += 1;
+        self.view.renewed += 1;
         let interval = heartbeat_interval(ttl_ms);
-        let shortest = self.0.heartbeat_interval.get_or_insert(interval);
+        let shortest = self.view.heartbeat_interval.get_or_insert(interval);
         *shortest = interval.min(*shortest);
     }
 
@@ -156,18 +158,23 @@ impl Summary {
         &mut self,
         stable_epochs: impl IntoIterator<Item = (AppName, Revision)>,
     ) {
-        self.0.stable_epochs.extend(stable_epochs.into_iter().map(|(app, epoch)| (app, epoch.0)));
+        self.view
+            .stable_epochs
+            .extend(stable_epochs.into_iter().map(|(app, epoch)| (app, epoch.0)));
     }
 
     pub fn session_failed(&mut self, session: GivenSession, why: HeartbeatError) {
-        self.0.failed.push(FailedHeartbeat::of_session(session, why));
+        self.view.failed.push(FailedHeartbeat::of_session(session, why));
     }
 
     pub fn instance_failed(&mut self, app: &str, id: &str, why: HeartbeatError) {
-        self.0.failed.push(FailedHeartbeat::of_instance(app, id, why));
+        if let HeartbeatError::Forbidden(missing) = &why {
+            self.forbidden.get_or_insert_with(|| missing.clone());
+        }
+        self.view.failed.push(FailedHeartbeat::of_instance(app, id, why));
     }
 
-    pub fn write(self, encoding: Encoding) -> Bytes {
-        encoding.write(&self.0)
+    pub fn write(self, encoding: Encoding) -> BodyAnswer {
+        BodyAnswer::Renewed { answer: encoding.write(&self.view), forbidden: self.forbidden }
     }
 }

@@ -43,6 +43,7 @@ mod wire;
 
 use std::sync::Arc;
 
+pub use conventions::AUDIT;
 pub use dyn_handler::DynHandler;
 pub use extract::{ClientConnection, ConnectionKind};
 pub use in_use::InUse;

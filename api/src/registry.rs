@@ -389,8 +389,13 @@ fn read_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Er
 /// The leader's answer to a [`HeartbeatBatchBody`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum BodyAnswer {
-    /// The encoded answer for the client.
-    Renewed(#[serde(serialize_with = "write_bytes", deserialize_with = "read_bytes")] Bytes),
+    Renewed {
+        /// The encoded answer for the client.
+        #[serde(serialize_with = "write_bytes", deserialize_with = "read_bytes")]
+        answer: Bytes,
+        /// The grant that was missing for the first forbidden heartbeat, for the audit log.
+        forbidden: Option<String>,
+    },
     /// Nothing was renewed, because the leader could not parse the body. The node that received the
     /// request parses it again to report the error.
     NotRead,

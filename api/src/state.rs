@@ -101,7 +101,8 @@ impl ApiState {
             match is_behind {
                 true => ApiError::not_ready(
                     "this node is not ready, and may not know this token yet; use another one",
-                ),
+                )
+                .in_place_of(refused),
                 false => refused,
             }
         })?;

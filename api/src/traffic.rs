@@ -14,6 +14,7 @@ use http::{Method, StatusCode};
 use parking_lot::RwLock;
 use roster_registry::histogram::{Distribution, Histogram};
 
+use crate::conventions::FailureLog;
 use crate::machine_refusals::{MachineRefusal, MachineRefusals};
 use crate::wire::scalar::unix_ms;
 
@@ -112,6 +113,7 @@ struct Shared {
     routes: RwLock<BTreeMap<String, Arc<Route>>>,
     machine_refusals: MachineRefusals,
     access: [AtomicU64; AccessIssue::ALL.len()],
+    denials: FailureLog,
     /// Time at which the last complete backup was sent, in milliseconds since 1970; 0 if none was.
     backup_served_at_ms: AtomicU64,
 }
@@ -201,6 +203,10 @@ impl Traffic {
 
     pub(crate) fn served_backup(&self) {
         self.0.backup_served_at_ms.store(unix_ms(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn denials(&self) -> &FailureLog {
+        &self.0.denials
     }
 
     pub(crate) fn machine_refusals(&self) -> &MachineRefusals {

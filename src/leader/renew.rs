@@ -117,7 +117,7 @@ impl Renewer<'_> {
         let digest = self.table.batch_cache.digest(body, caller.granted_at);
         let as_before = digest.filter(|_| self.is_table_current());
         if let Some(summary) = as_before.and_then(|digest| self.renew_cached(digest)) {
-            return BodyAnswer::Renewed(summary.write(body.encoding));
+            return summary.write(body.encoding);
         }
         let Some(batch) = Batch::read(body) else { return BodyAnswer::NotRead };
         self.leases.count_heartbeats(batch.len() as u64);
@@ -144,7 +144,7 @@ impl Renewer<'_> {
                 CachedBatch { revision: self.version.revision(), positions: positions.into() };
             self.table.batch_cache.remember(digest, found);
         }
-        BodyAnswer::Renewed(renewal.summary.write(body.encoding))
+        renewal.summary.write(body.encoding)
     }
 
     /// Returns the client that sent a batch, with the current grants of its token. The client has
@@ -447,7 +447,7 @@ mod tests {
             let digest = batch_cache.digest(body, Revision(0)).expect("it is long enough");
             let before = batch_cache.find(digest);
             let answer = self.renewer(now).renew_body(body);
-            let BodyAnswer::Renewed(answer) = answer else { panic!("not read") };
+            let BodyAnswer::Renewed { answer, .. } = answer else { panic!("not read") };
             let after = batch_cache.find(digest);
             let same =
                 before.zip(after).is_some_and(|(before, after)| Arc::ptr_eq(&before, &after));
@@ -745,7 +745,7 @@ mod tests {
                 bytes,
                 caller: None,
             });
-            let BodyAnswer::Renewed(answer) = body else { panic!("not read") };
+            let BodyAnswer::Renewed { answer, .. } = body else { panic!("not read") };
             let answer: Value = serde_json::from_slice(&answer).expect("JSON");
             prop_assert_eq!(&answer["renewed"], u64::from(expected.is_ok()), "{}", answer);
             let renewed = heard.iter_mut().filter(|(id, _)| Ok(*id) == expected);

@@ -7,6 +7,7 @@ pub mod repeated_problem;
 
 use std::io::IsTerminal;
 
+use roster_api::AUDIT;
 use serde::{Deserialize, Serialize};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
@@ -29,12 +30,12 @@ pub enum LogFormat {
     Json,
 }
 
-/// Builds the log filter from a setting.
+/// Builds the log filter from a setting. The audit lines are kept unless the setting names them.
 ///
 /// # Errors
 /// Fails if the text is not a valid filter.
 pub fn filter(filter: &str) -> Result<Targets, String> {
-    format!("{QUIET},{filter}").parse().map_err(|e| {
+    format!("{QUIET},{AUDIT}=info,{filter}").parse().map_err(|e| {
         let example = "write a level such as info, or roster=debug";
         format!("{filter:?} is not a log filter: {e}; {example}")
     })
@@ -59,4 +60,18 @@ pub fn start(given: &str, format: LogFormat) -> Result<(), String> {
         }
     };
     started.map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn audit_lines_are_dropped_only_by_a_filter_that_names_them() {
+        let keeps = |given| filter(given).expect("a filter").would_enable(AUDIT, &Level::INFO);
+        assert!(keeps("warn") && keeps("roster=error"));
+        assert!(!keeps("info,roster::audit=off"));
+    }
 }

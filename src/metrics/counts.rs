@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use roster_api::registry::Unavailable;
 use roster_registry::command::Outcome;
 
-/// Numbers of client writes by result, and of heartbeat requests forwarded during startup. Both
-/// count from the start of the process.
+/// Numbers of client writes by result, of heartbeat requests forwarded during startup, and of
+/// admitted nodes. All count from the start of the process.
 #[derive(Debug, Default)]
 pub struct Counts {
     proposals: [AtomicU64; PROPOSAL_RESULTS.len()],
     forwarded_at_startup: AtomicU64,
+    admissions: AtomicU64,
 }
 
 /// Values of the `result` label, in the order of [`result_index`].
@@ -62,6 +63,15 @@ impl Counts {
 
     pub fn heartbeats_forwarded_at_startup(&self) -> u64 {
         self.forwarded_at_startup.load(Ordering::Relaxed)
+    }
+
+    /// Counts that this node, as the leader, begins to add a node to the cluster.
+    pub fn count_admission(&self) {
+        self.admissions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn admissions(&self) -> u64 {
+        self.admissions.load(Ordering::Relaxed)
     }
 }
 

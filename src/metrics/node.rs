@@ -182,6 +182,13 @@ fn writes(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     )?;
     to.counter(
         family(
+            "nodes_admitted",
+            "Times that this node, as the leader, began to add a new node or one with a replaced disk.",
+        ),
+        Some(source.counts.admissions() as f64),
+    )?;
+    to.counter(
+        family(
             "heartbeat_requests_forwarded_at_startup",
             "Heartbeat requests forwarded to the leader while this node was loading its state.",
         ),

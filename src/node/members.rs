@@ -9,6 +9,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
+use roster_api::AUDIT;
 use roster_api::registry::{NodeChange, NodeRefusal, Unavailable};
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig};
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::raft_node::RaftNode;
 use crate::leader::named;
 use crate::logging::repeated_problem::RepeatedProblem;
+use crate::metrics::counts::Counts;
 use crate::raft::candidacy::SILENT_TIMEOUTS;
 use crate::raft::link::Protocol;
 use crate::raft::peers::Purpose;
@@ -157,7 +159,7 @@ impl RaftNode {
     /// Adds a node as a standby (a Raft learner). If the node is already a member with another
     /// disk, the new disk replaces the old one. The node becomes a voter once it has caught up, if
     /// the cluster has too few voters.
-    pub async fn add_member(&self, add: AddMember) -> Result<(), String> {
+    pub async fn add_member(&self, add: AddMember, counts: &Counts) -> Result<(), String> {
         let AddMember { cluster_id, node: id, member: new, level } = add;
         let own = self.identity.cluster_id();
         if cluster_id != own {
@@ -215,6 +217,9 @@ impl RaftNode {
                     .await?;
             }
         }
+        // Before the change, which goes on if the node closes its connection.
+        counts.count_admission();
+        tracing::info!(target: AUDIT, "admitting node {id} at {} with disk {}", new.peer, new.disk_id);
         let entry = self.see_members(Duration::MAX).entry;
         self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await
     }

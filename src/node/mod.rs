@@ -88,7 +88,7 @@ pub struct Node {
     pub connections: TaskTracker,
     /// Counters of client requests.
     pub traffic: Traffic,
-    counts: Arc<Counts>,
+    pub(crate) counts: Arc<Counts>,
     /// Access tokens that an earlier run of this node saved to disk; `None` if there are none. They
     /// authenticate requests until the state is loaded.
     stored_access: Option<Arc<Access>>,

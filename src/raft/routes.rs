@@ -432,7 +432,7 @@ async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
     // The response omits the reason why Raft is not running. That reason may quote an error that
     // this node got from the caller, so two waiting nodes would keep nesting each other's messages.
     let running = peer.running().map_err(|_| not_serving("it is not running Raft yet".into()))?;
-    let added = running.add_member(parse(&body)?).await;
+    let added = running.add_member(parse(&body)?, &peer.node.counts).await;
     render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why))?)
 }
 

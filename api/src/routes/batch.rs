@@ -10,6 +10,7 @@ use roster_registry::names::{InstanceKey, Revision};
 
 use crate::access::authorize_item;
 use crate::answer::{Answer, HandlerResult};
+use crate::conventions::record_denial;
 use crate::error::{ApiError, decided};
 use crate::extract::{Content, Params};
 use crate::openapi::parameters::Idempotent;
@@ -49,17 +50,24 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
     }
     let mut good = Vec::with_capacity(read.len());
     let mut keys = Vec::with_capacity(read.len());
+    let mut denial = None;
     for item in read {
         let allowed =
             item.and_then(|item| match api.registry.check_grants(|it| authorize_item(&item, it)) {
                 Ok(()) => Ok(item),
-                Err(forbidden) => Err(ItemFailed::from(&forbidden)),
+                Err(forbidden) => {
+                    denial.get_or_insert_with(|| forbidden.clone());
+                    Err(ItemFailed::from(&forbidden))
+                }
             });
         keys.push(allowed.map(|item| {
             let key = key_of(&item).clone();
             good.push(item);
             key
         }));
+    }
+    if let Some(denial) = denial {
+        record_denial(&api.options.traffic, &denial, None, ("POST", "/v1/instances:batch"));
     }
     // The reply that is stored under an idempotency key has results only for the items that were
     // proposed, not for invalid or forbidden ones. If a retry skips different items (because the

@@ -9,6 +9,7 @@ use roster_registry::names::{Incarnation, InstanceKey, Revision};
 use super::instances;
 use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
+use crate::conventions::record_denial;
 use crate::error::{ApiError, Invalid};
 use crate::extract::{Content, Key, Params, Session};
 use crate::heartbeat_batch::HEARTBEATS_BYTES_MAX;
@@ -216,7 +217,13 @@ pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerR
     }
     let (revision, answer) = api.registry.heartbeats(body).await?;
     match answer {
-        BodyAnswer::Renewed(body) => Ok(Answer::encoded_body(encoding, body.into()).at(revision)),
+        BodyAnswer::Renewed { answer, forbidden } => {
+            if let Some(missing) = forbidden {
+                let denial = api.registry.forbidden(&missing);
+                record_denial(&api.options.traffic, &denial, None, ("POST", "/v1/heartbeats"));
+            }
+            Ok(Answer::encoded_body(encoding, answer.into()).at(revision))
+        }
         BodyAnswer::NotRead => Err(content.json_or_msgpack::<HeartbeatsBody>()?.problem()),
     }
 }

@@ -615,6 +615,19 @@ async fn each_item_of_a_batch_is_judged() {
     assert_eq!(reply["results"][1]["code"], "forbidden", "{reply}");
 }
 
+#[tokio::test]
+async fn a_wrong_token_is_counted_on_a_node_that_is_not_ready() {
+    let options = ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() };
+    let traffic = options.traffic.clone();
+    let server = Server::with(options);
+    server.registry.not_ready.store(true, Ordering::Relaxed);
+    for line in ["GET /v1/apps", "PUT /v1/apps/pay/instances/a/heartbeat", "GET /readyz"] {
+        assert_eq!(server.call_as("rst_ci_wrong", line, "").await.status, 503, "{line}");
+    }
+    let counts: Vec<_> = traffic.access_issues().collect();
+    assert!(counts.contains(&(AccessIssue::Unauthenticated, 2)), "{counts:?}");
+}
+
 /// All objects whose names begin with `b-` contain this text. It must not appear in answers to a
 /// token without a grant for them.
 const CANARY: &str = "c4nary";

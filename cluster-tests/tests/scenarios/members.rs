@@ -7,6 +7,7 @@ use std::time::Duration;
 use cluster_tests::client::{CallError, Client};
 use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN};
 use cluster_tests::history::{History, Sent};
+use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
 use reqwest::Method;
 use serde_json::json;
@@ -320,6 +321,10 @@ async fn nodes_join_and_are_replaced_while_a_node_with_a_replaced_disk_leads() {
     cluster.replace_disk(3, 1);
     cluster.ready().await;
     assert_eq!(cluster.leader().await, 2);
+    let log = cluster.last_log(2);
+    assert!(log.contains("admitting node 4") && log.contains("admitting node 3"), "{log}");
+    let metrics = Metrics::of(&cluster.client().at(2)).await.expect("metrics");
+    assert!(metrics.value("roster_nodes_admitted_total", &[]) >= 2.0);
 }
 
 /// If the target of a leadership transfer does not respond, Raft accepts no writes until the next

@@ -378,7 +378,7 @@ impl Registry for SingleNode {
                 Err(why) => summary.instance_failed(&heartbeat.app, &heartbeat.id, why),
             }
         }
-        Ok((revision, BodyAnswer::Renewed(summary.write(body.encoding))))
+        Ok((revision, summary.write(body.encoding)))
     }
 }
 

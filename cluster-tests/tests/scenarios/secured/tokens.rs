@@ -92,6 +92,34 @@ async fn a_token_and_a_key_appear_nowhere() {
     }
 }
 
+#[tokio::test]
+async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_change_a_node() {
+    let folder = TempDir::new().expect("a folder");
+    let (cluster, client) = secured_node(folder.path(), "warn").await;
+    let (admin, ci) = (cluster.client(), client.at(1));
+    let admin = admin.at(1);
+    let denied = async || {
+        let metrics = Metrics::of(&admin).await.expect("metrics");
+        metrics.value("roster_http_requests_denied_total", &[("reason", "forbidden")])
+    };
+    let before = denied().await;
+    for (path, body) in [
+        ("/v1/instances:batch", json!({"items": [{"op": "register", "app": "cart", "id": "a"}]})),
+        ("/v1/heartbeats", json!({"instances": [{"app": "shop", "id": "a"}]})),
+    ] {
+        ci.send(ci.request(Method::POST, path).json(&body)).await.expect("only the item fails");
+    }
+    assert_eq!(denied().await, before + 2.0);
+    let backup = admin.begin(admin.request(Method::GET, "/v1/backup")).await.expect("it begins");
+    backup.bytes().await.expect("all of it");
+    // The line does not wait for the outcome, which a client that has left would never get.
+    admin.delete("/v1/cluster/nodes/7").await.expect_err("there is no such node");
+    let log = cluster.last_log(1);
+    for words in ["join cart", "join shop", "for a backup", "asked to remove node 7"] {
+        assert!(log.contains(words), "no {words:?} in {log}");
+    }
+}
+
 /// Returns the headers and the body of the answer to a request with this token.
 async fn answer(at: &NodeClient<'_>, method: Method, path: &str, token: &str) -> String {
     let response = at.request(method, path).bearer_auth(token).send().await.expect("an answer");
