@@ -376,6 +376,24 @@ tests:
                 --certs folder, which it uses without a restart. `roster cert show` says who signed them and when each one
                 expires.
 
+  # Two tokens come near their end after ten minutes, and are rotated ten minutes later.
+  - interval: 1m
+    input_series:
+      - { series: 'roster_tokens_expiring{job="roster", cluster="c", instance="a"}', values: "0x9 2x9 0x10" }
+      - { series: 'roster_tokens_expiring{job="roster", cluster="c", instance="b"}', values: "0x9 2x9 0x10" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RosterTokenExpires, exp_alerts: [] }
+      - eval_time: 15m
+        alertname: RosterTokenExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c }
+            exp_annotations:
+              summary: 2 tokens of Roster cluster c expire soon or have just expired
+              description: >-
+                The instances and locks of their clients end with them. `roster token list` shows which they are. Rotate
+                those that are in use, and revoke the others.
+      - { eval_time: 25m, alertname: RosterTokenExpires, exp_alerts: [] }
+
   # Node a sent the last backup after an hour, and was restarted later. Node b had sent an earlier one.
   - interval: 30m
     input_series:

@@ -261,6 +261,15 @@ groups:
             Once it has expired, clients and other nodes refuse connections to this node. Replace the files in its --certs
             folder, which it uses without a restart. `roster cert show` says who signed them and when each one expires.
 
+      - alert: RosterTokenExpires
+        expr: max by (cluster, job) (roster_tokens_expiring) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} tokens of Roster cluster {{ $labels.cluster }} expire soon or have just expired"
+          description: >-
+            The instances and locks of their clients end with them. `roster token list` shows which they are. Rotate those
+            that are in use, and revoke the others.
+
       - alert: RosterBackupOld
         # There is no alert before the first backup, because the metric has no value until then. A restarted node
         # forgets the time of its last backup, so the values of the last 7 days count.

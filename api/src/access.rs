@@ -125,9 +125,18 @@ impl Identity {
                     secret.digest == *digest
                         && secret.expires_wall_ms.is_none_or(|expiry| unix_ms() < expiry)
                 };
-                let known =
-                    access.tokens.get(name).filter(|token| token.secrets.iter().any(is_valid));
-                known.map(|token| Some(&**token)).ok_or_else(wrong_token)
+                let token: &Token = access.tokens.get(name).ok_or_else(wrong_token)?;
+                if token.secrets.iter().any(is_valid) {
+                    return Ok(Some(token));
+                }
+                let mut known = token.secrets.iter().chain(&token.expired);
+                if !known.any(|secret| secret.digest == *digest) {
+                    return Err(wrong_token());
+                }
+                Err(ApiError::unauthenticated(format!(
+                    "this secret of token \"{name}\" has expired; use its newer one, or make one \
+                     with `roster token rotate {name}`"
+                )))
             }
         }
     }

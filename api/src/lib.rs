@@ -36,6 +36,7 @@ mod routes;
 mod service;
 mod shared_answers;
 mod state;
+pub mod token_expiry;
 pub mod traffic;
 mod watch_stream;
 mod weak_map;

@@ -287,6 +287,9 @@ pub struct Token {
     /// The revision of the last change that replaced the grants or immediately invalidated a
     /// secret. Commands that were authorized against an older version of the token are refused.
     pub restricted_at: Revision,
+    /// The secret that expired last. It permits nothing, but whoever shows it is told why.
+    #[serde(default)]
+    pub expired: Option<Secret>,
 }
 
 /// The token of the client that sent a command.
@@ -473,6 +476,7 @@ mod tests {
             secrets: vec![secret(1)],
             revision: Revision(1),
             restricted_at: Revision(1),
+            expired: None,
         };
         token.rotate(secret(2), (1_000, 5_000), 60_000);
         let ends: Vec<_> = token.secrets.iter().map(|secret| secret.expires_at_ms).collect();

@@ -4,11 +4,12 @@ use std::fmt::Error;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
+use roster_api::token_expiry::expiring;
 
 use super::encoder::{Families, NANOSECONDS, family};
 use super::{MetricsSource, flag};
-use crate::VERSION;
 use crate::node::process;
+use crate::{VERSION, wall_ms};
 
 /// Writes the metrics that are available even while the node is still starting.
 pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
@@ -53,6 +54,11 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         )
         .seconds(),
         source.certificate_alarm_at.map(|seconds| seconds as f64),
+    )?;
+    let version = source.running.as_ref().map(|running| running.published.load());
+    to.gauge(
+        family("tokens_expiring", "Tokens that raise the alarm token-expires."),
+        version.map(|version| expiring(version.catalog.access(), wall_ms()).count() as f64),
     )?;
     to.gauge(
         family(

@@ -19,6 +19,7 @@ use crate::openapi::refusals::{
 };
 use crate::registry::{Check, ClusterNode, Consistency};
 use crate::state::{Api, ApiState};
+use crate::token_expiry;
 use crate::wire::cluster::{
     ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
 };
@@ -42,10 +43,14 @@ use crate::wire::scalar::{Moment, unix_ms};
 )]
 pub(super) async fn cluster(api: Api, params: Params) -> HandlerResult {
     params.end()?;
-    let status = api.registry.cluster().await;
+    let mut status = api.registry.cluster().await;
     let reading = Reading { consistency: Consistency::Stale, min_revision: None };
     let version = api.read(Subject::Node, reading).await.ok();
     let catalog = version.as_ref().map(|version| &version.catalog);
+    if let Some(catalog) = catalog {
+        let may_list = api.registry.authorize(Subject::Tokens).is_ok();
+        status.alarms.extend(token_expiry::alarm(catalog.access(), unix_ms(), may_list));
+    }
     let mut view = ClusterView::new(status, catalog, api.registry.self_preservation_settings());
     if api.registry.authorize(Subject::Everything).is_err() {
         view.hide_names();

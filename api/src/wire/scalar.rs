@@ -125,10 +125,16 @@ pub(crate) fn parse_time(text: &str) -> Option<Moment> {
     u64::try_from(time.timestamp_millis()).ok().map(Moment)
 }
 
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let at = SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.min(LAST_MS));
+        write!(f, "{}", humantime::format_rfc3339_millis(at))
+    }
+}
+
 impl Serialize for Moment {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let at = SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.min(LAST_MS));
-        serializer.collect_str(&humantime::format_rfc3339_millis(at))
+        serializer.collect_str(self)
     }
 }
 

@@ -449,6 +449,61 @@ async fn a_secret_expires_even_if_cluster_time_stands_still() {
 }
 
 #[tokio::test]
+async fn an_alarm_warns_of_a_token_near_its_end_and_names_it_only_to_administrators() {
+    let server = secured();
+    server.set_leaders_clock(SystemTime::now() - Duration::from_secs(95 * 3_600));
+    let admin = server.token("admin", "1", &["admin *"]).await;
+    let reader = server.token("reader", "1", &["read *"]).await;
+    let put = async |name: &str, secret: &str, expires: &str| {
+        let body = json!({"grants": [], "sha256": digest(secret), "expires": expires});
+        server.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
+    };
+    let alarm = async |token: &str| {
+        let status = server.call_as(token, "GET /v1/cluster", "").await.json();
+        let alarms = status["alarms"].as_array().expect("a list");
+        let found = alarms.iter().find(|alarm| alarm["code"] == "token-expires");
+        found.map(|alarm| alarm["detail"].to_string())
+    };
+    put("fresh", "1", "200h").await;
+    put("forgotten", "1", "1h").await;
+    assert_eq!(alarm(&admin).await, None);
+    put("ending", "1", "100h").await;
+    put("ended", "1", "90h").await;
+    let detail = alarm(&admin).await.expect("an alarm");
+    assert!(detail.contains("ending expires") && detail.contains("ended expired"), "{detail}");
+    let detail = alarm(&reader).await.expect("an alarm");
+    assert!(!detail.contains("ending") && !detail.contains("ended"), "{detail}");
+    put("ending", "2", "200h").await;
+    server.as_admin("DELETE /v1/tokens/ended", Value::Null).await;
+    assert_eq!(alarm(&admin).await, None);
+}
+
+#[tokio::test]
+async fn only_who_shows_the_right_secret_learns_that_it_has_expired() {
+    let server = secured();
+    server.set_leaders_clock(SystemTime::now() - Duration::from_secs(3_600));
+    let token = text_of("ci", "right");
+    let body = json!({"grants": ["read *"], "sha256": digest(&token), "expires": "1s"});
+    server.as_admin("PUT /v1/tokens/ci", body).await;
+    let detail = async |token: &str| {
+        let reply = server.call_as(token, "GET /v1/apps", "").await;
+        assert_eq!(reply.status, 401);
+        reply.json()["detail"].as_str().expect("a text").to_owned()
+    };
+    let by_wall_clock = detail(&token).await;
+    assert!(by_wall_clock.contains("token \"ci\" has expired"), "{by_wall_clock}");
+
+    // Each entry advances the cluster time of this server by 10 ms.
+    for _ in 0..200 {
+        server.registry.propose(Command::Tick, None).await.expect("an answer");
+    }
+    let version = server.registry.version();
+    assert!(version.catalog.access().tokens.values().all(|token| token.secrets.is_empty()));
+    assert_eq!(detail(&token).await, by_wall_clock);
+    assert_eq!(detail("rst_ci_wrong").await, detail("rst_nobody_right").await);
+}
+
+#[tokio::test]
 async fn a_long_poll_of_a_session_is_refused_once_the_grants_have_shrunk() {
     let server = secured();
     let token = server.token("ci", "1", &["read *"]).await;

@@ -36,8 +36,9 @@ impl Catalog {
             Some(known) if known.grants == grants => known.restricted_at,
             Some(_) | None => at.revision,
         };
+        let expired = known.and_then(|token| token.expired.clone());
         let mut token =
-            Token { grants, quotas, note, secrets, revision: at.revision, restricted_at };
+            Token { grants, quotas, note, secrets, revision: at.revision, restricted_at, expired };
         match secret {
             Some(digest) if token.secrets.iter().all(|secret| secret.digest != digest) => {
                 let (cluster_ms, wall_ms) = (self.clock.cluster_ms, self.clock.wall_ms);
@@ -85,7 +86,11 @@ impl Catalog {
         let Some(known) = self.access.tokens.get(name) else { return };
         let mut token = Token::clone(known);
         let now_ms = self.clock.cluster_ms;
-        token.secrets.retain(|secret| secret.expires_at_ms.is_none_or(|ends| ends > now_ms));
+        let is_valid = |secret: &Secret| secret.expires_at_ms.is_none_or(|ends| ends > now_ms);
+        if let Some(last) = known.secrets.iter().rfind(|secret| !is_valid(secret)) {
+            token.expired = Some(last.clone());
+        }
+        token.secrets.retain(is_valid);
         self.set_token(name, Some(Arc::new(token)));
     }
 
