@@ -154,6 +154,11 @@ spec:
             - { name: ROSTER_PEER_LISTEN, value: "0.0.0.0:7500" }
             - { name: ROSTER_CERTS, value: /etc/roster/certs }
             - { name: ROSTER_LOG_FORMAT, value: json }
+            # With these, no clients can make the node reach its memory limit (docs/security.md has the sum).
+            - { name: ROSTER_MAX_STATE_MIB, value: "256" }
+            - { name: ROSTER_MAX_IN_FLIGHT_MIB, value: "128" }
+            - { name: ROSTER_MAX_CONNECTIONS, value: "12000" }
+            - { name: ROSTER_MAX_WATCHERS, value: "8000" }
           ports:
             - { name: api, containerPort: 7400 }
             - { name: peer, containerPort: 7500 }
@@ -180,7 +185,7 @@ spec:
           resources:
             # An instance takes about 700 bytes, in addition to the memory of an empty node.
             requests: { cpu: 250m, memory: 256Mi }
-            limits: { memory: 1Gi }
+            limits: { memory: 8Gi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

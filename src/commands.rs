@@ -15,7 +15,7 @@ use roster::config::{Config, ConfigError, Settings};
 use roster::node::runtimes::{RuntimeHandles, Threads};
 use roster::node::start::Ended;
 use roster::node::start_error::StartError;
-use roster::node::{process, start};
+use roster::node::{owner, process, start};
 use roster_cli::completion::{Completion, Manual};
 use roster_cli::output::{FAILED, USAGE, exit, fail};
 use roster_cli::shutdown;
@@ -122,6 +122,9 @@ fn settings(serve: Serve) -> Result<Config, ExitCode> {
 
 /// Runs a node on its own threads.
 fn serve_node(config: Config) -> ExitCode {
+    if let Err(e) = owner::become_owner(&config.data_dir) {
+        return fail(FAILED, &e);
+    }
     match Threads::start(config.threads) {
         Ok(threads) => {
             let runtimes = threads.runtimes();

@@ -63,8 +63,10 @@ const COMPUTING: [&str; 3] =
 pub(crate) struct InFlight {
     resource: Resource,
     is_read: bool,
-    admitted: Arc<Mutex<Option<(Budget, Vec<Claim>)>>>,
+    admitted: Arc<Mutex<Option<Admitted>>>,
 }
+
+type Admitted = (Budget, Vec<Claim>);
 
 impl InFlight {
     /// `template` is the path of the request's route.

@@ -28,7 +28,8 @@ pub struct Events {
     election: Vec<String>,
     /// Only changes of this kind: app, instance, document, ring, lock, election, shard (created or
     /// deleted), worker (a shard was assigned or taken away), alarm (a slowdown of mass removals
-    /// began or ended) or token; can be repeated [default: all except token]
+    /// began or ended), token, or audit (other actions of operators); can be repeated [default: all
+    /// except token and audit]
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
     /// Only changes with this reason; can be repeated

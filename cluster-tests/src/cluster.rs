@@ -503,6 +503,15 @@ impl Cluster {
         waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT).expect("it stops");
     }
 
+    /// Makes the threads that serve a node's clients stand still, or lets them go on. Its other
+    /// threads run meanwhile. Needs [`Plan::may_stall`].
+    pub fn stall_clients(&self, id: u64, is_stalled: bool) {
+        let process = self.node(id).process.as_ref().expect("it runs").id();
+        let file = stall_file(self.folder.path(), process);
+        let changed = if is_stalled { fs::write(file, "") } else { fs::remove_file(file) };
+        changed.expect("the file is made or removed");
+    }
+
     /// Resumes a paused node (SIGCONT).
     pub fn resume_node(&self, id: u64) {
         self.signal(id, Signal::CONT);

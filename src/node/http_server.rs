@@ -610,6 +610,22 @@ mod tests {
         timeout(Duration::from_secs(60), ended_is_seen).await.expect("it is seen that one ended");
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_is_not_in_use_is_closed_however_busy_it_is() {
+        let (mut client, server) = tokio::io::duplex(1 << 16);
+        let connection =
+            ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
+        let (caller, stop) = (Caller { connection, is_peer: true }, CancellationToken::new());
+        let routes = Router::new();
+        let served = serve_http(server, false, caller, &routes, &stop, stop.clone());
+        let stranger = async {
+            while client.write_all(ASK).await.is_ok() {
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        timeout(2 * HEAD_TIMEOUT, async { tokio::join!(served, stranger) }).await.expect("closed");
+    }
+
     #[tokio::test]
     async fn unused_connections_make_room_on_all_ports_that_share_a_limit() {
         let limit = ConnectionLimit::new(4, TaskTracker::new(), Vec::new);

@@ -11,7 +11,7 @@ pub(crate) mod http_server;
 pub(crate) mod identity;
 pub(crate) mod maintenance;
 mod members;
-mod owner;
+pub mod owner;
 pub mod process;
 pub(crate) mod raft_node;
 mod registry;

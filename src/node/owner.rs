@@ -45,6 +45,22 @@ pub(super) fn as_owner<T: Send>(
     })
 }
 
+/// If this process is root's and `folder` is another user's, makes it that user's for good. Call it
+/// before any other thread is started.
+///
+/// # Errors
+/// The process may not change its user.
+pub fn become_owner(folder: &Path) -> Result<(), String> {
+    // A folder that does not exist yet becomes root's own.
+    let other = geteuid().is_root().then(|| owner(folder).ok().flatten()).flatten();
+    let Some((user, group)) = other else { return Ok(()) };
+    let name = folder.display();
+    tracing::info!("running as user {}, who owns {name}", user.as_raw());
+    become_user(user, group).map_err(|e| {
+        format!("--data-dir {name}: cannot act as its owner: {e}; run this as the node's user")
+    })
+}
+
 /// Returns the user and the group of the node; `None` if that user is root. The top folder of a
 /// volume may belong to root although the node does not run as root, so the log's folder counts too.
 fn owner(folder: &Path) -> io::Result<Option<(Uid, Gid)>> {

@@ -31,6 +31,7 @@ use crate::leader::{Leader, expiry_loop, rebalance, ttl_scaling};
 use crate::leases::Leases;
 use crate::logging::eviction_log::EvictionLog;
 use crate::node::admin_socket::AdminSocket;
+use crate::node::background::TASKS_PER_THREAD;
 use crate::node::disk_space::DiskGuard;
 use crate::node::http_server::{Callers, ConnectionLimit, bind, serve};
 use crate::node::identity::{DataDir, HISTORY_DIR, random_bytes};

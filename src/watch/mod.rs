@@ -14,8 +14,8 @@ pub mod trail;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -35,7 +35,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::node::identity::{ADMIN_HISTORY_DIR, HISTORY_DIR};
+use crate::node::identity::{AUDIT_HISTORY_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR};
 use crate::watch::history_writer::HistoryHandle;
 use crate::watch::trail::Trail;
 
@@ -60,7 +60,12 @@ const HISTORY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// changes that the reader needs.
 const HISTORY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Limits of the administrative events in memory, and their size on disk.
+/// The administrative kinds of events, each with the folder of its history. They are kept apart from
+/// each other, too: the grant `operate` is enough to cause events of [`Kind::Audit`].
+const ADMINISTRATIVE: [(Kind, &str); 2] =
+    [(Kind::Token, TOKEN_HISTORY_DIR), (Kind::Audit, AUDIT_HISTORY_DIR)];
+
+/// Limits of one administrative kind of events in memory, and their size on disk.
 const ADMINISTRATIVE_CACHE: WatchCacheLimits =
     WatchCacheLimits { changes_max: usize::MAX, bytes_max: 4 << 20 };
 const ADMINISTRATIVE_DISK_BYTES: u64 = 16 << 20;
@@ -82,9 +87,9 @@ pub struct WatchLimits {
 pub struct Watches {
     /// All changes. Watchers read from it.
     all: Trail,
-    /// A copy of the administrative events, those of [`Kind::Token`]. It has its own cache, writer
-    /// and disk space, so that no amount of other changes pushes them out.
-    administrative: Trail,
+    /// A copy of the events of each kind in [`ADMINISTRATIVE`]. It has its own cache, writer and disk
+    /// space, so that no amount of other changes pushes them out.
+    administrative: [Trail; 2],
     /// Notified when the watch cache has grown.
     grown: Notify,
     /// Last revision that was dispatched to the watchers.
@@ -165,7 +170,10 @@ struct Watcher {
 
 #[derive(Default)]
 struct Queue {
-    changes: VecDeque<Arc<Change>>,
+    /// Only the watch cache keeps these alive, so that stalled watchers take no memory beyond it.
+    changes: VecDeque<Weak<Change>>,
+    /// The revision of the last queued change.
+    last: Revision,
     bytes: u64,
     /// True if the queue overflowed and was emptied. The watcher must then read the dropped changes
     /// from the watch cache.
@@ -198,7 +206,8 @@ impl Watches {
     pub fn new(limits: WatchLimits, background: Handle, stopping: CancellationToken) -> Self {
         Self {
             all: Trail::new(limits.cache, background.clone(), stopping.clone()),
-            administrative: Trail::new(ADMINISTRATIVE_CACHE, background, stopping.clone()),
+            administrative: ADMINISTRATIVE
+                .map(|_| Trail::new(ADMINISTRATIVE_CACHE, background.clone(), stopping.clone())),
             grown: Notify::new(),
             dispatched: AtomicU64::new(0),
             watchers: RwLock::default(),
@@ -257,40 +266,23 @@ impl Watches {
     pub fn keep_history(&self, data: &Path, limits: HistoryLimits) {
         self.all.keep_history(data.join(HISTORY_DIR), limits);
         let limits = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
-        self.administrative.keep_history(data.join(ADMIN_HISTORY_DIR), limits);
+        for (trail, (_, folder)) in self.administrative.iter().zip(ADMINISTRATIVE) {
+            trail.keep_history(data.join(folder), limits);
+        }
     }
 
     /// Returns the trail from which past events of these kinds are read.
     pub fn trail(&self, kinds: Kinds) -> &Trail {
-        if kinds == Kinds::from(Kind::Token) { &self.administrative } else { &self.all }
+        let own = ADMINISTRATIVE.iter().position(|(kind, _)| kinds == Kinds::from(*kind));
+        own.map_or(&self.all, |at| &self.administrative[at])
     }
 
-    fn trails(&self) -> [&Trail; 2] {
-        [&self.all, &self.administrative]
+    fn trails(&self) -> impl Iterator<Item = &Trail> {
+        self.administrative.iter().chain([&self.all])
     }
 
     fn writers(&self) -> impl Iterator<Item = &HistoryHandle> {
-        self.trails().into_iter().filter_map(Trail::writer)
-    }
-
-    /// Copies the administrative events among `changes`, which reach to `upto`, to their own trail.
-    fn keep_administrative(&self, changes: &[Arc<Change>], upto: Revision) {
-        let mut cache = self.administrative.cache().lock();
-        let mut has_grown = false;
-        for change in changes {
-            let events = change.events.iter().filter(|event| event.kind() == Kind::Token);
-            let events: Vec<_> = events.cloned().collect();
-            if !events.is_empty() {
-                cache
-                    .push(Arc::new(Change::new(change.at, events).requested_by(change.by.clone())));
-                has_grown = true;
-            }
-        }
-        cache.advance_to(upto);
-        drop(cache);
-        if has_grown && let Some(history) = self.administrative.writer() {
-            history.wake();
-        }
+        self.trails().filter_map(Trail::writer)
     }
 
     /// Records whether full disks keep this node from applying committed entries. While that is so,
@@ -474,7 +466,9 @@ impl Observer for Watches {
         }
         cache.advance_to(version.revision());
         drop(cache);
-        self.keep_administrative(changes, version.revision());
+        for (trail, (kind, _)) in self.administrative.iter().zip(ADMINISTRATIVE) {
+            trail.copy(kind, changes, version.revision());
+        }
         self.notify_of_changed_tokens(version);
         if !self.skip_if_unwatched() {
             self.grown.notify_one();
@@ -574,8 +568,7 @@ impl Watchers {
 
 impl Queue {
     fn push(&mut self, change: &Arc<Change>, limits: &WatchLimits) {
-        let known = self.changes.back().is_some_and(|last| last.at.revision >= change.at.revision);
-        if self.overflowed || known {
+        if self.overflowed || self.last >= change.at.revision {
             return;
         }
         let full = self.changes.len() >= limits.queue_changes_max
@@ -587,18 +580,20 @@ impl Queue {
             self.passed = Revision(change.at.revision.0.saturating_sub(1));
         }
         self.bytes += change.bytes();
-        self.changes.push_back(change.clone());
+        self.changes.push_back(Arc::downgrade(change));
+        self.last = change.at.revision;
     }
 
     fn overflow(&mut self) {
         *self = Self { overflowed: true, passed: self.passed, ..Self::default() };
     }
 
-    /// Takes all queued changes. If the queue has overflowed and dropped changes, returns `Err`
-    /// with the revision after which the watcher must catch up.
-    fn take(&mut self) -> Result<VecDeque<Arc<Change>>, Revision> {
+    /// Takes all queued changes. If the queue has overflowed, or some of them are gone, returns
+    /// `Err` with the revision after which the watcher must catch up.
+    fn take(&mut self) -> Result<Vec<Arc<Change>>, Revision> {
         let Self { changes, overflowed, passed, .. } = std::mem::take(self);
-        if overflowed { Err(passed) } else { Ok(changes) }
+        let changes = changes.iter().map(Weak::upgrade).collect::<Option<_>>();
+        changes.filter(|_| !overflowed).ok_or(passed)
     }
 }
 
@@ -761,6 +756,16 @@ impl Subscription {
     fn item(&mut self, mut changes: Vec<Arc<Change>>, upto: Revision) -> Step {
         self.position = upto;
         changes.retain(|change| self.watcher.interest.matches_change(change));
+        // A watcher gets no more at once than its queue would hold.
+        let mut bytes = 0;
+        let too_many = changes.iter().position(|change| {
+            bytes += change.bytes();
+            bytes > self.watches().limits.queue_bytes_max
+        });
+        if let Some(last) = too_many {
+            changes.truncate(last + 1);
+            (self.position, self.behind) = (changes[last].at.revision, true);
+        }
         if changes.is_empty() { Step::Nothing } else { Step::FeedItem(FeedItem::Changes(changes)) }
     }
 

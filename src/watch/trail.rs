@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use roster_registry::events::{WatchCache, WatchCacheLimits};
+use roster_registry::events::{Change, Kind, WatchCache, WatchCacheLimits};
 use roster_registry::names::Revision;
 use roster_storage::history::{History, HistoryLimits};
 use tokio::runtime::Handle;
@@ -49,6 +49,26 @@ impl Trail {
     pub fn keep_history(&self, folder: PathBuf, limits: HistoryLimits) {
         // Cannot fail, since this function is called only once, at startup.
         drop(self.history.set(history_writer::start(folder, self.cache.clone(), limits)));
+    }
+
+    /// Adds the events of one kind among `changes`, which reach to `upto`.
+    pub fn copy(&self, kind: Kind, changes: &[Arc<Change>], upto: Revision) {
+        let mut cache = self.cache.lock();
+        let mut has_grown = false;
+        for change in changes {
+            let events = change.events.iter().filter(|event| event.kind() == kind);
+            let events: Vec<_> = events.cloned().collect();
+            if !events.is_empty() {
+                let copy = Change::new(change.at, events).requested_by(change.by.clone());
+                cache.push(Arc::new(copy));
+                has_grown = true;
+            }
+        }
+        cache.advance_to(upto);
+        drop(cache);
+        if has_grown && let Some(history) = self.writer() {
+            history.wake();
+        }
     }
 
     /// Returns the writer of the history; `None` if this node keeps no history.

@@ -101,6 +101,11 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
     assert_exit(&end(&mut by(token, &register)).await, 0, "registered");
     assert_exit(&end(&mut by(token, &["instance", "list", "cart"])).await, 1, "read cart");
 
+    let limit = ["token", "update", "ci", "--quota", "objects=2"];
+    assert_exit(&end(&mut cluster.command(&limit)).await, 0, "new quotas");
+    let one_more = ["instance", "register", "pay-1", "b"];
+    assert_exit(&end(&mut by(token, &one_more)).await, 1, "its quota objects=2");
+
     // After a rotation, the former token is invalid. Only the file's owner can read the new one.
     let file = cluster.folder.path().join("ci.token");
     let out = file.to_str().expect("text");
@@ -113,6 +118,9 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
     assert_exit(&end(&mut by(token, &["whoami"])).await, 1, "ROSTER_TOKEN_FILE");
     let token = std::fs::read_to_string(&file).expect("a token");
     assert_exit(&end(&mut by(token.trim(), &["whoami"])).await, 0, "ci may: join pay-*");
+    let shown = end(&mut cluster.command(&["token", "show", "ci"])).await;
+    let is_quota = |line: &str| line.split_whitespace().eq(["objects", "2", "2"]);
+    assert!(shown.out.lines().any(is_quota), "{shown:?}");
 
     // Revoking a token also ends the watches that use it.
     let mut watch = by(token.trim(), &["watch", "--app", "pay-1", "--kind", "instance"]);

@@ -20,15 +20,15 @@ use sha2::{Digest, Sha256};
 const PUBLIC: [&str; 7] =
     ["root", "livez", "readyz", "readOpenApi", "dashboardFolder", "dashboard", "dashboardFile"];
 
-fn secured() -> Server {
+pub fn secured() -> Server {
     Server::with(ApiOptions { authentication: Authentication::Required, ..ApiOptions::default() })
 }
 
-fn text_of(name: &str, secret: &str) -> String {
+pub fn text_of(name: &str, secret: &str) -> String {
     format!("rst_{name}_{secret}")
 }
 
-fn digest(text: &str) -> String {
+pub fn digest(text: &str) -> String {
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -39,7 +39,7 @@ impl Server {
     }
 
     /// Sends a request through the admin socket.
-    async fn as_admin(&self, line: &str, body: Value) -> Reply {
+    pub async fn as_admin(&self, line: &str, body: Value) -> Reply {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let request = Request::builder()
             .method(method)
@@ -56,14 +56,14 @@ impl Server {
     }
 
     /// Creates a token, or replaces its secret, and returns its text.
-    async fn token(&self, name: &str, secret: &str, grants: &[&str]) -> String {
+    pub async fn token(&self, name: &str, secret: &str, grants: &[&str]) -> String {
         let text = text_of(name, secret);
         let body = json!({"grants": grants, "sha256": digest(&text)});
         self.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
         text
     }
 
-    async fn call_as(&self, token: &str, line: &str, body: &str) -> Reply {
+    pub async fn call_as(&self, token: &str, line: &str, body: &str) -> Reply {
         let authorization = format!("Bearer {token}");
         let headers =
             [("authorization", authorization.as_str()), ("content-type", "application/json")];

@@ -11,6 +11,7 @@ mod eureka;
 mod locks;
 mod openapi;
 mod prometheus;
+mod quotas;
 mod requests;
 mod rings;
 mod self_preservation;

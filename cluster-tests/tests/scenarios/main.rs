@@ -34,6 +34,7 @@ mod sentinel;
 mod shard_sets;
 mod snapshots;
 mod soak;
+mod stalls;
 mod start_up;
 mod storms;
 mod takeovers;

@@ -1,5 +1,6 @@
 //! Clusters with TLS and tokens.
 
+mod hostile;
 mod tokens;
 
 use std::fs;

@@ -84,6 +84,8 @@ pub struct SingleNode {
     pub background_calls: Mutex<Vec<IfBusy>>,
     /// Error returned for new background jobs, to simulate busy background threads.
     pub busy: Mutex<Option<Unavailable>>,
+    /// Background jobs wait while a test holds this lock.
+    pub background_gate: tokio::sync::Mutex<()>,
     pub log: Arc<SharedCache>,
 }
 
@@ -427,6 +429,7 @@ impl Node for SingleNode {
         if_busy: IfBusy,
     ) -> Result<(), Unavailable> {
         self.background_calls.lock().push(if_busy);
+        drop(self.background_gate.lock().await);
         if let (Some(why), IfBusy::Refuse) = (self.busy.lock().clone(), if_busy) {
             return Err(why);
         }
@@ -523,7 +526,7 @@ impl Node for SingleNode {
 /// The API of a single node.
 pub struct Server {
     pub registry: Arc<SingleNode>,
-    service: ApiService,
+    pub service: ApiService,
 }
 
 pub struct Reply {

@@ -1,0 +1,313 @@
+//! A token uses no more than its quotas allow, and whatever it does, it can keep alive and give up
+//! what it has.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::{FutureExt, stream};
+use http::{Request, Response};
+use roster_api::registry::IfBusy;
+use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
+use serde_json::{Value, json};
+use tower::ServiceExt;
+
+use crate::access::{digest, secured, text_of};
+use crate::support::{Reply, Server};
+
+const INSTANCE: &str = "/v1/apps/a-pay/instances/one";
+
+impl Server {
+    /// Creates a token that may operate the names that begin with its own, and returns its text.
+    async fn team(&self, name: &str, quotas: Value) -> String {
+        let text = text_of(name, "secret");
+        let grants = [format!("operate {name}-*")];
+        let body = json!({"grants": grants, "quotas": quotas, "sha256": digest(&text)});
+        self.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
+        text
+    }
+
+    async fn succeeds(&self, token: &str, line: &str, body: &str) -> Value {
+        let reply = self.call_as(token, line, body).await;
+        assert!(reply.status.is_success(), "{line}: {}", reply.text());
+        reply.json()
+    }
+
+    /// Returns an answer whose body is not read yet, as with a slow client.
+    async fn unread(&self, token: &str, path: &str) -> Response<Body> {
+        let request = request(token, &format!("GET {path}"), Body::empty());
+        self.service.clone().oneshot(request).await.expect("infallible")
+    }
+
+    async fn used(&self, token: &str, quota: &str) -> Value {
+        let whoami = self.succeeds(token, "GET /v1/whoami", "").await;
+        let mut usage = whoami["usage"].as_array().expect("a list").iter();
+        usage.find(|usage| usage["quota"] == quota).expect("it is listed")["used"].clone()
+    }
+
+    /// Registers instances of `a-big` with 10 KB each.
+    async fn register_large(&self, token: &str, count: usize) {
+        let record = json!({"ip": "10.0.0.1", "port": 80, "metadata": {"k": "v".repeat(10_000)}});
+        for id in 0..count {
+            let line = format!("PUT /v1/apps/a-big/instances/{id}");
+            self.succeeds(token, &line, &record.to_string()).await;
+        }
+    }
+}
+
+fn request(token: &str, line: &str, body: Body) -> Request<Body> {
+    let (method, path) = line.split_once(' ').expect("a method and a path");
+    let request = Request::builder().method(method).uri(path);
+    request.header("authorization", format!("Bearer {token}")).body(body).expect("a request")
+}
+
+#[track_caller]
+fn assert_over(reply: &Reply, quota: &str) {
+    assert_eq!(reply.problem(), (429, "rate-limited".into()), "{}", reply.text());
+    assert!(reply.text().contains(&format!("its quota {quota}=")), "{}", reply.text());
+}
+
+#[tokio::test]
+async fn a_token_with_all_its_objects_keeps_renews_and_removes_them_but_gets_no_more() {
+    let server = secured();
+    let a = server.team("a", json!({"objects": 3})).await;
+    let b = server.team("b", json!({})).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    let session = server.succeeds(&a, "POST /v1/sessions", "{}").await["session"].take();
+    let on_session = json!({"session": session}).to_string();
+    for (line, body) in [
+        ("PUT /v1/apps/a-other", "{}"),
+        ("PUT /v1/apps/a-pay/instances/two", "{}"),
+        ("PUT /v1/apps/a-pay/instances/two/heartbeat", "{}"),
+        ("PUT /v1/apps/a-pay/instances/two/override", r#"{"state":"draining"}"#),
+        ("PUT /v1/apps/a-pay/documents/rules", "{}"),
+        ("PUT /v1/shard-sets/a-set", r#"{"apps":["a-pay"],"workers":"a-pay"}"#),
+        ("POST /v1/sessions", "{}"),
+        ("POST /v1/locks/a-lock/acquire", on_session.as_str()),
+    ] {
+        assert_over(&server.call_as(&a, line, body).await, "objects");
+    }
+    // The session's token pays, whoever uses it.
+    assert_over(&server.call_as(&b, "POST /v1/locks/b-lock/acquire", &on_session).await, "objects");
+    server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
+
+    server.succeeds(&a, &format!("PUT {INSTANCE}/heartbeat"), "").await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}?takeover=true"), "{}").await;
+    let item = |op, id| json!({"op": op, "app": "a-pay", "id": id});
+    let items = [item("register", "two"), item("deregister", "one"), item("register", "three")];
+    let batch = json!({"items": items}).to_string();
+    let results = server.succeeds(&a, "POST /v1/instances:batch", &batch).await["results"].take();
+    let codes: Vec<_> = (0..3).map(|at| results[at]["code"].as_str()).collect();
+    assert_eq!(codes, [Some("rate-limited"), None, None]);
+    assert_eq!(server.used(&a, "objects").await, 3);
+}
+
+#[tokio::test]
+async fn a_token_with_all_its_bytes_can_only_make_objects_smaller() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes": 20_000})).await;
+    server.register_large(&a, 2).await;
+    let patch = "PATCH /v1/apps/a-big/instances/0";
+    assert_over(&server.call_as(&a, patch, r#"{"metadata":{"more":""}}"#).await, "bytes");
+    assert_over(&server.call_as(&a, "PUT /v1/apps/a-big/ring", "{}").await, "bytes");
+    server.succeeds(&a, patch, r#"{"metadata":{"k":"short"}}"#).await;
+    server.succeeds(&a, patch, r#"{"metadata":{"more":""}}"#).await;
+}
+
+#[tokio::test]
+async fn a_full_node_stores_no_more_even_without_tokens() {
+    let limits = NodeLimits { state_bytes: 1, ..NodeLimits::default() };
+    let server = Server::with(ApiOptions { limits, ..ApiOptions::default() });
+    let put = format!("PUT {INSTANCE}");
+    assert_eq!(server.call(&put, "{}").await.status, 201);
+    let refused = server.call("PUT /v1/apps/a-pay/instances/two", "{}").await;
+    assert_eq!(refused.status, 429);
+    assert!(refused.text().contains("--max-state-mib"), "{}", refused.text());
+    assert_eq!(server.call(&put, "{}").await.status, 200);
+    assert_eq!(server.call(&format!("DELETE {INSTANCE}"), "").await.status, 200);
+}
+
+#[tokio::test]
+async fn a_token_with_all_its_watches_leaves_watches_to_others() {
+    let server = secured();
+    let a = server.team("a", json!({"watches": 2})).await;
+    let b = server.team("b", json!({})).await;
+    let watch = "/v1/watch?app=a-pay";
+    let open = [server.unread(&a, watch).await, server.unread(&a, watch).await];
+    assert_eq!(server.used(&a, "watches").await, 2);
+    assert_eq!(server.unread(&a, watch).await.status(), 429);
+    let poll = "GET /v1/apps/a-pay/instances?index=2&wait=1ms";
+    assert_over(&server.call_as(&a, poll, "").await, "watches");
+    assert_eq!(server.unread(&b, "/v1/watch?app=b-pay").await.status(), 200);
+    drop(open);
+    assert_eq!(server.unread(&a, watch).await.status(), 200);
+}
+
+#[tokio::test]
+async fn unfinished_bodies_keep_out_neither_heartbeats_nor_other_tokens() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
+    let b = server.team("b", json!({})).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    let begun = stream::iter([Ok::<_, Infallible>(Bytes::from(vec![b' '; 100_000]))]);
+    let body = Body::from_stream(stream::StreamExt::chain(begun, stream::pending()));
+    let mut unfinished = server.send(request(&a, "POST /v1/instances:batch", body)).boxed_local();
+    assert!((&mut unfinished).now_or_never().is_none());
+
+    assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
+    server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}/heartbeat"), "{}").await;
+    server.succeeds(&a, &format!("DELETE {INSTANCE}"), "").await;
+    drop(unfinished);
+    assert_eq!(server.used(&a, "bytes_in_flight").await, 0);
+}
+
+#[tokio::test]
+async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes_in_flight": 150_000})).await;
+    server.register_large(&a, 10).await;
+    let mut slow = Vec::new();
+    for _ in 0..20 {
+        slow.push(server.unread(&a, "/v1/apps/a-big/instances").await);
+    }
+    assert!(slow.iter().all(|answer| answer.status() == 200));
+    let not_cached = "/v1/apps/a-big/instances?state=up";
+    slow.push(server.unread(&a, not_cached).await);
+    assert_over(&server.call_as(&a, &format!("GET {not_cached}"), "").await, "bytes_in_flight");
+    drop(slow);
+    assert_eq!(server.used(&a, "bytes_in_flight").await, 0);
+}
+
+#[tokio::test]
+async fn a_full_node_still_serves_its_admin_socket() {
+    let limits = NodeLimits { bytes_in_flight: 50_000, ..NodeLimits::default() };
+    let authentication = Authentication::Required;
+    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let a = server.team("a", json!({"bytes_in_flight": 1_000_000})).await;
+    server.register_large(&a, 10).await;
+    let _slow = server.unread(&a, "/v1/apps/a-big/instances").await;
+    let refused = server.call_as(&a, "GET /v1/apps/a-big", "").await;
+    assert_eq!(refused.problem(), (503, "overloaded".into()));
+    server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
+}
+
+#[tokio::test]
+async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_valid() {
+    let server = secured();
+    let a = server.team("a", json!({"connections": 1})).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    let status = async |in_use: &InUse, line: &str| {
+        let from = ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
+        let connection = server.service.for_connection(from, in_use.clone());
+        connection.oneshot(request(&a, line, Body::empty())).await.expect("infallible").status()
+    };
+    let (first, second, read) = (InUse::default(), InUse::default(), format!("GET {INSTANCE}"));
+    assert_eq!(status(&first, &read).await, 200);
+    assert_eq!(status(&first, &read).await, 200);
+    assert_eq!(status(&second, &read).await, 429);
+    assert_eq!(status(&second, &format!("PUT {INSTANCE}/heartbeat")).await, 200);
+    assert_eq!((first.is_set(), second.is_set()), (true, false));
+    server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
+    assert!(!first.is_set());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_searches_of_one_token_wait_for_each_other_and_not_for_those_of_another() {
+    let server = secured();
+    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
+    let search = "GET /v1/apps/a-pay/instances?q=one";
+    let held = server.registry.background_gate.lock().await;
+    let mut running = server.call_as(&a, search, "").boxed_local();
+    assert!((&mut running).now_or_never().is_none());
+    assert_over(&server.call_as(&a, search, "").await, "background_percent");
+    assert_eq!(*server.registry.background_calls.lock(), [IfBusy::Refuse]);
+    drop(held);
+    running.await;
+    server.succeeds(&b, "GET /v1/apps/b-pay/instances?q=one", "").await;
+}
+
+#[tokio::test]
+async fn filters_run_only_in_the_background() {
+    let server = Server::new();
+    server.call(&format!("PUT {INSTANCE}"), "{}").await;
+    let filter = "filter=weight==2";
+    let mut watch = server.lines(&format!("/v1/watch?from=1&{filter}")).await;
+    let poll = format!("/v1/apps/a-pay/instances?index=1&{filter}");
+    let mut poll = server.get(&poll).boxed_local();
+    assert!((&mut poll).now_or_never().is_none());
+    server.call(&format!("PATCH {INSTANCE}"), r#"{"weight":2}"#).await;
+    server.registry.background_calls.lock().clear();
+    watch.line().await;
+    poll.await;
+    // The watch and the long poll look at the change, and then the list is filtered.
+    let calls = server.registry.background_calls.lock().clone();
+    assert_eq!(calls, [IfBusy::Wait, IfBusy::Wait, IfBusy::Refuse]);
+}
+
+#[tokio::test]
+async fn the_cursors_of_one_token_do_not_push_out_those_of_another() {
+    let server = secured();
+    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    for (token, team) in [(&a, "a"), (&b, "b")] {
+        for id in 0..2 {
+            server.succeeds(token, &format!("PUT /v1/apps/{team}-x/instances/{id}"), "{}").await;
+        }
+    }
+    let list = "GET /v1/apps/b-x/instances?limit=1";
+    let cursor = server.succeeds(&b, list, "").await["next_cursor"].take();
+    for _ in 0..300 {
+        server.unread(&a, "/v1/apps/a-x/instances?limit=1").await;
+    }
+    server.succeeds(&b, &format!("{list}&cursor={}", cursor.as_str().expect("text")), "").await;
+}
+
+#[tokio::test]
+async fn cursors_keep_no_more_of_earlier_states_than_the_state_may_have() {
+    let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
+    let authentication = Authentication::Required;
+    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let a = server.team("a", json!({})).await;
+    let (list, mut next_pages) = ("GET /v1/apps/a-big/instances?limit=1", Vec::new());
+    for _ in 0..3 {
+        server.register_large(&a, 10).await;
+        let cursor = server.succeeds(&a, list, "").await["next_cursor"].take();
+        next_pages.push(format!("{list}&cursor={}", cursor.as_str().expect("text")));
+    }
+    for (line, status) in next_pages.iter().zip([410, 200, 200]) {
+        assert_eq!(server.call_as(&a, line, "").await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn sessions_end_with_their_token_but_outlast_its_rotation() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    let session = server.succeeds(&a, "POST /v1/sessions", "{}").await["session"].take();
+    let on_session = json!({"session": session}).to_string();
+    server.succeeds(&a, "POST /v1/locks/a-lock/acquire", &on_session).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    let sessions = || server.registry.version().catalog.session_count();
+    server.token("a", "rotated", &["operate a-*"]).await;
+    assert_eq!(sessions(), 2);
+    server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
+    assert_eq!(sessions(), 0);
+    let events = server.as_admin("GET /v1/events?kind=lock", Value::Null).await.json();
+    assert_eq!(events["events"][0]["detail"], "removed by an operator: token a was revoked");
+}
+
+#[tokio::test]
+async fn the_history_names_who_made_a_shard_set_although_its_client_left() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    server.registry.answers_slowly.store(true, std::sync::atomic::Ordering::Relaxed);
+    let set = r#"{"apps":["a-pay"],"workers":"a-pay"}"#;
+    assert!(server.call_as(&a, "PUT /v1/shard-sets/a-set", set).now_or_never().is_none());
+    let events = server.as_admin("GET /v1/events?kind=audit", Value::Null).await.json();
+    let [id, detail, by] = ["id", "detail", "by"].map(|field| &events["events"][0][field]);
+    assert_eq!(json!([id, detail, by]), json!(["a-set", "set this shard set", "a"]));
+    assert_eq!(server.call_as(&a, "GET /v1/events?kind=audit&app=a-pay", "").await.status, 403);
+}

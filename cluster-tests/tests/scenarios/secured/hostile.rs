@@ -1,0 +1,247 @@
+//! One team cannot hurt another (invariant L6 in ARCHITECTURE.md).
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cluster_tests::client::{Client, Credentials};
+use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
+use cluster_tests::watch::{Form, Line, Stream};
+use cluster_tests::{locks, ports};
+use reqwest::Method;
+use roster::node::process::raise_file_limit;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::three_nodes;
+
+const HOSTILE_FOR: Duration = Duration::from_secs(120);
+
+/// The three tokens of the hostile team, and that of the other team.
+const WRITER: &str = "rst_writer_hostile";
+const READER: &str = "rst_reader_hostile";
+const POWERLESS: &str = "rst_none_hostile";
+const DECENT: &str = "rst_b_decent";
+
+/// The nodes' settings. A token gets a quarter of the last three.
+const STATE_MIB: u64 = 64;
+const CONNECTIONS: u64 = 1_200;
+const WATCHERS: u64 = 480;
+const IN_FLIGHT_MIB: u64 = 64;
+
+/// The sum in docs/security.md for these settings, without the 832 MiB of caches for lists and
+/// idempotency keys, which this test cannot fill.
+const MEMORY_MIB: u64 = 384 + 4 * STATE_MIB + 3 * IN_FLIGHT_MIB + (CONNECTIONS + WATCHERS) / 4;
+
+/// The costliest loop that a filter may have, percent-encoded.
+const FILTER: &str = "metadata.all(k,metadata%5Bk%5D!=k%26%26metadata%5Bk%5D!=id)";
+
+/// The start of an HTTP/2 connection, with the head of a frame that never ends.
+const UNFINISHED_FRAME: &[u8] =
+    b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\x40\0\0\0\0\0\0\x01";
+
+/// The hostile team, which uses the nodes' ports without TLS.
+#[derive(Default)]
+struct Hostile {
+    tasks: JoinSet<()>,
+    /// The quotas that refusals have named.
+    refusals: Arc<Mutex<BTreeSet<String>>>,
+}
+
+fn request(token: &str, line: &str, length: usize, body: &[u8]) -> Vec<u8> {
+    let head = format!(
+        "{line} HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {token}\r\ncontent-length: {length}\r\n\r\n"
+    );
+    [head.as_bytes(), body].concat()
+}
+
+fn get(token: &str, path: &str) -> Vec<u8> {
+    request(token, &format!("GET {path}"), 0, b"")
+}
+
+fn send(line: &str, body: &Value) -> Vec<u8> {
+    let body = body.to_string();
+    request(WRITER, line, body.len(), body.as_bytes())
+}
+
+/// The largest metadata, in as many entries as possible.
+fn metadata(round: u64) -> Value {
+    (0..256).map(|key| (format!("{key:x}"), json!(format!("{round:060}")))).collect()
+}
+
+impl Hostile {
+    /// Starts `count` clients. Each sends a request, reads the begin of the answer or, if `reads`,
+    /// all that comes, and starts again after `pause`.
+    fn repeat(
+        &mut self,
+        (count, to): (usize, SocketAddr),
+        (pause, reads): (Duration, bool),
+        request: impl Fn(u64) -> Vec<u8> + Clone + Send + 'static,
+    ) {
+        for _ in 0..count {
+            let (refusals, request) = (self.refusals.clone(), request.clone());
+            self.tasks.spawn(async move {
+                for round in 0.. {
+                    let (next, request) = (Instant::now() + pause, request(round));
+                    let mut stream = None;
+                    let exchange = async {
+                        let socket = TcpSocket::new_v4()?;
+                        socket.set_recv_buffer_size(4096)?;
+                        let stream = stream.insert(socket.connect(to).await?);
+                        stream.write_all(&request).await?;
+                        let mut begin = vec![0; 4096];
+                        let length = stream.read(&mut begin).await?;
+                        let text = String::from_utf8_lossy(&begin[..length]);
+                        let named = text.split("its quota ").skip(1);
+                        let named = named.filter_map(|rest| Some(rest.split_once('=')?.0.into()));
+                        refusals.lock().expect("not poisoned").extend(named);
+                        while reads && stream.read(&mut begin).await? > 0 {}
+                        std::io::Result::Ok(())
+                    };
+                    drop(timeout(pause.max(READY_WITHIN / 2), exchange).await);
+                    tokio::time::sleep_until(next).await;
+                }
+            });
+        }
+    }
+
+    fn attack(&mut self, (plain, peer): (SocketAddr, SocketAddr)) {
+        let (slowly, again) = (Duration::from_secs(20), Duration::from_secs(2));
+        let watch = format!("/v1/watch?app=a-hot&filter={FILTER}");
+        self.repeat((150, plain), (slowly, true), move |_| get(WRITER, &watch));
+        self.repeat((1, plain), (again, false), |round| {
+            send("PUT /v1/apps/a-hot/instances/one", &json!({"metadata": metadata(round)}))
+        });
+        self.repeat((1, plain), (again, false), move |round| {
+            let app = |n| json!({"op": "register", "app": format!("a-{round}-{n}"), "id": "i", "ttl": "1h"});
+            send("POST /v1/instances:batch", &json!({"items": Vec::from_iter((0..500).map(app))}))
+        });
+        for line in ["POST /v1/heartbeats", "POST /v1/sessions"] {
+            let unfinished = Arc::new(request(POWERLESS, line, 1 << 20, &vec![b' '; 1_000_000]));
+            self.repeat((25, plain), (slowly, false), move |_| unfinished.to_vec());
+        }
+        let list = "/v1/health/service/a-big?passing=1";
+        self.repeat((100, plain), (slowly, false), |_| get(READER, list));
+        self.repeat((250, plain), (slowly, false), |_| get(READER, "/v1/apps/a-big"));
+        let frame = [UNFINISHED_FRAME, &[0; 16_000]].concat();
+        self.repeat((300, plain), (slowly, false), move |_| frame.clone());
+        self.repeat((300, peer), (slowly, false), |_| Vec::new());
+    }
+}
+
+/// Starts a secured cluster. Returns it with each node's port without TLS, and the decent client.
+async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
+    let mut cluster = three_nodes()
+        .set("--election-timeout", "2s")
+        .set("--request-timeout", "20s")
+        .set("--max-state-mib", STATE_MIB)
+        .set("--max-connections", CONNECTIONS)
+        .set("--max-watchers", WATCHERS)
+        .set("--max-in-flight-mib", IN_FLIGHT_MIB)
+        .prepare();
+    let certs = cluster.create_certificates("certs", &[]);
+    let credentials =
+        |token: &str| Credentials { ca_file: certs.join("ca.crt"), token: token.into() };
+    cluster.use_credentials(credentials(TOKEN));
+    let mut plain = Vec::new();
+    for id in cluster.ids() {
+        let address = ports::free(cluster.api(id).ip(), 1)[0];
+        let own = certs.join(id.to_string()).display().to_string();
+        cluster.start(id, &["--certs", &own, "--listen-plain", &address.to_string()]);
+        plain.push(address);
+    }
+    cluster.ready().await;
+    cluster.create_token(1).await;
+    let admin = cluster.client().with_timeout(READY_WITHIN);
+    for (name, text, grants) in [
+        ("writer", WRITER, json!(["join a-*"])),
+        ("reader", READER, json!(["read a-*"])),
+        ("none", POWERLESS, json!([])),
+        ("b", DECENT, json!(["join b-*"])),
+    ] {
+        let sha256 = format!("{:x}", Sha256::digest(text));
+        let token = json!({"grants": grants, "sha256": sha256, "quotas": {"objects": 5_000}});
+        admin.at(1).put(&format!("/v1/tokens/{name}"), &token).await.expect("created");
+    }
+    let big =
+        json!({"ip": "192.0.2.1", "port": 80, "ttl": "1h", "metadata": {"k": "v".repeat(15_000)}});
+    for id in 0..300 {
+        admin.at(1).put(&format!("/v1/apps/a-big/instances/{id}"), &big).await.expect("stored");
+    }
+    admin.at(1).register("a-hot", "one", "1h").await.expect("registered");
+    cluster.converged().await;
+    let endpoints = cluster.ids().into_iter().map(|id| (id, cluster.api(id))).collect();
+    let decent = Client::with(endpoints, Some(credentials(DECENT))).with_timeout(READY_WITHIN);
+    (cluster, plain, decent)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
+    raise_file_limit();
+    let (cluster, plain, decent) = start().await;
+    let own = decent.at(1).register("b-pay", "a", "15s").await.expect("registered");
+    let session = locks::session(&decent.at(1), "b", "15s").await;
+    let acquire = decent.at(1).request(Method::POST, "/v1/locks/b-lock/acquire");
+    let held = decent.at(1).send(acquire.json(&json!({"session": session}))).await;
+    let fencing_token = held.expect("it is free").json()["fencing_token"].as_u64().expect("held");
+
+    let mut hostile = Hostile::default();
+    for (id, plain) in cluster.ids().into_iter().zip(plain) {
+        hostile.attack((plain, cluster.peer(id)));
+    }
+    let end = Instant::now() + HOSTILE_FOR;
+    let nodes = || cluster.ids().into_iter().cycle().take_while(|_| Instant::now() < end);
+    let heartbeats = async {
+        for at in nodes().map(|id| decent.at(id)) {
+            at.heartbeat("b-pay", "a", own.incarnation).await.expect("the instance is renewed");
+            let renew = at.request(Method::PUT, &format!("/v1/sessions/{session}/heartbeat"));
+            at.send(renew).await.expect("the session is renewed");
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    let lists_and_events = async {
+        for (round, id) in nodes().enumerate() {
+            let client = decent.reconnected();
+            let (at, id) = (client.at(id), round.to_string());
+            let new = at.register("b-new", &id, "1h").await.expect("registered");
+            let query = format!("app=b-new&filter=id!=%22%22&from={}", new.incarnation - 1);
+            let mut watch = Stream::open(&at, &query, Form::Lines).await.expect("it begins");
+            while !matches!(watch.next().await.expect("a line"), Line::Event(_)) {}
+            let list = at.get("/v1/apps/b-new/instances?filter=id!=%22%22").await.expect("listed");
+            assert_eq!(list.json()["instances"].as_array().map(Vec::len), Some(round + 1));
+            let memory = at.get("/v1/node").await.expect("a status").json()["memory_bytes"].take();
+            let mib = memory.as_u64().expect("a number") >> 20;
+            assert!(mib <= MEMORY_MIB, "a node takes {mib} MiB");
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::join!(heartbeats, lists_and_events);
+    hostile.tasks.shutdown().await;
+
+    let holds = locks::holds(&decent.at(1), "b-lock", fencing_token).await;
+    assert!(holds.expect("it is checked"), "the lock was lost");
+    let refusals = hostile.refusals.lock().expect("not poisoned").clone();
+    for quota in ["objects", "connections", "watches", "bytes_in_flight"] {
+        assert!(refusals.contains(quota), "the hostile team has met only {refusals:?}");
+    }
+}
+
+#[tokio::test]
+async fn strangers_at_the_peer_port_of_an_open_node_take_only_a_few_of_its_files() {
+    raise_file_limit();
+    let cluster = three_nodes().nodes(1).start().await;
+    let mut strangers = Vec::new();
+    for _ in 0..600 {
+        let mut stream = TcpStream::connect(cluster.peer(1)).await.expect("it is accepted");
+        drop(super::ask(&mut stream).await);
+        strangers.push(stream);
+    }
+    let metrics = cluster_tests::metrics::Metrics::of(&cluster.client().at(1)).await;
+    let open = metrics.expect("metrics").value("process_open_fds", &[]);
+    assert!(open < 400.0, "{open} files are open");
+}
