@@ -188,7 +188,7 @@ where
         let template = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
         let mut active_request =
             self.route_context.begin(request.method(), request.headers(), template);
-        let in_flight = InFlight::new(request.method(), template);
+        let in_flight = InFlight::new(&request, template);
         request.extensions_mut().insert(in_flight.clone());
         active_request.in_flight = Some(in_flight);
         active_request.respond_with(|| self.inner.call(request))

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt};
-use http::Method;
+use http::{Method, Request, Version};
 use http_body::Body as _;
 use parking_lot::Mutex;
 use roster_registry::events::{Change, EventFilter};
@@ -25,7 +25,8 @@ use crate::registry::{Feed, FeedItem};
 pub(crate) const REQUEST_BYTES: usize = 4 * 1024;
 
 /// Size in bytes from which an answer, or a watch's next changes, are counted. Smaller ones are a
-/// part of what each connection and each watch may take.
+/// part of what each connection and each watch may take, except with HTTP/2, where a connection has
+/// many answers at once.
 const COUNTED_BYTES_MIN: usize = 16 * 1024;
 
 /// Memory for each buffer of an answer, in bytes. Smaller buffers are not worth sharing.
@@ -63,6 +64,8 @@ const COMPUTING: [&str; 3] =
 pub(crate) struct InFlight {
     resource: Resource,
     is_read: bool,
+    /// With HTTP/2, the size of the request's head, which is not in a buffer of the connection.
+    stream_bytes: Option<usize>,
     admitted: Arc<Mutex<Option<Admitted>>>,
 }
 
@@ -70,11 +73,17 @@ type Admitted = (Budget, Vec<Claim>);
 
 impl InFlight {
     /// `template` is the path of the request's route.
-    pub fn new(method: &Method, template: Option<&str>) -> Self {
+    pub fn new(request: &Request<Body>, template: Option<&str>) -> Self {
+        let method = request.method();
+        let stream_bytes = (request.version() == Version::HTTP_2).then(|| {
+            let target = request.uri().path_and_query().map_or(0, |it| it.as_str().len());
+            let headers = request.headers().iter();
+            target + headers.map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
+        });
         let is_upkeep = UPKEEP.iter().any(|(of, path)| of == method && Some(*path) == template);
         let resource = if is_upkeep { Resource::Upkeep } else { Resource::Traffic };
         let is_read = method.is_safe() || template.is_some_and(|path| COMPUTING.contains(&path));
-        Self { resource, is_read, admitted: Arc::default() }
+        Self { resource, is_read, stream_bytes, admitted: Arc::default() }
     }
 
     pub fn is_upkeep(&self) -> bool {
@@ -83,7 +92,7 @@ impl InFlight {
 
     /// Begins to count the request, unless its caller has too much in flight.
     pub fn admit(&self, budget: &Budget) -> Result<(), ApiError> {
-        let claim = budget.claim(self.resource, REQUEST_BYTES)?;
+        let claim = budget.claim(self.resource, REQUEST_BYTES + self.stream_bytes.unwrap_or(0))?;
         *self.admitted.lock() = Some((budget.clone(), vec![claim]));
         Ok(())
     }
@@ -110,14 +119,14 @@ impl InFlight {
         let Some((budget, claims)) = self.admitted.lock().take() else { return };
         drop(claims);
         let bytes = response.body().size_hint().exact().unwrap_or(0) as usize;
-        if bytes < COUNTED_BYTES_MIN {
+        if bytes == 0 || (bytes < COUNTED_BYTES_MIN && self.stream_bytes.is_none()) {
             return;
         }
         // A body of known size is in memory, so reading it neither waits nor fails.
         let frames = std::mem::take(response.body_mut()).into_data_stream().try_collect();
         let mut frames: Vec<Bytes> = frames.now_or_never().and_then(Result::ok).unwrap_or_default();
         let room = budget.check_room(self.resource);
-        let own = budget.claim_anyway(self.resource, frames.len() * FRAME_BYTES);
+        let own = budget.claim_anyway(self.resource, REQUEST_BYTES + frames.len() * FRAME_BYTES);
         let shared = budget.claim_shared(address_of(&frames), bytes);
         match room {
             Err(full) if self.is_read && !self.is_upkeep() => *response = full.into_response(),

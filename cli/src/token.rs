@@ -147,7 +147,9 @@ struct Rotate {
 struct TokenView {
     name: String,
     grants: Vec<String>,
+    #[serde(default)]
     quotas: Quotas,
+    #[serde(default)]
     usage: Vec<Usage>,
     note: String,
     secrets: Vec<Secret>,

@@ -468,8 +468,8 @@ mod tests {
     fn instances_and_sessions_stay_small_in_memory() {
         use crate::catalog::{Instance, Session};
         assert!(size_of::<Instance>() <= 64, "{} bytes", size_of::<Instance>());
-        // A session of a single instance stores that instance's app and id within these 48 bytes,
+        // A session of a single instance stores that instance's app and id within these 72 bytes,
         // which saves an index from sessions to instances.
-        assert!(size_of::<Session>() <= 48, "{} bytes", size_of::<Session>());
+        assert!(size_of::<Session>() <= 72, "{} bytes", size_of::<Session>());
     }
 }

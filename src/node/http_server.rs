@@ -73,6 +73,9 @@ const CLIENT_BUFFER_BYTES: usize = 128 * 1024;
 const CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
 const CLIENT_STREAM_BUFFER_BYTES: usize = 64 * 1024;
 
+/// Maximum number of requests at once on a client's HTTP/2 connection; RFC 9113 recommends no fewer.
+const CLIENT_STREAMS_MAX: u32 = 100;
+
 /// Number of attempts to make room for a new connection at the connection limit, before the
 /// connection is refused. Each attempt closes connections that have not sent an accepted request
 /// yet, then yields so that their tasks can end.
@@ -511,6 +514,7 @@ pub async fn serve_http(
             false => builder
                 .initial_stream_window_size(CLIENT_WINDOW_BYTES)
                 .initial_connection_window_size(CLIENT_WINDOW_BYTES)
+                .max_concurrent_streams(CLIENT_STREAMS_MAX)
                 .max_send_buf_size(CLIENT_STREAM_BUFFER_BYTES),
         };
         // Boxed, so that the large HTTP/2 future does not enlarge the task of every HTTP/1

@@ -10,7 +10,7 @@ use roster_registry::quota::{Quota, Quotas, Usage};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use utoipa::ToSchema;
-use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, Type};
+use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, SchemaType, Type};
 
 use super::instance::expires_in;
 use super::scalar::{Integer, Millis, Moment, short_text};
@@ -36,7 +36,7 @@ pub(crate) struct TokenBody {
     /// The quotas that differ from their defaults.
     #[serde(default)]
     #[schema(schema_with = quotas_schema)]
-    quotas: BTreeMap<Quota, Integer<u64>>,
+    quotas: Option<BTreeMap<Quota, Option<Integer<u64>>>>,
     /// The SHA-256 of the token's whole text, `rst_<name>_<secret>`. Required for a new token. For
     /// an existing token, it replaces the secret.
     #[schema(value_type = Option<Sha256Text>)]
@@ -79,7 +79,12 @@ impl TokenBody {
         Ok(PutToken {
             name,
             grants: Grants(grants),
-            quotas: self.quotas.into_iter().map(|(quota, limit)| (quota, limit.0)).collect(),
+            quotas: self
+                .quotas
+                .into_iter()
+                .flatten()
+                .filter_map(|(quota, limit)| Some((quota, limit?.0)))
+                .collect(),
             note: short_text("note", self.note.unwrap_or_default())?,
             secret,
             expires_in_ms: self.expires.as_deref().map(expires_in).transpose()?,
@@ -110,7 +115,7 @@ pub(crate) struct TokenView<'a> {
     name: &'a str,
     grants: Vec<String>,
     /// The quotas that were set for the token.
-    #[schema(schema_with = quotas_schema)]
+    #[schema(value_type = BTreeMap<String, u64>)]
     quotas: &'a Quotas,
     usage: Vec<UsageView>,
     note: &'a str,
@@ -151,9 +156,10 @@ impl UsageView {
 }
 
 fn quotas_schema() -> Object {
-    let limit = || ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0));
+    let optional = |of| ObjectBuilder::new().schema_type(SchemaType::from_iter([of, Type::Null]));
+    let limit = || optional(Type::Integer).minimum(Some(0));
     let object =
-        ObjectBuilder::new().additional_properties(Some(AdditionalProperties::FreeForm(false)));
+        optional(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(false)));
     Quota::ALL.iter().fold(object, |object, quota| object.property(quota.as_str(), limit())).build()
 }
 

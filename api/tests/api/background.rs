@@ -27,20 +27,16 @@ async fn only_long_requests_run_in_the_background() {
     let server = Server::new();
     register(&server, "few", 100).await;
     register(&server, "many", MANY).await;
-    for light in [
-        "/v1/apps",
-        "/v1/apps/few",
-        "/v1/apps/few/instances",
-        "/v1/apps/few/instances?q=z",
-        "/v1/apps/few/instances/i0001",
-        "/v1/apps/many/instances?limit=100",
-    ] {
+    for light in
+        ["/v1/apps", "/v1/apps/few", "/v1/apps/few/instances", "/v1/apps/few/instances/i0001"]
+    {
         assert_eq!(server.get(light).await.status, StatusCode::OK, "{light}");
         assert_eq!(background_jobs(&server), [], "{light}");
     }
     for long in [
         "/v1/apps/many/instances",
-        "/v1/apps/many/instances?limit=10&q=z",
+        "/v1/apps/many/instances?limit=100",
+        "/v1/apps/few/instances?q=z",
         "/v1/instances?q=nowhere",
         "/v1/shards",
         "/v1/events",
@@ -49,9 +45,9 @@ async fn only_long_requests_run_in_the_background() {
         assert_eq!(server.get(long).await.status, StatusCode::OK, "{long}");
         assert_eq!(background_jobs(&server), [IfBusy::Refuse], "{long}");
     }
-    // A filter is parsed in the background, even for a short list.
+    // A filter is parsed and run in the background, even for a short list.
     assert_eq!(server.get("/v1/apps/few/instances?filter=zone=='z'").await.status, StatusCode::OK);
-    assert_eq!(background_jobs(&server), [IfBusy::Wait]);
+    assert_eq!(background_jobs(&server), [IfBusy::Wait, IfBusy::Refuse]);
     // These requests take two jobs: one finds the instances, and the other renders them once the
     // leader has sent the times of their last heartbeats.
     for in_two_turns in [

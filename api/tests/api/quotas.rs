@@ -6,9 +6,10 @@ use std::convert::Infallible;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{FutureExt, stream};
-use http::{Request, Response};
-use roster_api::registry::IfBusy;
+use http::{Request, Response, Version};
+use roster_api::registry::{IfBusy, Registry};
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
+use roster_registry::command::LEVEL;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -20,6 +21,7 @@ const INSTANCE: &str = "/v1/apps/a-pay/instances/one";
 impl Server {
     /// Creates a token that may operate the names that begin with its own, and returns its text.
     async fn team(&self, name: &str, quotas: Value) -> String {
+        self.registry.raise_level(LEVEL, None).await.expect("an answer");
         let text = text_of(name, "secret");
         let grants = [format!("operate {name}-*")];
         let body = json!({"grants": grants, "quotas": quotas, "sha256": digest(&text)});
@@ -165,7 +167,7 @@ async fn unfinished_bodies_keep_out_neither_heartbeats_nor_other_tokens() {
 #[tokio::test]
 async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
     let server = secured();
-    let a = server.team("a", json!({"bytes_in_flight": 150_000})).await;
+    let a = server.team("a", json!({"bytes_in_flight": 250_000})).await;
     server.register_large(&a, 10).await;
     let mut slow = Vec::new();
     for _ in 0..20 {
@@ -177,6 +179,19 @@ async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
     assert_over(&server.call_as(&a, &format!("GET {not_cached}"), "").await, "bytes_in_flight");
     drop(slow);
     assert_eq!(server.used(&a, "bytes_in_flight").await, 0);
+}
+
+#[tokio::test]
+async fn small_answers_count_only_where_a_connection_can_have_many() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    server.succeeds(&a, "PUT /v1/apps/a-pay", "{}").await;
+    for (version, counts) in [(Version::HTTP_11, false), (Version::HTTP_2, true)] {
+        let mut request = request(&a, "GET /v1/apps/a-pay", Body::empty());
+        *request.version_mut() = version;
+        let _unread = server.service.clone().oneshot(request).await;
+        assert_eq!(server.used(&a, "bytes_in_flight").await != 0, counts, "{version:?}");
+    }
 }
 
 #[tokio::test]

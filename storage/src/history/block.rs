@@ -80,7 +80,7 @@ impl Builder {
     pub fn push(&mut self, change: &Change, encoded: &[u8]) {
         self.raw.extend_from_slice(encoded);
         self.upto = change.at.revision;
-        self.marks.extend(change.visible().filter_map(Mark::of_event));
+        self.marks.extend(change.visible().map(Mark::of_event));
         let wall = change.at.stamp.wall_ms;
         let (oldest, newest) = self.walls.unwrap_or((wall, wall));
         self.walls = Some((oldest.min(wall), newest.max(wall)));

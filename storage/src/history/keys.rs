@@ -116,10 +116,11 @@ impl Mark {
         Self(XxHash64::oneshot(seed, lock.name.as_str().as_bytes()) as u32 % LOCK_MARKS)
     }
 
-    /// Returns the name hash of the app or lock that the event is about. All events visible to
-    /// clients have one.
-    pub fn of_event(event: &Event) -> Option<Self> {
-        event.lock().map(Self::of_lock).or_else(|| event.app().map(Self::of))
+    /// Returns the name hash of the app or lock that the event is about. Other events, such as those
+    /// of tokens, share one mark, since a block without marks counts as having no events.
+    pub fn of_event(event: &Event) -> Self {
+        let named = event.lock().map(Self::of_lock).or_else(|| event.app().map(Self::of));
+        named.unwrap_or(Self(LOCK_MARKS))
     }
 }
 
