@@ -132,8 +132,8 @@ class CoordinatorState:
             if current is not lost:
                 return current
             LOG.warning(
-                "Session %s of this coordinator has expired without heartbeats: opening another "
-                "one, and joining %d groups again",
+                "Session %s of this coordinator has expired, or its token was revoked: opening "
+                "another one, and joining %d groups again",
                 lost.number,
                 len(self._memberships),
             )

@@ -37,13 +37,16 @@ def test_coordinators_continue_with_the_next_token(tmp_path: Path) -> None:
             assert second.get_leader(b"group").get() == b"a"
             with pytest.raises(tooz.ToozError, match='needs the grant "read \\*"'):
                 first.get_groups().get()
+            assert lock.is_still_owner() and first.stand_down_group_leader(b"group")
 
+            # A revocation, unlike a rotation, ends the token's sessions, and with them its locks.
             node.revoke_token("cloud-1")
             with pytest.raises(tooz.ToozError, match="token is not valid.*token_file"):
                 first.heartbeat()
             node.write_token(file, "cloud-1", "operate cloud-1/*")
             first.heartbeat()
-            assert lock.is_still_owner() and first.stand_down_group_leader(b"group")
+            assert not lock.is_still_owner()
+            assert first.get_members(b"group").get() == {b"a"}
         finally:
             first.stop()
             second.stop()
