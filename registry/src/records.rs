@@ -87,11 +87,17 @@ pub struct AppRecord {
 
 impl AppRecord {
     /// Returns all fields except `members_changed`. Every registration changes that field, so it is
-    /// hashed separately and the rest need not be hashed again.
+    /// hashed separately and the rest need not be hashed again. So is `token`, if there is one.
     pub(crate) fn rarely_changed(&self) -> impl PartialEq + Serialize + '_ {
-        let Self { policy, revision, members_changed: _, empty_since_ms, documents_changed, token } =
-            self;
-        (policy, revision, empty_since_ms, documents_changed, token)
+        let Self {
+            policy,
+            revision,
+            members_changed: _,
+            empty_since_ms,
+            documents_changed,
+            token: _,
+        } = self;
+        (policy, revision, empty_since_ms, documents_changed)
     }
 }
 
@@ -573,6 +579,8 @@ impl StateHash {
         // record.
         let members = |record: &AppRecord| record.members_changed;
         self.change(kind::MEMBERS, app, before.map(members), now.map(members));
+        let token = |record: Option<&AppRecord>| record?.token.clone();
+        self.change(kind::APP_TOKEN, app, token(before), token(now));
     }
 
     /// Updates the hash after a change of a shard set's record. The configuration is hashed
@@ -583,12 +591,12 @@ impl StateHash {
         before: Option<&ShardSetRecord>,
         now: Option<&ShardSetRecord>,
     ) {
-        let config = |record: &ShardSetRecord| {
-            (record.config.clone(), record.revision, record.token.clone())
-        };
+        let config = |record: &ShardSetRecord| (record.config.clone(), record.revision);
         self.change(kind::SHARD_SET, set, before.map(config), now.map(config));
         let state = |record: &ShardSetRecord| (record.epoch, record.scaling);
         self.change(kind::SHARD_SET_STATE, set, before.map(state), now.map(state));
+        let token = |record: Option<&ShardSetRecord>| record?.token.clone();
+        self.change(kind::SHARD_SET_TOKEN, set, token(before), token(now));
     }
 
     pub(crate) fn add_instance(&mut self, key: &InstanceKey, value: &Instance) {
@@ -637,6 +645,8 @@ pub(crate) mod kind {
     pub const MEMBERS: u8 = 15;
     pub const TOKEN: u8 = 16;
     pub const SESSION_KEY: u8 = 17;
+    pub const APP_TOKEN: u8 = 18;
+    pub const SHARD_SET_TOKEN: u8 = 19;
 }
 
 fn hash_of<K: Serialize, V: Serialize>(kind: u8, key: &K, value: &V) -> u64 {
