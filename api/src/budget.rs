@@ -2,7 +2,7 @@
 //!
 //! A request makes a [`Claim`] for whatever it holds for longer than a moment. A claim is refused if
 //! the token, or the node as a whole, has reached its limit. So the last claim may exceed a limit,
-//! and no request or answer is too large to pass alone.
+//! and no request is too large to pass alone.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,6 +30,16 @@ const PARTS: u64 = 4;
 
 /// Bytes that the heartbeats and deregistrations of all tokens together may have in flight.
 const UPKEEP_BYTES_MAX: u64 = 64 << 20;
+
+/// Bytes of each kind that a token may have in flight even if others have filled the node.
+const RESERVED_BYTES: u64 = 64 << 10;
+
+/// Bytes that the answers to requests without an account may have in flight.
+const REFUSALS_BYTES_MAX: u64 = 16 << 20;
+
+/// Bytes of a token's batches of heartbeats that may be in the queue to the leader. A larger batch
+/// is there alone.
+const QUEUED_BYTES_MAX: usize = 32 << 10;
 
 /// Permits of a token's semaphore for background work. A task takes as many of them as leave room
 /// for the token's number of tasks, which may change at any time.
@@ -72,6 +82,7 @@ struct Account {
     long_work: Semaphore,
     short_work: Semaphore,
     turns: Semaphore,
+    queued_heartbeats: Semaphore,
 }
 
 impl Account {
@@ -84,6 +95,7 @@ impl Account {
             long_work: Semaphore::new(PERMITS as usize),
             short_work: Semaphore::new(PERMITS as usize),
             turns: Semaphore::new(TURNS),
+            queued_heartbeats: Semaphore::new(QUEUED_BYTES_MAX),
         })
     }
 }
@@ -148,6 +160,12 @@ impl Drop for Claim {
 }
 
 impl Budget {
+    /// Creates the budget for the answers to requests that need no token, or were refused.
+    pub fn for_refusals() -> Self {
+        let limits = NodeLimits { bytes_in_flight: REFUSALS_BYTES_MAX, ..NodeLimits::default() };
+        Self { account: Account::new(Arc::default(), limits), token: None }
+    }
+
     /// Returns the token's limit; `None` if there is none.
     pub fn quota(&self, quota: Quota) -> Option<u64> {
         let limits = &self.account.limits;
@@ -174,34 +192,41 @@ impl Budget {
         u64::from(tasks) * 100 / self.account.limits.background_tasks
     }
 
-    /// Fails if the token or the node has reached its limit for `resource`.
-    pub fn check_room(&self, resource: Resource) -> Result<(), ApiError> {
+    /// Fails if the token or the node has reached its limit for `resource`. `wanted` matters only on
+    /// a full node, which still has [`RESERVED_BYTES`] for each token.
+    pub fn check_room(&self, resource: Resource, wanted: usize) -> Result<(), ApiError> {
+        self.check_quota(resource)?;
+        if self.token.is_some() && self.used(resource) + wanted as u64 <= RESERVED_BYTES {
+            return Ok(());
+        }
         let of_node = self.account.of_node.of(resource).load(Ordering::Relaxed);
+        match resource {
+            Resource::Upkeep if of_node >= UPKEEP_BYTES_MAX => Err(too_many_heartbeats()),
+            Resource::Traffic if of_node >= self.account.limits.bytes_in_flight => {
+                Err(ApiError::overloaded(
+                    "the requests and answers on their way have reached this node's limit \
+                     (--max-in-flight-mib); try another node, or try again later",
+                ))
+            }
+            // The node's limits for connections and watches are checked where they are opened.
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the token has reached its own limit for `resource`.
+    pub fn check_quota(&self, resource: Resource) -> Result<(), ApiError> {
         let quota = match resource {
             Resource::Connections => Quota::Connections,
             Resource::Watches => Quota::Watches,
-            Resource::Traffic => Quota::BytesInFlight,
-            Resource::Upkeep => {
-                let has_part = self.quota(Quota::BytesInFlight).is_some()
-                    && self.used(resource) >= UPKEEP_BYTES_MAX / PARTS;
-                if has_part || of_node >= UPKEEP_BYTES_MAX {
-                    let why = "too many heartbeats are on their way at once; try another node";
-                    return Err(ApiError::overloaded(why));
-                }
-                return Ok(());
-            }
+            Resource::Traffic | Resource::Upkeep => Quota::BytesInFlight,
         };
-        if self.quota(quota).is_some_and(|limit| self.used(resource) >= limit) {
-            return Err(self.reached(quota));
+        let Some(limit) = self.quota(quota) else { return Ok(()) };
+        match (resource, self.used(resource)) {
+            (Resource::Upkeep, used) if used < UPKEEP_BYTES_MAX / PARTS => Ok(()),
+            (Resource::Upkeep, _) => Err(too_many_heartbeats()),
+            (_, used) if used < limit => Ok(()),
+            _ => Err(self.reached(quota)),
         }
-        // The node's limits for connections and watches are checked where they are opened.
-        if resource == Resource::Traffic && of_node >= self.account.limits.bytes_in_flight {
-            return Err(ApiError::overloaded(
-                "the requests and answers on their way have reached this node's limit \
-                 (--max-in-flight-mib); try another node, or try again later",
-            ));
-        }
-        Ok(())
     }
 
     /// Refuses a command that would store more although the state has reached the node's limit.
@@ -224,7 +249,7 @@ impl Budget {
 
     /// Claims an amount, unless the token or the node has reached its limit.
     pub fn claim(&self, resource: Resource, amount: usize) -> Result<Claim, ApiError> {
-        self.check_room(resource)?;
+        self.check_room(resource, amount)?;
         Ok(self.claim_anyway(resource, amount))
     }
 
@@ -238,8 +263,8 @@ impl Budget {
 
     /// Claims bytes that count only once, however many of the token's requests hold them. `key`
     /// identifies them.
-    pub fn claim_shared(&self, key: u64, bytes: usize) -> Arc<Claim> {
-        self.account.shared.get_or_make(key, || self.claim_anyway(Resource::Traffic, bytes))
+    pub fn claim_shared(&self, resource: Resource, key: u64, bytes: usize) -> Arc<Claim> {
+        self.account.shared.get_or_make(key, || self.claim_anyway(resource, bytes))
     }
 
     fn permits_per_task(&self) -> Option<u32> {
@@ -265,6 +290,16 @@ impl Budget {
         })
     }
 
+    /// Waits until a batch of heartbeats may join the queue to the leader, so that the heartbeats of
+    /// other tokens wait behind only a few of this one's.
+    pub async fn queue_place(&self, bytes: usize) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+        if self.quota(Quota::BytesInFlight).is_none() {
+            return Ok(None);
+        }
+        let place = self.account.queued_heartbeats.acquire_many(bytes.min(QUEUED_BYTES_MAX) as u32);
+        Ok(timeout(PLACE_WAIT_MAX, place).await.map_err(|_| too_many_heartbeats())?.ok())
+    }
+
     /// Waits before a costly step on the client threads, such as parsing a large body. However many
     /// such steps a token has, a heartbeat waits behind only a few of them.
     pub async fn take_turn(&self) {
@@ -273,4 +308,8 @@ impl Budget {
             yield_now().await;
         }
     }
+}
+
+fn too_many_heartbeats() -> ApiError {
+    ApiError::overloaded("too many heartbeats are on their way at once; try another node")
 }

@@ -22,6 +22,7 @@ use roster_storage::version::Version;
 use tower::{Layer, Service};
 use tracing::Span;
 
+use crate::budget::Budget;
 use crate::error::ApiError;
 use crate::in_flight::InFlight;
 use crate::registry::{Consistency, Registry, ResponseHeader, Unavailable};
@@ -103,14 +104,15 @@ pub(crate) struct Conventions {
     ids: RequestIds,
     retry_after: RetryAfter,
     failures: FailureLog,
+    refusals: Budget,
 }
 
 impl Conventions {
     pub fn new(registry: Arc<dyn Registry>, traffic: Traffic) -> Self {
         let id = registry.response_header().node;
         let (node, ids) = (id.into(), RequestIds::new(id));
-        let failures = FailureLog::default();
-        Self { registry, traffic, node, ids, retry_after: RetryAfter::new(), failures }
+        let (failures, refusals) = (FailureLog::default(), Budget::for_refusals());
+        Self { registry, traffic, node, ids, retry_after: RetryAfter::new(), failures, refusals }
     }
 
     /// Wraps all routes in this middleware.
@@ -263,13 +265,14 @@ where
             polled
         });
         let mut response = ready!(polled)?;
-        if let Some(in_flight) = in_flight.take() {
-            in_flight.answer(&mut response);
-        }
+        let not_counted = in_flight.take().filter(|in_flight| !in_flight.answer(&mut response));
         if let Some(begun) = begun.take() {
             finish(&mut response, request_id, begun, *state_read, route_context);
             let request_id = std::mem::replace(request_id, HeaderValue::from_static("-"));
             response.headers_mut().insert(REQUEST_ID, request_id);
+        }
+        if let Some(in_flight) = not_counted {
+            in_flight.answer_otherwise(&mut response, &route_context.conventions.refusals);
         }
         Poll::Ready(Ok(response))
     }

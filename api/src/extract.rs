@@ -123,6 +123,10 @@ fn bad_path(rejection: PathRejection) -> ApiError {
 /// needs the events of more apps or locks can subscribe to all of them instead.
 pub(crate) const VALUES_MAX: usize = 1_000;
 
+/// Length in bytes from which a query counts as in flight, and the memory of each of its parameters.
+const LONG_QUERY_BYTES: usize = 256;
+const PARAMETER_BYTES: usize = 128;
+
 /// The query parameters. A handler takes the parameters that it knows and then calls
 /// [`Params::end`], which rejects all others, such as misspelt ones.
 pub(crate) struct Params {
@@ -146,7 +150,13 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Self::parse(parts.uri.query().unwrap_or_default())
+        let query = parts.uri.query().unwrap_or_default();
+        if query.len() >= LONG_QUERY_BYTES
+            && let Some(in_flight) = parts.extensions.get::<InFlight>()
+        {
+            in_flight.grow(query.len() + PARAMETER_BYTES * query.split('&').count())?;
+        }
+        Self::parse(query)
     }
 }
 
@@ -411,6 +421,7 @@ pub(crate) struct Content {
     kind: Kind,
     path: String,
     idempotency_key: Option<Vec<u8>>,
+    in_flight: Option<InFlight>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -440,7 +451,7 @@ where
         let (mut parts, body) = request.into_parts();
         let in_flight = parts.extensions.remove::<InFlight>();
         let bytes = read(body, BodyLimit::from_ref(state), in_flight.as_ref()).await?;
-        Ok(Self { bytes, kind, path, idempotency_key: key })
+        Ok(Self { bytes, kind, path, idempotency_key: key, in_flight })
     }
 }
 
@@ -535,6 +546,22 @@ fn is_msgpack(media_type: &str) -> bool {
 impl Content {
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
+    }
+
+    /// Fails if the body is over a limit that is lower than that for all bodies.
+    pub fn limit_to(&self, limit: usize, advice: &str) -> Result<(), ApiError> {
+        match self.bytes.len() {
+            length if length <= limit => Ok(()),
+            length => Err(ApiError::too_large(format!(
+                "the body has {length} bytes, over the limit of {limit}; {advice}"
+            ))),
+        }
+    }
+
+    /// Counts the answer to a write as in flight before the write is made, since it cannot be
+    /// refused afterwards.
+    pub fn reserve_answer(&self, bytes: usize) -> Result<(), ApiError> {
+        self.in_flight.as_ref().map_or(Ok(()), |in_flight| in_flight.grow(bytes))
     }
 
     /// Returns the encoding of the body, for operations that accept both JSON and MessagePack.

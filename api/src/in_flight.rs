@@ -10,7 +10,8 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt};
-use http::{Method, Request, Version};
+use http::header::CONTENT_LENGTH;
+use http::{Method, Request, StatusCode, Version};
 use http_body::Body as _;
 use parking_lot::Mutex;
 use roster_registry::events::{Change, EventFilter};
@@ -113,29 +114,58 @@ impl InFlight {
         }
     }
 
-    /// Ends the request's claims, and counts its answer instead. If the caller has too much in
-    /// flight, an answer is replaced by an error, unless it tells the outcome of a write.
-    pub fn answer(&self, response: &mut Response) {
-        let Some((budget, claims)) = self.admitted.lock().take() else { return };
-        drop(claims);
+    /// Ends the request's claims, and counts its answer instead. An answer that the caller has no
+    /// room for is replaced by an error, unless it tells the outcome of a write. Returns whether the
+    /// answer is counted.
+    pub fn answer(&self, response: &mut Response) -> bool {
+        let admitted = self.admitted.lock().take().map(|(budget, _)| budget);
+        // The body of an error is written later.
+        let Some(budget) = admitted.filter(|_| response.extensions().get::<ApiError>().is_none())
+        else {
+            return false;
+        };
+        match self.count(response, &budget, self.resource) {
+            Err(full) if self.is_read => {
+                *response = full.into_response();
+                false
+            }
+            Ok(()) | Err(_) => true,
+        }
+    }
+
+    /// Counts an error, or an answer that needs no token, towards a budget that all callers share.
+    /// If that is full, the answer loses its body.
+    pub fn answer_otherwise(&self, response: &mut Response, shared: &Budget) {
+        if self.count(response, shared, Resource::Traffic).is_err() && self.stream_bytes.is_some() {
+            *response.body_mut() = Body::empty();
+            response.headers_mut().remove(CONTENT_LENGTH);
+            if response.status().is_success() {
+                *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+            }
+        }
+    }
+
+    /// Counts an answer until it is sent, and tells whether there was room for it.
+    fn count(
+        &self,
+        response: &mut Response,
+        budget: &Budget,
+        resource: Resource,
+    ) -> Result<(), ApiError> {
         let bytes = response.body().size_hint().exact().unwrap_or(0) as usize;
         if bytes == 0 || (bytes < COUNTED_BYTES_MIN && self.stream_bytes.is_none()) {
-            return;
+            return Ok(());
         }
         // A body of known size is in memory, so reading it neither waits nor fails.
         let frames = std::mem::take(response.body_mut()).into_data_stream().try_collect();
         let mut frames: Vec<Bytes> = frames.now_or_never().and_then(Result::ok).unwrap_or_default();
-        let room = budget.check_room(self.resource);
-        let own = budget.claim_anyway(self.resource, REQUEST_BYTES + frames.len() * FRAME_BYTES);
-        let shared = budget.claim_shared(address_of(&frames), bytes);
-        match room {
-            Err(full) if self.is_read && !self.is_upkeep() => *response = full.into_response(),
-            Ok(()) | Err(_) => {
-                let last = frames.pop().map(|last| holding(last, (own, shared)));
-                frames.extend(last);
-                *response.body_mut() = Body::new(Frames::new(frames));
-            }
-        }
+        let room = budget.check_room(resource, bytes);
+        let own = budget.claim_anyway(resource, REQUEST_BYTES + frames.len() * FRAME_BYTES);
+        let shared = budget.claim_shared(resource, address_of(&frames), bytes);
+        let last = frames.pop().map(|last| holding(last, (own, shared)));
+        frames.extend(last);
+        *response.body_mut() = Body::new(Frames::new(frames));
+        room.and(budget.check_quota(resource))
     }
 }
 
@@ -204,12 +234,14 @@ impl Feed for CountedFeed {
         let item = self.feed.next(max_wait).await;
         let bytes = |change: &Arc<Change>| change.bytes() as usize;
         if let FeedItem::Changes(changes) = &item
-            && changes.iter().map(bytes).sum::<usize>() >= COUNTED_BYTES_MIN
+            && let total @ COUNTED_BYTES_MIN.. = changes.iter().map(bytes).sum()
         {
-            if budget.check_room(Resource::Traffic).is_err() {
+            if budget.check_room(Resource::Traffic, total).is_err() {
                 return FeedItem::Lagging(Revision(changes[0].at.revision.0 - 1));
             }
-            let claim = |change| budget.claim_shared(Arc::as_ptr(change) as u64, bytes(change));
+            let claim = |change| {
+                budget.claim_shared(Resource::Traffic, Arc::as_ptr(change) as u64, bytes(change))
+            };
             *held = changes.iter().map(claim).collect();
         }
         item

@@ -134,6 +134,8 @@ pub struct ShardTable {
     index: Index,
     /// The number of workers that may get shards, see [`Worker::available`].
     available: usize,
+    /// The total length of the ids in `shards`.
+    id_bytes: usize,
     suspects: OrdSet<InstanceId>,
     /// The shard records that the current log entry changed, as they were before each change.
     /// [`Self::finish`] computes the entry's net changes from them. Empty between entries.
@@ -173,6 +175,7 @@ impl ShardTable {
             shards: OrdMap::new(),
             index: Index::default(),
             available: 0,
+            id_bytes: 0,
             suspects: OrdSet::new(),
             journal: Vec::new(),
             rebalance_due: None,
@@ -340,8 +343,9 @@ impl ShardTable {
     pub fn insert_record(&mut self, id: ShardId, shard: Shard) -> Option<Shard> {
         let key = self.plan_key(&id);
         let before = self.shards.remove(&key);
-        if let Some(before) = &before {
-            self.index.remove(&key, before);
+        match &before {
+            Some(before) => self.index.remove(&key, before),
+            None => self.id_bytes += id.as_str().len(),
         }
         self.index.insert(&key, &shard);
         self.shards.insert(key, shard);
@@ -379,6 +383,15 @@ impl ShardTable {
     /// Returns the number of shards, including the deleted ones that a worker still holds.
     pub fn shard_count(&self) -> usize {
         self.shards.len()
+    }
+
+    pub fn worker_count(&self) -> usize {
+        self.workers.len()
+    }
+
+    /// Returns the total length of the shards' ids in bytes.
+    pub fn id_bytes(&self) -> usize {
+        self.id_bytes
     }
 
     /// Returns all shard records, including deleted shards that are still held, sorted by the hash
@@ -631,6 +644,7 @@ impl ShardTable {
     fn put(&mut self, key: PlanKey, now: Option<Shard>) {
         if let Some(now) = &now {
             self.index.insert(&key, now);
+            self.id_bytes += key.id.as_str().len();
         }
         let before = match now {
             Some(now) => self.shards.insert(key.clone(), now),
@@ -638,6 +652,7 @@ impl ShardTable {
         };
         if let Some(before) = &before {
             self.index.remove(&key, before);
+            self.id_bytes -= key.id.as_str().len();
         }
         self.journal.push((key, before));
     }

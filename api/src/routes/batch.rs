@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::iter::repeat_n;
 
 use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
-use roster_registry::limits::{BATCH_ITEMS_MAX, COMMAND_BYTES_MAX};
+use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
 
 use crate::access::authorize_item;
@@ -21,6 +21,9 @@ use crate::wire::batch::{BatchBody, BatchView, ItemFailed, ItemView, items};
 /// Bytes to reserve in each log entry for the fields other than the items, including the longest
 /// possible idempotency key.
 const OVERHEAD_BYTES: usize = 4 * 1024;
+
+/// Memory of an item with its result, without its names, in bytes.
+const RESULT_BYTES: usize = 512;
 
 /// Registers and deregisters up to 5,000 instances, each with its own result.
 #[utoipa::path(
@@ -44,10 +47,7 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
     let (mut request, session_ids) =
         (content.idempotency_key(api.registry.caller_name())?, api.registry.session_ids());
     let read = items(&content, session_ids)?;
-    if read.len() > BATCH_ITEMS_MAX {
-        let detail = format!("{} items are over the limit of {BATCH_ITEMS_MAX}", read.len());
-        return Err(ApiError::too_large(detail));
-    }
+    content.reserve_answer(read.len() * RESULT_BYTES)?;
     let mut good = Vec::with_capacity(read.len());
     let mut keys = Vec::with_capacity(read.len());
     let mut denial = None;

@@ -53,6 +53,9 @@ use crate::wire::sentinel::is_machine;
 /// clients fetch every 30 s to update their copy of the registry.
 const DELTA_MS: u64 = 3 * 60 * 1000;
 
+/// Maximum size of a registration in bytes. Decoded, it may take a hundred times as much.
+const REGISTRATION_BYTES_MAX: usize = 128 * 1024;
+
 /// Maximum number of attempts to change an instance that other requests change at the same time.
 const ATTEMPTS_MAX: usize = 16;
 
@@ -687,8 +690,10 @@ pub(super) async fn register(
     params.end()?;
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let is_xml = media_type.is_some_and(|media_type| media_type.contains("/xml"));
+    content.limit_to(REGISTRATION_BYTES_MAX, "send less metadata")?;
     let body = if is_xml { read_xml(&content.bytes)? } else { content.json()? };
     let given = Registration::read(upper(name)?, &body)?;
+    drop(body);
     let register = |catalog: &Catalog, condition| {
         let (profile, ttl_ms) = match catalog.instance(&given.key).map(Arc::as_ref) {
             Some(live) if given.is_older_than(live) => {

@@ -3,7 +3,7 @@
 use roster_registry::access::Level;
 use roster_registry::command::Condition;
 use roster_registry::events::Address;
-use roster_registry::limits::ACKED_EPOCHS_MAX;
+use roster_registry::limits::{ACKED_EPOCHS_MAX, HEARTBEATS_MAX};
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
 
 use super::instances;
@@ -27,6 +27,9 @@ use crate::state::Api;
 use crate::wire::heartbeat::{HeartbeatsBody, HeartbeatsView, RenewedView};
 use crate::wire::instance::{InstanceBody, RegisterHow, RegisteredView};
 use crate::wire::session::SessionHeartbeatBody;
+
+/// Size in bytes of a failed heartbeat in the answer to a batch, in which it may take as few as four.
+const FAILURE_BYTES: usize = 100;
 
 /// Renews the session of an instance.
 ///
@@ -201,20 +204,15 @@ fn answered(
 pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerResult {
     params.end()?;
     let encoding = content.encoding()?;
-    if content.bytes.len() > HEARTBEATS_BYTES_MAX {
-        let length = content.bytes.len();
-        let detail = format!(
-            "{length} bytes of heartbeats are over the limit of {HEARTBEATS_BYTES_MAX}; split them into \
-             several requests"
-        );
-        return Err(ApiError::too_large(detail));
-    }
+    content.limit_to(HEARTBEATS_BYTES_MAX, "split it into several requests")?;
     let body = HeartbeatBatchBody { encoding, bytes: content.bytes.clone(), caller: None };
     if !body.begins_as_a_batch() {
         // Normally only the leader parses the body. This one looks malformed, so parse it here to
         // report the exact error without forwarding it.
         content.json_or_msgpack::<HeartbeatsBody>()?;
     }
+    let _place = api.registry.budget.queue_place(body.bytes.len()).await?;
+    content.reserve_answer(FAILURE_BYTES * (body.bytes.len() / 4).min(HEARTBEATS_MAX))?;
     let (revision, answer) = api.registry.heartbeats(body).await?;
     match answer {
         BodyAnswer::Renewed { answer, forbidden } => {

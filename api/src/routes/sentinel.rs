@@ -95,13 +95,16 @@ fn success() -> Answer {
     Answer::json(&Envelope::<()>::success(None))
 }
 
+/// Number of a request's parameters that are read. A servlet container ignores further ones, too.
+const FIELDS_MAX: usize = 64;
+
 /// The parameters of a request, from its query and its form. The query takes precedence.
 struct Fields(Vec<(String, String)>);
 
 impl Fields {
     fn of(uri: &Uri, content: &Content) -> Self {
         let query = uri.query().unwrap_or_default().as_bytes();
-        Self(form_pairs(query).chain(form_pairs(content.form())).collect())
+        Self(form_pairs(query).chain(form_pairs(content.form())).take(FIELDS_MAX).collect())
     }
 
     fn text(&self, name: &str) -> Option<&str> {

@@ -1,9 +1,13 @@
 //! `POST /v1/instances:batch`: many registrations and deregistrations, each with its own result.
 
+use std::fmt;
+
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{BatchItem, Condition, Deregister, Reply};
+use roster_registry::limits::BATCH_ITEMS_MAX;
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision};
-use serde::{Deserialize, Serialize};
+use serde::de::{SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 use utoipa::ToSchema;
@@ -29,7 +33,7 @@ pub(crate) struct BatchBody<'a> {
     #[schema(value_type = Vec<ItemBody>)]
     // Items are parsed one by one, so that an invalid one does not affect the others.
     #[serde(borrow)]
-    items: Vec<&'a RawValue>,
+    items: Items<&'a RawValue>,
 }
 
 /// Same as [`BatchBody`], for the common case that all items are valid: parsed in one pass.
@@ -37,7 +41,46 @@ pub(crate) struct BatchBody<'a> {
 #[serde(deny_unknown_fields)]
 struct ValidBatchBody<'a> {
     #[serde(borrow)]
-    items: Vec<Object<ItemBody<'a>>>,
+    items: Items<Object<ItemBody<'a>>>,
+}
+
+/// The first [`BATCH_ITEMS_MAX`] items of a list, and the number of the others.
+#[derive(Debug)]
+struct Items<T>(Vec<T>, usize);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Items<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Self(Vec::new(), 0))
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Items<T> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a sequence")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Self, A::Error> {
+        while let Some(item) = list.next_element()? {
+            match self.0.len() {
+                BATCH_ITEMS_MAX => self.1 += 1,
+                _ => self.0.push(item),
+            }
+        }
+        Ok(self)
+    }
+}
+
+impl<T> Items<T> {
+    fn all(self) -> Result<impl Iterator<Item = T>, ApiError> {
+        let count = self.0.len() + self.1;
+        if count > BATCH_ITEMS_MAX {
+            let detail = format!("{count} items are over the limit of {BATCH_ITEMS_MAX}");
+            return Err(ApiError::too_large(detail));
+        }
+        Ok(self.0.into_iter())
+    }
 }
 
 /// Parses the items of a batch, in order. Each invalid one becomes an error.
@@ -47,10 +90,10 @@ pub(crate) fn items(
 ) -> Result<Vec<Result<BatchItem, ItemFailed>>, ApiError> {
     if let Some(Object(ValidBatchBody { items })) = content.json_if_valid() {
         let read = |Object(body)| into_item(body, session_ids).map_err(|why| (&why).into());
-        return Ok(items.into_iter().map(read).collect());
+        return Ok(items.all()?.map(read).collect());
     }
     let body: BatchBody<'_> = content.json()?;
-    Ok(body.items.iter().map(|raw| item(raw, session_ids)).collect())
+    Ok(body.items.all()?.map(|raw| item(raw, session_ids)).collect())
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use futures::{FutureExt, stream};
 use http::{Request, Response, Version};
@@ -195,16 +195,72 @@ async fn small_answers_count_only_where_a_connection_can_have_many() {
 }
 
 #[tokio::test]
-async fn a_full_node_still_serves_its_admin_socket() {
+async fn a_full_node_still_serves_small_requests_of_other_tokens_and_its_admin_socket() {
     let limits = NodeLimits { bytes_in_flight: 50_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
     let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
     let a = server.team("a", json!({"bytes_in_flight": 1_000_000})).await;
+    let b = server.team("b", json!({})).await;
     server.register_large(&a, 10).await;
     let _slow = server.unread(&a, "/v1/apps/a-big/instances").await;
     let refused = server.call_as(&a, "GET /v1/apps/a-big", "").await;
     assert_eq!(refused.problem(), (503, "overloaded".into()));
+    server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
     server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
+}
+
+#[tokio::test]
+async fn an_answer_that_alone_is_over_the_quota_is_refused() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes_in_flight": 50_000})).await;
+    server.register_large(&a, 10).await;
+    assert_over(&server.call_as(&a, "GET /v1/apps/a-big/instances", "").await, "bytes_in_flight");
+    server.succeeds(&a, "GET /v1/apps/a-big/instances?limit=2", "").await;
+}
+
+#[tokio::test]
+async fn small_requests_count_with_the_memory_that_they_will_take() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
+    server.registry.answers_slowly.store(true, std::sync::atomic::Ordering::Relaxed);
+    let mut items = vec![json!(0); 999];
+    items.push(json!({"op": "register", "app": "a-pay", "id": "one"}));
+    let batch = Body::from(json!({"items": items}).to_string());
+    let unfinished = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
+    let long_query = format!("POST /v1/sessions?{}", "a&".repeat(1_000));
+    for (line, body) in [("POST /v1/instances:batch", batch), (&long_query, unfinished)] {
+        let mut running = server.send(request(&a, line, body)).boxed_local();
+        assert!((&mut running).now_or_never().is_none());
+        assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
+    }
+}
+
+#[tokio::test]
+async fn unread_refusals_on_http_2_lose_their_bodies_when_they_become_too_many() {
+    let server = secured();
+    let mut unread = Vec::new();
+    for _ in 0..5_000 {
+        let mut request = request("unknown", "GET /v1/apps", Body::empty());
+        *request.version_mut() = Version::HTTP_2;
+        unread.push(server.service.clone().oneshot(request).await.expect("infallible"));
+    }
+    let told = |at: usize| (unread[at].status().as_u16(), !unread[at].body().is_end_stream());
+    assert_eq!([told(0), told(4_999)], [(401, true), (401, false)]);
+}
+
+#[tokio::test]
+async fn a_token_gets_a_quarter_of_the_shard_sets_and_pays_for_their_shards() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    let long = format!("PUT /v1/apps/a-pay/instances/{}", "x".repeat(1_000));
+    server.succeeds(&a, &long, "{}").await;
+    let before = server.used(&a, "bytes").await.as_u64().expect("a number");
+    let set = r#"{"apps":["a-pay"],"workers":"a-pay"}"#;
+    for number in 0..16 {
+        server.succeeds(&a, &format!("PUT /v1/shard-sets/a-{number}"), set).await;
+    }
+    assert_over(&server.call_as(&a, "PUT /v1/shard-sets/a-more", set).await, "objects");
+    assert!(server.used(&a, "bytes").await.as_u64() > Some(before + 16 * 3_000));
 }
 
 #[tokio::test]

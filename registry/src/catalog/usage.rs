@@ -8,7 +8,9 @@ use imbl::OrdMap;
 
 use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
 use crate::command::{BatchItem, Command, Patch, Refusal, Register};
-use crate::limits::{IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT};
+use crate::limits::{
+    IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT, SHARD_SETS_MAX,
+};
 use crate::lock::LockRequest;
 use crate::names::{AppName, DocumentName, InstanceId, InstanceKey, LockKey, SessionId, TokenName};
 use crate::quota::{Quota, Usage};
@@ -19,8 +21,11 @@ const OBJECT_BYTES: usize = 640;
 /// Like [`OBJECT_BYTES`], for an app or a lock request, which may be the first in maps of their own.
 const CONTAINER_BYTES: usize = 2_048;
 
-/// Memory of a shard in one shard set, and of a slot on a ring, in bytes.
-const SHARD_BYTES: u64 = 256;
+/// Number of objects as which a shard set counts, so that by default a token gets a quarter of them.
+const SHARD_SET_OBJECTS: u64 = QUOTA_OBJECTS_DEFAULT.div_ceil(SHARD_SETS_MAX as u64 / 4);
+
+/// Memory of a shard or a worker in one shard set, and of a slot on a ring, in bytes.
+const SHARD_BYTES: usize = 256;
 const SLOT_BYTES: u64 = 16;
 
 /// Number of copies of a name that the state keeps, in the record and in its indexes.
@@ -91,7 +96,11 @@ impl Usage {
     }
 
     fn of_shard_set(set: &ShardSet) -> Self {
-        Self { objects: 1, bytes: set.table.shard_count() as u64 * SHARD_BYTES, response_bytes: 0 }
+        let (shards, workers) = (set.table.shard_count(), set.table.worker_count());
+        let rows = (shards + workers) * SHARD_BYTES + set.table.id_bytes();
+        // A worker with shards has an index of its own.
+        let bytes = (rows + workers.min(shards) * CONTAINER_BYTES) as u64;
+        Self { objects: SHARD_SET_OBJECTS, bytes, response_bytes: 0 }
     }
 }
 

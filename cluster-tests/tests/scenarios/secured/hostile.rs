@@ -35,7 +35,7 @@ const WATCHERS: u64 = 480;
 const IN_FLIGHT_MIB: u64 = 64;
 
 /// The sum in docs/security.md for these settings, without the 832 MiB of caches for lists and
-/// idempotency keys, which this test cannot fill.
+/// idempotency keys, and the large bodies and lists of each core, which this test does not have.
 const MEMORY_MIB: u64 = 384 + 4 * STATE_MIB + 3 * IN_FLIGHT_MIB + (CONNECTIONS + WATCHERS) / 4;
 
 /// The costliest loop that a filter may have, percent-encoded.
@@ -125,6 +125,9 @@ impl Hostile {
             let unfinished = Arc::new(request(POWERLESS, line, 1 << 20, &vec![b' '; 1_000_000]));
             self.repeat((25, plain), (slowly, false), move |_| unfinished.to_vec());
         }
+        let sessions = json!({"sessions": vec!["1"; 10_000]}).to_string();
+        let batch = request(POWERLESS, "POST /v1/heartbeats", sessions.len(), sessions.as_bytes());
+        self.repeat((50, plain), (again, false), move |_| batch.clone());
         let list = "/v1/health/service/a-big?passing=1";
         self.repeat((100, plain), (slowly, false), |_| get(READER, list));
         self.repeat((250, plain), (slowly, false), |_| get(READER, "/v1/apps/a-big"));
