@@ -33,16 +33,16 @@ def test_services_stay_up_with_the_next_token(tmp_path: Path) -> None:
             first.tg.run()
             assert first.model_disconnected
 
-            def is_unknown() -> bool:
+            def state(host: str) -> str:
                 try:
-                    assert nova.is_up("b")
+                    return "up" if nova.is_up(host) else "down"
                 except ServiceGroupUnavailable:
-                    return True
-                return False
+                    return "unknown"
 
-            wait_until(is_unknown, "the end of the copy's time")
+            wait_until(lambda: state("b") == "unknown", "the end of the copy's time")
+            # The revocation has ended both instances. A service joins again with its next report.
             node.write_token(file, "nova", "join nova.*")
             second.tg.run()
-            wait_until(lambda: not is_unknown(), "a confirmed copy")
+            wait_until(lambda: (state("a"), state("b")) == ("down", "up"), "a confirmed copy")
         finally:
             nova.close()
