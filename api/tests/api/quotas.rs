@@ -249,7 +249,7 @@ async fn unread_refusals_on_http_2_lose_their_bodies_when_they_become_too_many()
 }
 
 #[tokio::test]
-async fn a_token_gets_a_quarter_of_the_shard_sets_and_pays_for_their_shards() {
+async fn a_token_pays_for_the_names_and_workers_in_its_shard_sets() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     let long = format!("PUT /v1/apps/a-pay/instances/{}", "x".repeat(1_000));
@@ -259,7 +259,6 @@ async fn a_token_gets_a_quarter_of_the_shard_sets_and_pays_for_their_shards() {
     for number in 0..16 {
         server.succeeds(&a, &format!("PUT /v1/shard-sets/a-{number}"), set).await;
     }
-    assert_over(&server.call_as(&a, "PUT /v1/shard-sets/a-more", set).await, "objects");
     assert!(server.used(&a, "bytes").await.as_u64() > Some(before + 16 * 3_000));
 }
 

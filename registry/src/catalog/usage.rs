@@ -8,9 +8,7 @@ use imbl::OrdMap;
 
 use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
 use crate::command::{BatchItem, Command, Patch, Refusal, Register};
-use crate::limits::{
-    IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT, SHARD_SETS_MAX,
-};
+use crate::limits::{IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT};
 use crate::lock::LockRequest;
 use crate::names::{AppName, DocumentName, InstanceId, InstanceKey, LockKey, SessionId, TokenName};
 use crate::quota::{Quota, Usage};
@@ -20,9 +18,6 @@ const OBJECT_BYTES: usize = 640;
 
 /// Like [`OBJECT_BYTES`], for an app or a lock request, which may be the first in maps of their own.
 const CONTAINER_BYTES: usize = 2_048;
-
-/// Number of objects as which a shard set counts, so that by default a token gets a quarter of them.
-const SHARD_SET_OBJECTS: u64 = QUOTA_OBJECTS_DEFAULT.div_ceil(SHARD_SETS_MAX as u64 / 4);
 
 /// Memory of a shard or a worker in one shard set, and of a slot on a ring, in bytes.
 const SHARD_BYTES: usize = 256;
@@ -100,7 +95,7 @@ impl Usage {
         let rows = (shards + workers) * SHARD_BYTES + set.table.id_bytes();
         // A worker with shards has an index of its own.
         let bytes = (rows + workers.min(shards) * CONTAINER_BYTES) as u64;
-        Self { objects: SHARD_SET_OBJECTS, bytes, response_bytes: 0 }
+        Self { objects: 1, bytes, response_bytes: 0 }
     }
 }
 

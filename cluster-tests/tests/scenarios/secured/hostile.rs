@@ -125,9 +125,6 @@ impl Hostile {
             let unfinished = Arc::new(request(POWERLESS, line, 1 << 20, &vec![b' '; 1_000_000]));
             self.repeat((25, plain), (slowly, false), move |_| unfinished.to_vec());
         }
-        let sessions = json!({"sessions": vec!["1"; 10_000]}).to_string();
-        let batch = request(POWERLESS, "POST /v1/heartbeats", sessions.len(), sessions.as_bytes());
-        self.repeat((50, plain), (again, false), move |_| batch.clone());
         let list = "/v1/health/service/a-big?passing=1";
         self.repeat((100, plain), (slowly, false), |_| get(READER, list));
         self.repeat((250, plain), (slowly, false), |_| get(READER, "/v1/apps/a-big"));
