@@ -154,7 +154,7 @@ spec:
             - { name: ROSTER_PEER_LISTEN, value: "0.0.0.0:7500" }
             - { name: ROSTER_CERTS, value: /etc/roster/certs }
             - { name: ROSTER_LOG_FORMAT, value: json }
-            # With these, the sum in docs/security.md fits the memory limit, for a node that uses up to eight cores.
+            # With these, the sum in docs/security.md fits the memory limit, with eight cores and lists of up to 32 MiB.
             - { name: ROSTER_MAX_STATE_MIB, value: "256" }
             - { name: ROSTER_MAX_IN_FLIGHT_MIB, value: "128" }
             - { name: ROSTER_MAX_CONNECTIONS, value: "12000" }
