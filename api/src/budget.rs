@@ -13,7 +13,9 @@ use parking_lot::RwLock;
 use roster_registry::access::Token;
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, Refusal};
-use roster_registry::limits::{QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT, TOKENS_MAX};
+use roster_registry::limits::{
+    QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT, QUOTA_SHARD_SETS_DEFAULT, TOKENS_MAX,
+};
 use roster_registry::names::TokenName;
 use roster_registry::quota::Quota;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -172,6 +174,7 @@ impl Budget {
         let default = match quota {
             Quota::Objects => QUOTA_OBJECTS_DEFAULT,
             Quota::Bytes => QUOTA_BYTES_DEFAULT,
+            Quota::ShardSets => QUOTA_SHARD_SETS_DEFAULT,
             Quota::Connections => limits.connections.div_ceil(PARTS),
             Quota::Watches => limits.watches.div_ceil(PARTS),
             Quota::BytesInFlight => limits.bytes_in_flight / PARTS,

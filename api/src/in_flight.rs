@@ -19,6 +19,7 @@ use roster_registry::names::Revision;
 
 use crate::budget::{Budget, Claim, Resource};
 use crate::error::ApiError;
+use crate::foreign_paths::MACHINE;
 use crate::lists::Frames;
 use crate::registry::{Feed, FeedItem};
 
@@ -83,7 +84,9 @@ impl InFlight {
         });
         let is_upkeep = UPKEEP.iter().any(|(of, path)| of == method && Some(*path) == template);
         let resource = if is_upkeep { Resource::Upkeep } else { Resource::Traffic };
-        let is_read = method.is_safe() || template.is_some_and(|path| COMPUTING.contains(&path));
+        // Sentinel's transports send heartbeats with `GET`.
+        let is_read = (method.is_safe() && template != Some(MACHINE))
+            || template.is_some_and(|path| COMPUTING.contains(&path));
         Self { resource, is_read, stream_bytes, admitted: Arc::default() }
     }
 
@@ -118,12 +121,11 @@ impl InFlight {
     /// room for is replaced by an error, unless it tells the outcome of a write. Returns whether the
     /// answer is counted.
     pub fn answer(&self, response: &mut Response) -> bool {
-        let admitted = self.admitted.lock().take().map(|(budget, _)| budget);
         // The body of an error is written later.
-        let Some(budget) = admitted.filter(|_| response.extensions().get::<ApiError>().is_none())
-        else {
+        if response.extensions().get::<ApiError>().is_some() {
             return false;
-        };
+        }
+        let Some(budget) = self.end() else { return false };
         match self.count(response, &budget, self.resource) {
             Err(full) if self.is_read => {
                 *response = full.into_response();
@@ -133,10 +135,18 @@ impl InFlight {
         }
     }
 
-    /// Counts an error, or an answer that needs no token, towards a budget that all callers share.
-    /// If that is full, the answer loses its body.
+    /// Ends the request's claims, and returns the budget that they were made on.
+    fn end(&self) -> Option<Budget> {
+        self.admitted.lock().take().map(|(budget, _)| budget)
+    }
+
+    /// Counts an error, or an answer that needs no token. If the caller is unknown or has no room,
+    /// it counts towards a budget that all callers share, and loses its body if that is full.
     pub fn answer_otherwise(&self, response: &mut Response, shared: &Budget) {
-        if self.count(response, shared, Resource::Traffic).is_err() && self.stream_bytes.is_some() {
+        let own = self.end().filter(|own| own.check_room(self.resource, 0).is_ok());
+        let (budget, resource) =
+            own.as_ref().map_or((shared, Resource::Traffic), |own| (own, self.resource));
+        if self.count(response, budget, resource).is_err() && self.stream_bytes.is_some() {
             *response.body_mut() = Body::empty();
             response.headers_mut().remove(CONTENT_LENGTH);
             if response.status().is_success() {

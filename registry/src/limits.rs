@@ -213,3 +213,7 @@ pub const QUOTA_OBJECTS_DEFAULT: u64 = 25_000;
 
 /// Bytes that a token may store, unless it has another quota. Error if exceeded: 429 `rate-limited`.
 pub const QUOTA_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
+
+/// Number of shard sets that a token may have, unless it has another quota. Error if exceeded: 429
+/// `rate-limited`.
+pub const QUOTA_SHARD_SETS_DEFAULT: u64 = SHARD_SETS_MAX as u64 / 4;

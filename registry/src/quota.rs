@@ -17,6 +17,8 @@ pub enum Quota {
     Objects,
     /// The memory that these objects take, with their rings and shards.
     Bytes,
+    /// Shard sets, of which the whole cluster has only a few.
+    ShardSets,
     /// Open connections to one node.
     Connections,
     /// Watches, long polls and waits for locks on one node.
@@ -28,9 +30,10 @@ pub enum Quota {
 }
 
 impl Quota {
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Objects,
         Self::Bytes,
+        Self::ShardSets,
         Self::Connections,
         Self::Watches,
         Self::BytesInFlight,
@@ -42,6 +45,7 @@ impl Quota {
         match self {
             Self::Objects => "objects",
             Self::Bytes => "bytes",
+            Self::ShardSets => "shard_sets",
             Self::Connections => "connections",
             Self::Watches => "watches",
             Self::BytesInFlight => "bytes_in_flight",
@@ -66,6 +70,8 @@ pub struct Usage {
     pub objects: u64,
     /// See [`Quota::Bytes`]. An estimate that is the same on all nodes.
     pub bytes: u64,
+    /// See [`Quota::ShardSets`].
+    pub shard_sets: u64,
     /// The size of the responses that are kept for idempotency keys, as counted against
     /// `IDEMPOTENCY_BYTES_MAX`.
     pub response_bytes: u64,
@@ -78,6 +84,7 @@ impl Add for Usage {
         Self {
             objects: self.objects + other.objects,
             bytes: self.bytes + other.bytes,
+            shard_sets: self.shard_sets + other.shard_sets,
             response_bytes: self.response_bytes + other.response_bytes,
         }
     }
@@ -90,6 +97,7 @@ impl Sub for Usage {
         Self {
             objects: self.objects.saturating_sub(other.objects),
             bytes: self.bytes.saturating_sub(other.bytes),
+            shard_sets: self.shard_sets.saturating_sub(other.shard_sets),
             response_bytes: self.response_bytes.saturating_sub(other.response_bytes),
         }
     }

@@ -502,6 +502,9 @@ impl ShardTable {
         if index != self.index {
             return Err("the index of shards does not match the records".to_owned());
         }
+        if self.shards().map(|(id, _)| id.as_str().len()).sum::<usize>() != self.id_bytes {
+            return Err("the length of the ids does not match the records".to_owned());
+        }
         if self.available_workers().count() != self.available {
             return Err(format!(
                 "{} workers are counted as available, which is wrong",

@@ -235,6 +235,7 @@ impl Forward {
         let results = results.map_err(Unavailable::from).flatten();
         if results.is_err() {
             call.refused();
+            self.router.leader.timing.heartbeat_refused();
         }
         results
     }

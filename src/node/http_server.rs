@@ -487,19 +487,7 @@ pub async fn serve_http(
         }
         handler.borrow_mut().call(request)
     });
-    let unused = pin!(async {
-        let needs_room = tokio::select! {
-            () = closed.cancelled() => !stop.is_cancelled(),
-            () = sleep(HEAD_TIMEOUT) => false,
-        };
-        if needs_room && !in_use.is_set() {
-            return Closing::Immediately;
-        }
-        while in_use.is_set() {
-            sleep(TOKEN_CHECK_EVERY).await;
-        }
-        Closing::AfterResponse
-    });
+    let unused = pin!(until_unused(|| in_use.is_set(), &closed, stop));
     if http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
@@ -531,6 +519,25 @@ pub async fn serve_http(
         );
         run_connection(served, unused, stop).await;
     }
+}
+
+/// Waits until a connection must be closed because it is not in use, or no longer is.
+async fn until_unused(
+    is_in_use: impl Fn() -> bool,
+    closed: &CancellationToken,
+    stop: &CancellationToken,
+) -> Closing {
+    let needs_room = tokio::select! {
+        () = closed.cancelled() => !stop.is_cancelled(),
+        () = sleep(HEAD_TIMEOUT) => false,
+    };
+    if needs_room && !is_in_use() {
+        return Closing::Immediately;
+    }
+    while is_in_use() {
+        sleep(TOKEN_CHECK_EVERY).await;
+    }
+    Closing::AfterResponse
 }
 
 /// The way in which an unused connection is closed.
@@ -628,6 +635,13 @@ mod tests {
             }
         };
         timeout(2 * HEAD_TIMEOUT, async { tokio::join!(served, stranger) }).await.expect("closed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_is_closed_soon_after_its_token_ends_however_late_that_is() {
+        let (revoked_at, never) = (Instant::now() + 10 * HEAD_TIMEOUT, CancellationToken::new());
+        until_unused(|| Instant::now() < revoked_at, &never, &never).await;
+        assert!((revoked_at..=revoked_at + TOKEN_CHECK_EVERY).contains(&Instant::now()));
     }
 
     #[tokio::test]

@@ -31,6 +31,9 @@ const PULSE_EVERY: Duration = Duration::from_millis(100);
 /// Time without a pulse after which the client threads count as stalled.
 const STALLED_AFTER: Duration = Duration::from_millis(300);
 
+/// Time for which a refused heartbeat suppresses the pulse.
+const REFUSAL_LASTS: Duration = Duration::from_secs(1);
+
 /// Time after which a stalled follower counts as one that is down, and no longer keeps all sessions
 /// from expiring. Its clients have had time to turn to another node.
 const STALL_REPORTED_MAX: Duration = Duration::from_secs(60);
@@ -46,6 +49,8 @@ pub struct PeerTiming {
     shortest_lease_ms: AtomicU64,
     /// The time of the client threads' last pulse, on this node's clock.
     pulse_ms: AtomicU64,
+    /// The time before which there is no pulse, on this node's clock.
+    refusing_until_ms: AtomicU64,
 }
 
 /// The headers of a member's last answer.
@@ -65,15 +70,26 @@ impl PeerTiming {
             reports: Mutex::default(),
             shortest_lease_ms: AtomicU64::new(millis(election_timeout)),
             pulse_ms: AtomicU64::new(0),
+            refusing_until_ms: AtomicU64::new(0),
         }
     }
 
     /// Shows that the threads on which it runs are not stalled. Run it on the client threads.
     pub async fn pulse(self: Arc<Self>) {
         loop {
-            self.pulse_ms.store(millis(self.started.elapsed()), Ordering::Relaxed);
+            let now_ms = millis(self.started.elapsed());
+            if now_ms >= self.refusing_until_ms.load(Ordering::Relaxed) {
+                self.pulse_ms.store(now_ms, Ordering::Relaxed);
+            }
             sleep(PULSE_EVERY).await;
         }
+    }
+
+    /// Records that a heartbeat did not get through to the leader. For its sender, that is the same
+    /// as if the client threads were stalled.
+    pub fn heartbeat_refused(&self) {
+        let until = self.started.elapsed() + REFUSAL_LASTS;
+        self.refusing_until_ms.store(millis(until), Ordering::Relaxed);
     }
 
     fn since_pulse(&self) -> Duration {
@@ -201,6 +217,22 @@ mod tests {
         assert_eq!(leader.shortest_lease(), Duration::from_millis(250));
         leader.begin_term();
         assert_eq!(leader.shortest_lease(), Duration::from_secs(5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_that_refuses_heartbeats_counts_as_stalled_until_it_serves_them_again() {
+        let (leader, follower) = (Arc::new(node(250)), Arc::new(node(250)));
+        tokio::spawn(leader.clone().pulse());
+        tokio::spawn(follower.clone().pulse());
+        let is_stalled_after = async |time| {
+            sleep(time).await;
+            leader.record(2, &answer_of(&follower));
+            leader.is_any_node_stalled()
+        };
+        assert!(!is_stalled_after(REFUSAL_LASTS).await);
+        follower.heartbeat_refused();
+        assert!(is_stalled_after(REFUSAL_LASTS / 2).await);
+        assert!(!is_stalled_after(REFUSAL_LASTS).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -141,6 +141,7 @@ impl UsageView {
         let used = |quota| match quota {
             Quota::Objects => stored.objects,
             Quota::Bytes => stored.bytes,
+            Quota::ShardSets => stored.shard_sets,
             Quota::Connections => budget.used(Resource::Connections),
             Quota::Watches => budget.used(Resource::Watches),
             Quota::BytesInFlight => budget.used(Resource::Traffic),

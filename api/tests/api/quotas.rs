@@ -5,12 +5,14 @@ use std::convert::Infallible;
 
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::{FutureExt, stream};
 use http::{Request, Response, Version};
 use roster_api::registry::{IfBusy, Registry};
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
 use roster_registry::command::LEVEL;
 use serde_json::{Value, json};
+use tokio::task::yield_now;
 use tower::ServiceExt;
 
 use crate::access::{digest, secured, text_of};
@@ -246,6 +248,11 @@ async fn unread_refusals_on_http_2_lose_their_bodies_when_they_become_too_many()
     }
     let told = |at: usize| (unread[at].status().as_u16(), !unread[at].body().is_end_stream());
     assert_eq!([told(0), told(4_999)], [(401, true), (401, false)]);
+
+    let a = server.team("a", json!({})).await;
+    let mut request = request(&a, &format!("GET {INSTANCE}"), Body::empty());
+    *request.version_mut() = Version::HTTP_2;
+    assert_eq!(server.send(request).await.problem(), (404, "unknown-app".into()));
 }
 
 #[tokio::test]
@@ -260,6 +267,58 @@ async fn a_token_pays_for_the_names_and_workers_in_its_shard_sets() {
         server.succeeds(&a, &format!("PUT /v1/shard-sets/a-{number}"), set).await;
     }
     assert!(server.used(&a, "bytes").await.as_u64() > Some(before + 16 * 3_000));
+}
+
+#[tokio::test]
+async fn a_token_with_all_its_shard_sets_leaves_sets_to_others() {
+    let server = secured();
+    let a = server.team("a", json!({"shard_sets": 1})).await;
+    let b = server.team("b", json!({})).await;
+    for (token, team) in [(&a, "a"), (&b, "b"), (&a, "a")] {
+        server.succeeds(token, &format!("PUT /v1/apps/{team}-pay"), "{}").await;
+        let set = json!({"apps": [format!("{team}-pay")], "workers": format!("{team}-pay")});
+        server.succeeds(token, &format!("PUT /v1/shard-sets/{team}-1"), &set.to_string()).await;
+    }
+    let set = r#"{"apps":["a-pay"],"workers":"a-pay"}"#;
+    assert_over(&server.call_as(&a, "PUT /v1/shard-sets/a-2", set).await, "shard_sets");
+}
+
+#[tokio::test]
+async fn a_full_shard_set_stops_the_registrations_of_its_own_team_only() {
+    let server = secured();
+    let b = server.team("b", json!({})).await;
+    let second = server.token("second", "secret", &["join a-*"]).await;
+    let (a, grants) = (text_of("a", "secret"), ["operate a-*", "read b-*"]);
+    let token = json!({"grants": grants, "quotas": {"bytes": 1}, "sha256": digest(&a)});
+    server.as_admin("PUT /v1/tokens/a", token).await;
+    server.succeeds(&second, "PUT /v1/apps/a-workers", "{}").await;
+    let set = r#"{"apps":["a-pay","b-pay"],"workers":"a-workers"}"#;
+    server.succeeds(&second, &format!("PUT {INSTANCE}"), "{}").await;
+    server.succeeds(&a, "PUT /v1/shard-sets/a-set", set).await;
+    server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
+    for app in ["a-pay", "a-workers"] {
+        let line = format!("PUT /v1/apps/{app}/instances/two");
+        assert_over(&server.call_as(&second, &line, "{}").await, "bytes");
+    }
+    server.succeeds(&second, &format!("PUT {INSTANCE}"), "{}").await;
+}
+
+#[tokio::test]
+async fn the_large_batches_of_one_token_join_the_queue_to_the_leader_one_at_a_time() {
+    let server = secured();
+    let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
+    let batch = json!({"sessions": vec!["1"; 10_000]}).to_string();
+    let leader_is_busy = server.registry.heartbeat_gate.lock().await;
+    let calls = [&a, &a, &a, &b].map(|token| server.call_as(token, "POST /v1/heartbeats", &batch));
+    let mut calls = join_all(calls).boxed_local();
+    for _ in 0..10 {
+        assert!((&mut calls).now_or_never().is_none());
+        yield_now().await;
+    }
+    let queued: Vec<_> = server.registry.bodies.lock().iter().map(|it| json!(it.caller)).collect();
+    assert_eq!(queued, ["a", "b"]);
+    drop(leader_is_busy);
+    assert!(calls.await.iter().all(|reply| reply.status == 200));
 }
 
 #[tokio::test]

@@ -1,6 +1,5 @@
 //! Clusters with TLS and tokens.
 
-mod hostile;
 mod tokens;
 
 use std::fs;
@@ -414,4 +413,19 @@ async fn a_certificate_for_a_day_raises_the_alarm_only_near_its_end_and_until_it
     issue(now, now + DAY);
     wait_for_log(&cluster, 1, "using new certificates", 2).await;
     has_alarm(false).await;
+}
+
+#[tokio::test]
+async fn strangers_at_the_peer_port_of_an_open_node_take_only_a_few_of_its_files() {
+    raise_file_limit();
+    let cluster = three_nodes().nodes(1).start().await;
+    let mut strangers = Vec::new();
+    for _ in 0..600 {
+        let mut stream = TcpStream::connect(cluster.peer(1)).await.expect("it is accepted");
+        drop(ask(&mut stream).await);
+        strangers.push(stream);
+    }
+    let metrics = Metrics::of(&cluster.client().at(1)).await;
+    let open = metrics.expect("metrics").value("process_open_fds", &[]);
+    assert!(open < 400.0, "{open} files are open");
 }

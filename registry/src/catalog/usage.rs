@@ -4,11 +4,17 @@
 //! An object counts for the token that created it, a document or an override for the one that last
 //! wrote it, and an instance or a lock request for the token of its session.
 
+use std::collections::BTreeSet;
+
 use imbl::OrdMap;
 
 use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
+use crate::access::Level;
 use crate::command::{BatchItem, Command, Patch, Refusal, Register};
-use crate::limits::{IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT};
+use crate::limits::{
+    IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT,
+    QUOTA_SHARD_SETS_DEFAULT,
+};
 use crate::lock::LockRequest;
 use crate::names::{AppName, DocumentName, InstanceId, InstanceKey, LockKey, SessionId, TokenName};
 use crate::quota::{Quota, Usage};
@@ -47,7 +53,7 @@ impl Ledger {
 
 impl Usage {
     fn of_object(bytes: usize) -> Self {
-        Self { objects: 1, bytes: bytes as u64, response_bytes: 0 }
+        Self { objects: 1, bytes: bytes as u64, ..Self::default() }
     }
 
     pub(super) fn of_app(name: &AppName) -> Self {
@@ -95,7 +101,7 @@ impl Usage {
         let rows = (shards + workers) * SHARD_BYTES + set.table.id_bytes();
         // A worker with shards has an index of its own.
         let bytes = (rows + workers.min(shards) * CONTAINER_BYTES) as u64;
-        Self { objects: 1, bytes, response_bytes: 0 }
+        Self { objects: 1, bytes, shard_sets: 1, response_bytes: 0 }
     }
 }
 
@@ -166,32 +172,75 @@ impl Catalog {
     /// batch are left to [`Self::check_quotas_of_item`].
     pub(super) fn check_quotas(&self, command: &Command) -> Result<(), Refusal> {
         let Some(author) = &self.touched.author else { return Ok(()) };
-        self.check_growth(author, self.growth(command, Some(author)))
+        if let Command::Register(c) = command {
+            return self.check_quotas_of_item(c);
+        }
+        if let Command::PutShardSet(c) = command
+            && self.shard_set(&c.set).is_none()
+        {
+            let used = self.usage_of(author).shard_sets;
+            self.check_quota(author, Quota::ShardSets, used, QUOTA_SHARD_SETS_DEFAULT)?;
+        }
+        self.check_growth(author, self.growth(command, Some(author)))?;
+        match command {
+            Command::Patch(c) if self.growth(command, Some(author)).is_some() => {
+                self.check_shard_sets_of(&c.key.app)
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn check_quotas_of_item(&self, item: &Register) -> Result<(), Refusal> {
         let Some(author) = &self.touched.author else { return Ok(()) };
-        self.check_growth(author, self.growth_by_registration(item, Some(author)))
+        let growth = self.growth_by_registration(item, Some(author));
+        self.check_growth(author, growth)?;
+        growth.map_or(Ok(()), |_| self.check_shard_sets_of(&item.key.app))
     }
 
     fn check_growth(&self, author: &TokenName, growth: Option<Growth>) -> Result<(), Refusal> {
         let Some(Growth { adds_object, session }) = growth else { return Ok(()) };
         let other = session.and_then(|id| self.token_of(id)).filter(|other| *other != author);
         for name in other.into_iter().chain([author]) {
-            let Some(token) = self.access.tokens.get(name) else { continue };
-            let check = |quota, used, default| match token.quota(quota, default) {
-                Some(limit) if used >= limit => {
-                    Err(Refusal::QuotaReached { token: name.clone(), quota, limit })
-                }
-                Some(_) | None => Ok(()),
-            };
             let used = self.usage_of(name);
             if adds_object {
-                check(Quota::Objects, used.objects, QUOTA_OBJECTS_DEFAULT)?;
+                self.check_quota(name, Quota::Objects, used.objects, QUOTA_OBJECTS_DEFAULT)?;
             }
-            check(Quota::Bytes, used.bytes, QUOTA_BYTES_DEFAULT)?;
+            self.check_quota(name, Quota::Bytes, used.bytes, QUOTA_BYTES_DEFAULT)?;
         }
         Ok(())
+    }
+
+    /// Refuses to let an app grow if that enlarges a shard set whose token has no bytes left. A token
+    /// that may only read the app is left out, or it could stop the registrations of another team.
+    fn check_shard_sets_of(&self, app: &AppName) -> Result<(), Refusal> {
+        if self.shard_sets.is_empty() {
+            return Ok(());
+        }
+        let may_join = |name: &&TokenName| {
+            let token = self.access.tokens.get(*name);
+            token.is_some_and(|token| token.grants.require(Level::Join, app.as_str()).is_ok())
+        };
+        let records = self.shard_sets.values().map(|set| &set.record);
+        let enlarged = records.filter(|set| set.config.covers(app) || set.config.workers == *app);
+        let tokens: BTreeSet<_> = enlarged.filter_map(|set| set.token.as_ref()).collect();
+        tokens.into_iter().filter(may_join).try_for_each(|name| {
+            self.check_quota(name, Quota::Bytes, self.usage_of(name).bytes, QUOTA_BYTES_DEFAULT)
+        })
+    }
+
+    fn check_quota(
+        &self,
+        name: &TokenName,
+        quota: Quota,
+        used: u64,
+        default: u64,
+    ) -> Result<(), Refusal> {
+        match self.access.tokens.get(name).and_then(|token| token.quota(quota, default)) {
+            Some(limit) if used >= limit => {
+                Err(Refusal::QuotaReached { token: name.clone(), quota, limit })
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Returns `None` if a command stores nothing more. An object that passes from one token to

@@ -86,6 +86,8 @@ pub struct SingleNode {
     pub busy: Mutex<Option<Unavailable>>,
     /// Background jobs wait while a test holds this lock.
     pub background_gate: tokio::sync::Mutex<()>,
+    /// Batches of heartbeats wait while a test holds this lock.
+    pub heartbeat_gate: tokio::sync::Mutex<()>,
     pub log: Arc<SharedCache>,
 }
 
@@ -355,6 +357,7 @@ impl Registry for SingleNode {
     ) -> Result<(Revision, BodyAnswer), Unavailable> {
         self.check()?;
         self.bodies.lock().push(body.clone());
+        drop(self.heartbeat_gate.lock().await);
         let version = self.version();
         let revision = Revision(version.revision().0 + self.ahead.load(Ordering::Relaxed));
         let Some(batch) = Batch::read(&body) else { return Ok((revision, BodyAnswer::NotRead)) };

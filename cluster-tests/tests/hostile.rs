@@ -1,4 +1,6 @@
 //! One team cannot hurt another (invariant L6 in ARCHITECTURE.md).
+//!
+//! The attack takes all cores. It is a test program of its own, so that no other test runs beside it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -6,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_tests::client::{Client, Credentials};
-use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
+use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN, TOKEN};
 use cluster_tests::watch::{Form, Line, Stream};
 use cluster_tests::{locks, ports};
 use reqwest::Method;
@@ -14,11 +16,9 @@ use roster::node::process::raise_file_limit;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::three_nodes;
 
 const HOSTILE_FOR: Duration = Duration::from_secs(120);
 
@@ -136,7 +136,7 @@ impl Hostile {
 
 /// Starts a secured cluster. Returns it with each node's port without TLS, and the decent client.
 async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
-    let mut cluster = three_nodes()
+    let mut cluster = Plan::new(env!("CARGO_BIN_EXE_roster-under-test"))
         .set("--election-timeout", "2s")
         .set("--request-timeout", "20s")
         .set("--max-state-mib", STATE_MIB)
@@ -229,19 +229,4 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
     for quota in ["objects", "connections", "watches", "bytes_in_flight"] {
         assert!(refusals.contains(quota), "the hostile team has met only {refusals:?}");
     }
-}
-
-#[tokio::test]
-async fn strangers_at_the_peer_port_of_an_open_node_take_only_a_few_of_its_files() {
-    raise_file_limit();
-    let cluster = three_nodes().nodes(1).start().await;
-    let mut strangers = Vec::new();
-    for _ in 0..600 {
-        let mut stream = TcpStream::connect(cluster.peer(1)).await.expect("it is accepted");
-        drop(super::ask(&mut stream).await);
-        strangers.push(stream);
-    }
-    let metrics = cluster_tests::metrics::Metrics::of(&cluster.client().at(1)).await;
-    let open = metrics.expect("metrics").value("process_open_fds", &[]);
-    assert!(open < 400.0, "{open} files are open");
 }
