@@ -34,6 +34,9 @@ const COUNTED_BYTES_MIN: usize = 16 * 1024;
 /// Memory for each buffer of an answer, in bytes. Smaller buffers are not worth sharing.
 const FRAME_BYTES: usize = 64;
 
+/// Memory for each header of a request without its texts, in bytes.
+const HEADER_BYTES: usize = 128;
+
 /// Memory for each app and lock that a watch names, in bytes.
 const WATCHED_NAME_BYTES: usize = 512;
 
@@ -80,7 +83,10 @@ impl InFlight {
         let stream_bytes = (request.version() == Version::HTTP_2).then(|| {
             let target = request.uri().path_and_query().map_or(0, |it| it.as_str().len());
             let headers = request.headers().iter();
-            target + headers.map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
+            target
+                + headers
+                    .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
+                    .sum::<usize>()
         });
         let is_upkeep = UPKEEP.iter().any(|(of, path)| of == method && Some(*path) == template);
         let resource = if is_upkeep { Resource::Upkeep } else { Resource::Traffic };

@@ -108,6 +108,10 @@ fn admin_socket() -> Result<Option<PathBuf>, String> {
         return Ok(may_exist.then_some(socket));
     }
     let in_data = variable("ROSTER_DATA_DIR").map(|data| PathBuf::from(data).join("admin.sock"));
+    if let Some(link) = in_data.as_ref().filter(|socket| socket.is_symlink()) {
+        let link = link.display();
+        return Err(format!("{link} is a link, which may lead to another cluster; remove it"));
+    }
     Ok(in_data.filter(|socket| socket.try_exists().unwrap_or(true)))
 }
 

@@ -34,6 +34,9 @@ pub(super) fn as_owner<T: Send>(
         format!("--data-dir {name}: cannot act as its owner: {e}; run this as the node's user")
     };
     let Some((user, group)) = owner(Path::new(&direct)).map_err(failed)? else {
+        if opened.metadata().map_err(failed)?.mode() & 0o022 != 0 {
+            return Err(failed(io::Error::other("it is root's, but others can write to it")));
+        }
         return work(folder);
     };
     thread::scope(|scope| {

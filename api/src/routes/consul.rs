@@ -62,6 +62,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of apps that are found by one name in different cases.
 const SPELLINGS_MAX: usize = 8;
 
+/// Maximum number of tags in a query. Each is compared with all metadata of each instance.
+const TAGS_MAX: usize = 16;
+
 /// Caches of each app's encoded JSON, one for each kind of Consul list.
 struct ConsulLists {
     services: ListCache,
@@ -179,6 +182,10 @@ impl Query {
                 }
                 ("wait", value) => {
                     wait = parse_millis(value).map_err(|why| Invalid::new("wait", why))?;
+                }
+                ("tag", _) if selection.tags.len() == TAGS_MAX => {
+                    let why = format!("must not be given more than {TAGS_MAX} times");
+                    return Err(Invalid::new("tag", why));
                 }
                 ("tag", value) => selection.tags.push(value.to_lowercase()),
                 ("dc" | "datacenter", _) => {

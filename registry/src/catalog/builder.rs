@@ -8,6 +8,7 @@ use super::{App, Catalog, Clock, Inconsistent, Instance, Record, Session, StateH
 use crate::command::{LEVEL, newer_level};
 use crate::compact_map::CompactMap;
 use crate::eviction::TtlScale;
+use crate::limits::SHARD_SETS_MAX;
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
 use crate::quota::Usage;
 
@@ -120,6 +121,7 @@ impl CatalogBuilder {
             }
             Record::ShardSet { set, value } => {
                 let is_new = !catalog.shard_sets.contains_key(&set)
+                    && catalog.shard_sets.len() < SHARD_SETS_MAX
                     && catalog.apps.contains_key(&value.config.workers);
                 if is_new {
                     let table = catalog.new_shard_table(&value);

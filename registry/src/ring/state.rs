@@ -10,16 +10,18 @@ use crate::names::InstanceId;
 pub(super) struct State {
     ring: Description,
     /// The ring's vacant slots, each with the worker that last held it. The slot that has been
-    /// vacant longest comes first.
-    vacant: Vec<(u32, InstanceId)>,
+    /// vacant longest comes first. `None` repeats the worker before, whose id may be long and who
+    /// may have held a thousand slots.
+    vacant: Vec<(u32, Option<InstanceId>)>,
 }
 
 impl From<Ring> for State {
     fn from(ring: Ring) -> Self {
-        Self {
-            ring: ring.description(""),
-            vacant: ring.vacant_slots().map(|(slot, holder)| (slot, holder.clone())).collect(),
-        }
+        let mut before = None;
+        let vacant = ring.vacant_slots().map(|(slot, holder)| {
+            (slot, (before.replace(holder) != Some(holder)).then(|| holder.clone()))
+        });
+        Self { ring: ring.description(""), vacant: vacant.collect() }
     }
 }
 
@@ -34,9 +36,9 @@ impl TryFrom<State> for Ring {
         ring.by_id = (0..table.workers.len() as u32).collect();
         ring.table = table;
         ring.rebuild_chains();
-        for run in vacant.chunk_by(|(_, one), (_, next)| one == next) {
+        for run in vacant.chunk_by(|(_, one), (_, next)| next.is_none() || one == next) {
             let slots = run.iter().map(|(slot, _)| *slot).collect();
-            let holder = &run[0].1;
+            let holder = run[0].1.as_ref().ok_or(Malformed::VacantSlot(run[0].0))?;
             let holder_hash = ring.table.hash(holder.as_str().as_bytes());
             ring.vacant_slots.push(holder, holder_hash, slots);
         }
@@ -45,7 +47,7 @@ impl TryFrom<State> for Ring {
 }
 
 /// Checks that `listed` names exactly the vacant entries of `slots`, each once.
-fn check_vacant(slots: &[u32], listed: &[(u32, InstanceId)]) -> Result<(), Malformed> {
+fn check_vacant(slots: &[u32], listed: &[(u32, Option<InstanceId>)]) -> Result<(), Malformed> {
     let mut unlisted: Vec<bool> = slots.iter().map(|holder| *holder == VACANT).collect();
     let vacant = unlisted.iter().filter(|vacant| **vacant).count();
     for (slot, _) in listed {

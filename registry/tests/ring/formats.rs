@@ -39,6 +39,18 @@ fn the_bytes_of_a_ring_in_a_snapshot() {
     insta::assert_snapshot!(json, @r#"{"ring":{"v":1,"kind":"jump-probe-1","group":"","epoch":42,"seed":5,"replicas":2,"workers":[["a",1],["b",2]],"slots":[-1,1,1,-1,0]},"vacant":[[0,"é"],[3,"b"]]}"#);
 }
 
+#[test]
+fn a_snapshot_has_the_id_of_a_departed_worker_once_however_many_slots_it_held() {
+    let (mut ring, long) = (Ring::new(5, 2), "x".repeat(1_000));
+    ring.join(&id(&long), 1_000);
+    ring.join(&id("a"), 1);
+    ring.leave(&id(&long));
+    let json = serde_json::to_string(&ring).expect("encodes");
+    assert_eq!(json.matches(&long).count(), 1);
+    let read: Ring = serde_json::from_str(&json).expect("decodes");
+    assert_eq!(read.fingerprint(), ring.fingerprint());
+}
+
 /// The fingerprint must be the same on every node and in every version, because it is part of the
 /// state hash that nodes compare.
 #[test]
