@@ -287,7 +287,7 @@ async fn a_token_with_all_its_shard_sets_leaves_sets_to_others() {
 async fn a_full_shard_set_stops_the_registrations_of_its_own_team_only() {
     let server = secured();
     let b = server.team("b", json!({})).await;
-    let second = server.token("second", "secret", &["join a-*"]).await;
+    let second = server.token("second", "secret", &["operate a-*"]).await;
     let (a, grants) = (text_of("a", "secret"), ["operate a-*", "read b-*"]);
     let token = json!({"grants": grants, "quotas": {"bytes": 1}, "sha256": digest(&a)});
     server.as_admin("PUT /v1/tokens/a", token).await;
