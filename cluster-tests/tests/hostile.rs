@@ -28,11 +28,9 @@ const READER: &str = "rst_reader_hostile";
 const POWERLESS: &str = "rst_none_hostile";
 const DECENT: &str = "rst_b_decent";
 
-/// The nodes' settings. A token gets a quarter of the last two. The attack opens fewer than half of
-/// the connections at once: more would close new ones of the other team, a gap that
-/// docs/security.md names.
+/// The nodes' settings. A token gets a quarter of the last three.
 const STATE_MIB: u64 = 64;
-const CONNECTIONS: u64 = 1_800;
+const CONNECTIONS: u64 = 1_200;
 const WATCHERS: u64 = 480;
 const IN_FLIGHT_MIB: u64 = 64;
 
@@ -167,8 +165,7 @@ async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
         ("b", DECENT, json!(["join b-*"])),
     ] {
         let sha256 = format!("{:x}", Sha256::digest(text));
-        let quotas = json!({"objects": 5_000, "connections": 300});
-        let token = json!({"grants": grants, "sha256": sha256, "quotas": quotas});
+        let token = json!({"grants": grants, "sha256": sha256, "quotas": {"objects": 5_000}});
         admin.at(1).put(&format!("/v1/tokens/{name}"), &token).await.expect("created");
     }
     let big =
