@@ -19,7 +19,7 @@ use http::{Extensions, HeaderMap, HeaderValue};
 use roster_registry::access::{
     Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
 };
-use roster_registry::command::{BatchItem, Command, LeaveQueue, Outcome, Refusal};
+use roster_registry::command::{Command, LeaveQueue, Outcome, Refusal};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
@@ -40,7 +40,6 @@ use crate::registry::{
     HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewed, SubscribeError,
 };
 use crate::traffic::AccessIssue;
-use crate::wire::eureka::authorize_vips;
 use crate::wire::scalar::unix_ms;
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
@@ -93,7 +92,9 @@ impl Identity {
             return Self::of_text(&text).ok_or_else(wrong_token);
         }
         let needs_token = options.authentication == Authentication::Required;
-        let host_names = options.host_names.as_deref().filter(|_| !needs_token);
+        // With TLS, the browser checks the name itself.
+        let is_tls = connection_kind(extensions) == Some(ConnectionKind::Tls);
+        let host_names = options.host_names.as_deref().filter(|_| !(needs_token && is_tls));
         refuse_foreign_pages(headers, extensions, host_names)?;
         Ok(if needs_token { Self::Anonymous } else { Self::Anybody })
     }
@@ -200,6 +201,8 @@ fn refuse_foreign_pages(
     let route = || extensions.get::<MatchedPath>().map(MatchedPath::as_str);
     let is_browser = || text(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
     let is_foreign = match text(SEC_FETCH_SITE) {
+        // Browsers say this of a page that the user asked for, but also of one that they prefetch.
+        Some("none") => route().is_some_and(is_changed_by_get),
         Some(site) => ["cross-site", "same-site"].contains(&site),
         // Over plain HTTP, browsers omit `Sec-Fetch-Site`, so check the other headers.
         None => match [ORIGIN, REFERER].map(text) {
@@ -408,29 +411,6 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
     Ok(())
 }
 
-/// Checks that a caller with these grants may propose a command. An instance can also be found by
-/// names in its payload, which is opaque to [`Command::authorize`].
-fn authorize_command(command: &Command, grants: &Grants) -> Result<(), Missing> {
-    command.authorize(grants)?;
-    match command {
-        Command::Register(c) => authorize_vips(&c.key.app, c.profile.payload(), grants),
-        Command::Patch(c) => {
-            c.payload.iter().try_for_each(|payload| authorize_vips(&c.key.app, payload, grants))
-        }
-        Command::Batch(c) => c.items.iter().try_for_each(|item| authorize_item(item, grants)),
-        _ => Ok(()),
-    }
-}
-
-/// Like [`authorize_command`], for one item of a batch.
-pub(crate) fn authorize_item(item: &BatchItem, grants: &Grants) -> Result<(), Missing> {
-    item.authorize(grants)?;
-    match item {
-        BatchItem::Register(c) => authorize_vips(&c.key.app, c.profile.payload(), grants),
-        BatchItem::Deregister(_) | BatchItem::Displace(_) => Ok(()),
-    }
-}
-
 /// A wrapper around the registry that checks one caller's grants on every call. The methods of the
 /// trait [`Node`], such as those for the node's status, need no grants and are available through
 /// `Deref`.
@@ -532,7 +512,7 @@ impl GuardedRegistry {
 
     /// See [`Registry::propose`].
     pub async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
-        let author = self.author(|grants| authorize_command(&command, grants))?;
+        let author = self.author(|grants| command.authorize(grants))?;
         self.budget.check_state(&self.registry.newest().catalog, &command)?;
         let Some(author) = author else {
             return Ok(self.registry.propose(command, None).await?);
@@ -546,7 +526,7 @@ impl GuardedRegistry {
         // restriction, check again and retry.
         let newest = self.registry.read(Consistency::Stale, Some(outcome.revision)).await;
         newest.map_err(ApiError::of_read)?;
-        let author = self.author(|grants| authorize_command(&command, grants))?;
+        let author = self.author(|grants| command.authorize(grants))?;
         Ok(self.registry.propose(command, author).await?)
     }
 

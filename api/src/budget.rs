@@ -18,7 +18,7 @@ use roster_registry::limits::{
 };
 use roster_registry::names::TokenName;
 use roster_registry::quota::Quota;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
@@ -84,7 +84,7 @@ struct Account {
     long_work: Semaphore,
     short_work: Semaphore,
     turns: Semaphore,
-    queued_heartbeats: Semaphore,
+    queued_heartbeats: Arc<Semaphore>,
 }
 
 impl Account {
@@ -97,7 +97,7 @@ impl Account {
             long_work: Semaphore::new(PERMITS as usize),
             short_work: Semaphore::new(PERMITS as usize),
             turns: Semaphore::new(TURNS),
-            queued_heartbeats: Semaphore::new(QUEUED_BYTES_MAX),
+            queued_heartbeats: Semaphore::new(QUEUED_BYTES_MAX).into(),
         })
     }
 }
@@ -295,11 +295,18 @@ impl Budget {
 
     /// Waits until a batch of heartbeats may join the queue to the leader, so that the heartbeats of
     /// other tokens wait behind only a few of this one's.
-    pub async fn queue_place(&self, bytes: usize) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+    pub async fn queue_place(
+        &self,
+        bytes: usize,
+    ) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
         if self.quota(Quota::BytesInFlight).is_none() {
             return Ok(None);
         }
-        let place = self.account.queued_heartbeats.acquire_many(bytes.min(QUEUED_BYTES_MAX) as u32);
+        let place = self
+            .account
+            .queued_heartbeats
+            .clone()
+            .acquire_many_owned(bytes.min(QUEUED_BYTES_MAX) as u32);
         Ok(timeout(PLACE_WAIT_MAX, place).await.map_err(|_| too_many_heartbeats())?.ok())
     }
 

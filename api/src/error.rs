@@ -747,6 +747,7 @@ impl From<Refusal> for ApiError {
             Refusal::MetadataTooLarge { .. } | Refusal::TooMuchMetadata { .. } => Code::Invalid,
             Refusal::SessionFull { .. } | Refusal::TooManyKeys => Code::RateLimited,
             Refusal::QuotaReached { .. } => Code::RateLimited,
+            Refusal::SessionOfOtherToken { .. } => Code::Forbidden,
             Refusal::KeyReused => Code::KeyReused,
             Refusal::NoRing(_) => Code::NoRing,
             Refusal::UnknownShardSet(_) => Code::UnknownShardSet,

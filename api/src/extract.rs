@@ -150,14 +150,19 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let query = parts.uri.query().unwrap_or_default();
-        if query.len() >= LONG_QUERY_BYTES
-            && let Some(in_flight) = parts.extensions.get::<InFlight>()
-        {
-            in_flight.grow(query.len() + PARAMETER_BYTES * query.split('&').count())?;
-        }
-        Self::parse(query)
+        Self::parse(counted_query(parts)?)
     }
+}
+
+/// Returns a request's query, after counting the memory that it takes once it is parsed.
+pub(crate) fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
+    let query = parts.uri.query().unwrap_or_default();
+    if query.len() >= LONG_QUERY_BYTES
+        && let Some(in_flight) = parts.extensions.get::<InFlight>()
+    {
+        in_flight.grow(query.len() + PARAMETER_BYTES * query.split('&').count())?;
+    }
+    Ok(query)
 }
 
 impl Params {

@@ -102,24 +102,34 @@ impl Api {
         &self,
         Question { text, compression, if_busy }: Question,
         read: Arc<Version>,
-        answer: impl FnOnce(Api, Arc<Version>) -> F + Send,
+        answer: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
     ) -> HandlerResult {
-        let asked = Instant::now();
+        let (asked, wanted) = (Instant::now(), read.revision());
+        // A request that waits must not keep all that changes meanwhile.
+        drop(read);
         let queue = self.cache::<Questions>().get_or_make((text, compression), Queue::default);
         // This comes first, so that other tokens do not wait behind one that has used up its share.
         let _place = self.registry.budget.background_place(if_busy).await?;
         let mut last = queue.lock().await;
         let is_good = |last: &&LastAnswer| {
-            last.revision >= read.revision() && (last.result.is_ok() || last.ended > asked)
+            last.revision >= wanted && (last.result.is_ok() || last.ended > asked)
         };
         let result = if let Some(last) = last.as_ref().filter(is_good) {
             last.result.clone()
         } else {
-            // Where requests queue, only the newest state is new enough for all of them.
-            let version = if last.is_some() { self.registry.newest() } else { read };
-            let (revision, answer) = (version.revision(), answer(self.clone(), version));
-            let work = async move { Ok(buffered(answer.await?.at(revision), compression).await) };
-            let result = background::run(&*self.registry, work, if_busy).await.flatten();
+            let api = self.clone();
+            let work = async move {
+                let version = api.registry.newest();
+                let revision = version.revision();
+                let result = match answer(api, version).await {
+                    Ok(answer) => Ok(buffered(answer.at(revision), compression).await),
+                    Err(refused) => Err(refused),
+                };
+                (revision, result)
+            };
+            let (revision, result) = background::run(&*self.registry, work, if_busy)
+                .await
+                .unwrap_or_else(|busy| (self.registry.newest().revision(), Err(busy)));
             *last = Some(LastAnswer { revision, ended: Instant::now(), result: result.clone() });
             result
         };

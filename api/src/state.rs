@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{FromRef, FromRequestParts};
 use http::request::Parts;
@@ -13,6 +14,7 @@ use roster_registry::command::{Command, Reply};
 use roster_registry::names::Revision;
 use roster_storage::version::Version;
 use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
 use crate::access::{Caller, GuardedRegistry, Subject};
 use crate::background;
@@ -27,6 +29,9 @@ use crate::lists::{self, ListCache, ListId, Page, Paging, Pins};
 use crate::options::ApiOptions;
 use crate::rare_heartbeats::RareHeartbeats;
 use crate::registry::{Check, Consistency, IfBusy, Node, Registry};
+
+/// Interval at which waiting work checks how much the state has changed.
+const CHANGE_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// The state shared by all requests.
 pub(crate) struct ApiState {
@@ -156,6 +161,8 @@ impl Api {
         reading: Reading,
     ) -> Result<Arc<Version>, ApiError> {
         let version = self.registry.read(subject, reading).await?;
+        // What a handler makes of the state may be costly.
+        self.registry.budget.take_turn().await;
         record_read(&version, reading.consistency);
         Ok(version)
     }
@@ -192,8 +199,25 @@ impl Api {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let _place = self.registry.budget.background_place(IfBusy::Refuse).await?;
+        let _place = tokio::select! {
+            biased;
+            place = self.registry.budget.background_place(IfBusy::Refuse) => place?,
+            () = self.until_state_is_replaced() => return Err(ApiError::overloaded(
+                "the state changed too much while this request waited for others of its token; \
+                 try again",
+            )),
+        };
         background::run(&*self.registry, work, IfBusy::Refuse).await
+    }
+
+    /// Waits until as much has been replaced or removed as the state may have. Work that waits keeps
+    /// the version that it will read, and with it all of that.
+    async fn until_state_is_replaced(&self) {
+        let freed_bytes = || self.registry.newest().catalog.freed_bytes();
+        let before = freed_bytes();
+        while freed_bytes().abs_diff(before) < self.options.limits.state_bytes {
+            sleep(CHANGE_CHECK_EVERY).await;
+        }
     }
 
     /// Like [`Self::run_in_background`], for short work that waits as long as needed.

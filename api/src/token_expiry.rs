@@ -54,8 +54,8 @@ pub(crate) fn alarm(access: &Access, now_ms: u64, may_list: bool) -> Option<Alar
         "a token expires soon or has expired".to_owned()
     };
     let detail = format!(
-        "{which}; the instances and locks of its clients end with it. See `roster token list`, and \
-         rotate or revoke it"
+        "{which}; its clients can then no longer renew their instances and locks. See `roster token \
+         list`, and rotate or revoke it"
     );
     Some(Alarm::new("token-expires", since_ms, detail))
 }

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::events::{Address, Change, Event, EventFilter, InstanceState, Kind, Kinds};
 use roster_registry::eviction::Scope;
-use roster_registry::lock::{LockQueue, LockRequest};
 use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
     TokenName,
@@ -22,7 +21,7 @@ use roster_registry::names::{
 use smol_str::SmolStr;
 
 use crate::background::{INLINE_ITEMS_MAX, YieldTimer};
-use crate::budget::Resource;
+use crate::budget::{Budget, Claim, Resource};
 use crate::error::ApiError;
 use crate::extract::Reading;
 use crate::filter::Wanted;
@@ -135,10 +134,10 @@ struct Position {
     id: Option<InstanceId>,
     document: Option<DocumentName>,
     work: Work,
-    /// The lock or election that is being sent; `lock_requests` holds its unsent requests. Locks
-    /// and elections are sent after all apps.
+    /// The lock or election that is being sent; `lock_request` is its last request that was sent.
+    /// Locks and elections are sent after all apps.
     lock: Option<LockKey>,
-    lock_requests: VecDeque<(LockKey, Arc<LockRequest>)>,
+    lock_request: Option<Revision>,
     /// The last self-preservation alarm that was sent, identified by the group that it covers: all
     /// instances, an app or a node. Alarms are sent after locks, and tokens are sent last.
     alarm: Option<Scope>,
@@ -155,6 +154,8 @@ struct Work {
     worker: Option<InstanceId>,
     /// Shards assigned to `worker` and not sent yet.
     shards: VecDeque<ShardId>,
+    /// Counts both queues while the watch waits for its reader.
+    claim: Option<Claim>,
 }
 
 impl WatchStream {
@@ -222,11 +223,13 @@ impl WatchStream {
     async fn continue_initial_state(&mut self) {
         let Phase::Snapshot { version, position, .. } = &mut self.phase else { return };
         let (options, version, position) = (self.options.clone(), version.clone(), take(position));
+        let budget = self.api.registry.budget.clone();
         let write = async move {
             let version = version.get()?;
             let (catalog, frames) = (&version.catalog, Frames::new(options.format));
             let mut state = InitialState { options: &options, catalog, position, frames };
             let done = state.write_chunk().await;
+            state.position.work.claim(&budget).ok()?;
             Some((done, state.position, state.frames))
         };
         match self.api.run_when_free(write).await {
@@ -467,7 +470,13 @@ impl<'a> InitialState<'a> {
             return false;
         }
         loop {
-            if let Some((lock, lock_request)) = self.position.lock_requests.pop_front() {
+            let next = self.position.lock.as_ref().and_then(|key| {
+                let mut rest =
+                    self.catalog.lock(key)?.lock_requests_after(self.position.lock_request);
+                Some((key.clone(), rest.next()?.clone()))
+            });
+            self.position.lock_request = next.as_ref().map(|(_, next)| next.since);
+            if let Some((lock, lock_request)) = next {
                 // The event's revision is the request's last change: when its owner acquired the
                 // lock or, for a waiter, when it joined the queue.
                 let revision = lock_request.fencing_token.unwrap_or(lock_request.since);
@@ -476,20 +485,21 @@ impl<'a> InitialState<'a> {
                 self.frames.initial_event(revision, kind, &put);
                 return true;
             }
-            let Some((key, lock)) = self.next_lock() else { return false };
-            let lock_requests = lock.lock_requests();
-            self.position.lock_requests =
-                lock_requests.map(|lock_request| (key.clone(), lock_request.clone())).collect();
+            let Some(key) = self.next_lock() else {
+                // Nothing joins a queue after the last revision, so this lock is not sent again.
+                self.position.lock_request = Some(Revision(u64::MAX));
+                return false;
+            };
             self.position.lock = Some(key);
         }
     }
 
-    fn next_lock(&self) -> Option<(LockKey, Arc<LockQueue>)> {
+    fn next_lock(&self) -> Option<LockKey> {
         let (interest, after) = (&self.options.interest, self.position.lock.as_ref());
         let found = |key: &LockKey| {
             let wanted = interest.kinds.has(key.kind.into())
                 && interest.id.as_ref().is_none_or(|id| *id == key.name.as_str());
-            Some((key.clone(), self.catalog.lock(key).filter(|_| wanted)?.clone()))
+            (wanted && self.catalog.lock(key).is_some()).then(|| key.clone())
         };
         match &interest.locks {
             Some(locks) => {
@@ -573,8 +583,20 @@ impl<'a> InitialState<'a> {
 }
 
 impl Work {
+    /// Counts the ids that are still to be sent, which may outlast the state that they are from.
+    fn claim(&mut self, budget: &Budget) -> Result<(), ApiError> {
+        if self.claim.is_none() && self.workers.len() + self.shards.len() > INLINE_ITEMS_MAX {
+            let workers = self.workers.iter().map(InstanceId::as_str);
+            let ids = workers.chain(self.shards.iter().map(ShardId::as_str));
+            let bytes = ids.map(|id| size_of::<ShardId>() + id.len()).sum();
+            self.claim = Some(budget.claim(Resource::Traffic, bytes)?);
+        }
+        Ok(())
+    }
+
     /// Moves to the next worker, or else to the next shard set; returns false if there is none.
     fn advance(&mut self, options: &WatchOptions, catalog: &Catalog, app: &AppName) -> bool {
+        self.claim = None;
         let set = self.set.as_ref().and_then(|name| catalog.shard_set(name));
         if let (Some(set), Some(worker)) = (set, self.workers.pop_front()) {
             self.shards = set.table.of_worker(&worker).into_iter().cloned().collect();

@@ -28,8 +28,8 @@ pub struct Events {
     election: Vec<String>,
     /// Only changes of this kind: app, instance, document, ring, lock, election, shard (created or
     /// deleted), worker (a shard was assigned or taken away), alarm (a slowdown of mass removals
-    /// began or ended), token, or audit (other actions of operators); can be repeated [default: all
-    /// except token and audit]
+    /// began or ended), token, or audit (other actions of operators); can be repeated, except
+    /// for the last two, which have histories of their own [default: all except token and audit]
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
     /// Only changes with this reason; can be repeated
@@ -82,6 +82,9 @@ impl Events {
                 print(header)?;
             }
             show(&page, output, style.colours)?;
+        }
+        if self.by.is_some() && self.kind.is_empty() && output.is_table() {
+            note("administrative changes are not shown; see --kind token and --kind audit");
         }
         Ok(())
     }

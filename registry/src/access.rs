@@ -17,6 +17,7 @@ use crate::command::{BatchItem, Command, CoveredApps, Refusal, ReleasedBy};
 use crate::limits::TOKEN_SECRETS_MAX;
 use crate::names::{AppName, Revision, SessionId, TokenName};
 use crate::quota::{Quota, Quotas};
+use crate::vips;
 
 /// The level of access that a grant gives. Each level includes the levels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -174,6 +175,16 @@ impl Grants {
         }
     }
 
+    /// Requires the grant `join` for every name by which others find an instance of `app` with this
+    /// payload.
+    pub fn require_for_instance(&self, app: &AppName, payload: &[u8]) -> Result<(), Missing> {
+        self.require(Level::Join, app.as_str())?;
+        if self.require_for_all(Level::Join).is_ok() {
+            return Ok(());
+        }
+        vips::services(app, payload).iter().try_for_each(|name| self.require(Level::Join, name))
+    }
+
     /// Requires a grant of at least this level for `*`, which covers all names.
     pub fn require_for_all(&self, level: Level) -> Result<(), Missing> {
         match self.0.iter().any(|grant| grant.level >= level && grant.covers_all()) {
@@ -192,15 +203,18 @@ impl Grants {
 }
 
 impl Command {
-    /// Checks that a caller with these grants may propose the command. Using or closing a session
-    /// needs no grant: its full id is a secret, and every client that knows it may use the session.
+    /// Checks that a caller with these grants may propose the command. Renewing or closing a
+    /// session needs no grant: its full id is a secret, and every client that knows it may do so.
     pub fn authorize(&self, grants: &Grants) -> Result<(), Missing> {
         use Level::{Admin, Join, Operate, Read};
         match self {
             Self::PutApp(c) => grants.require(Operate, c.app.as_str()),
             Self::DeleteApp(c) => grants.require(Operate, c.app.as_str()),
-            Self::Register(c) => grants.require(Join, c.key.app.as_str()),
-            Self::Patch(c) => grants.require(Join, c.key.app.as_str()),
+            Self::Register(c) => grants.require_for_instance(&c.key.app, c.profile.payload()),
+            Self::Patch(c) => match &c.payload {
+                Some(payload) => grants.require_for_instance(&c.key.app, payload),
+                None => grants.require(Join, c.key.app.as_str()),
+            },
             Self::Deregister(c) => {
                 let level = if c.by_operator { Operate } else { Join };
                 grants.require(level, c.key.app.as_str())
@@ -264,7 +278,9 @@ impl BatchItem {
     /// Checks that a caller with these grants may propose the item.
     pub fn authorize(&self, grants: &Grants) -> Result<(), Missing> {
         let (level, key) = match self {
-            Self::Register(c) => (Level::Join, &c.key),
+            Self::Register(c) => {
+                return grants.require_for_instance(&c.key.app, c.profile.payload());
+            }
             Self::Deregister(c) if c.by_operator => (Level::Operate, &c.key),
             Self::Deregister(c) => (Level::Join, &c.key),
             Self::Displace(c) => (Level::Join, &c.key),

@@ -946,6 +946,11 @@ pub enum Refusal {
     KeyReused,
     #[error("too many idempotency keys are kept; try again later")]
     TooManyKeys,
+    #[error(
+        "session {session} belongs to token \"{token}\", and only that token can add instances and \
+         locks to it; open a session with your own"
+    )]
+    SessionOfOtherToken { session: SessionId, token: TokenName },
 }
 
 fn failed_precondition(current: Revision) -> String {

@@ -23,3 +23,4 @@ pub mod quota;
 mod records;
 pub mod ring;
 pub mod shards;
+pub mod vips;

@@ -113,8 +113,16 @@ impl LockQueue {
     }
 
     pub fn waiters(&self) -> impl Iterator<Item = &Arc<LockRequest>> {
+        self.lock_requests_after(self.last_holder)
+    }
+
+    /// Returns the requests that joined the queue after the revision `since`, in queue order.
+    pub fn lock_requests_after(
+        &self,
+        since: Option<Revision>,
+    ) -> impl Iterator<Item = &Arc<LockRequest>> {
         use std::ops::Bound::{Excluded, Unbounded};
-        let from = self.last_holder.map_or(Unbounded, Excluded);
+        let from = since.map_or(Unbounded, Excluded);
         self.lock_requests
             .range::<_, Revision>((from, Unbounded))
             .map(|(_, lock_request)| lock_request)

@@ -22,6 +22,7 @@ use crate::names::{
     AppName, DocumentName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey, Revision,
     SessionId, ShardId, ShardSetName, TokenName,
 };
+use crate::quota::Usage;
 use crate::ring::Ring;
 use crate::shards::scaling::ScalingState;
 use crate::shards::{Shard, ShardTable};
@@ -50,8 +51,8 @@ pub struct App {
     pub document_bytes: u64,
     /// Derived: the size of the instances as counted for quotas.
     pub instance_bytes: u64,
-    /// Derived: the slots of the ring as last counted for quotas.
-    pub(crate) ring_slots: usize,
+    /// Derived: the size of the ring as last counted for quotas.
+    pub(crate) ring_usage: Usage,
     /// The ring, if enabled. It contains the live instances, except those that an operator has set
     /// to `draining` or `maintenance`.
     pub ring: Option<Arc<Ring>>,

@@ -211,6 +211,11 @@ impl Ring {
         self.vacant_slots.iter()
     }
 
+    /// The number of workers that last held a vacant slot, and the bytes of their ids.
+    pub(crate) fn last_holders(&self) -> (usize, usize) {
+        self.vacant_slots.holders()
+    }
+
     /// The worker that owns a key, `None` only if there are no workers.
     pub fn owner(&self, key: &[u8]) -> Option<&InstanceId> {
         self.table.owner(key)

@@ -190,8 +190,8 @@ settings! {
     /// each node with both settings, then with --certs alone
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     allow_unauthenticated: bool as "BOOL";
-    /// Names under which clients call this node, besides localhost and IP addresses. A node that
-    /// needs no tokens refuses other names, so that web pages cannot reach it by DNS rebinding
+    /// Names under which clients call this node, besides localhost and IP addresses. Requests
+    /// without a token are refused other names, so that web pages cannot use DNS rebinding
     /// [default: none if --listen is a loopback address, otherwise all]
     host_names: String as "NAME,…";
 

@@ -13,6 +13,10 @@ use roster_registry::names::InstanceKey;
 /// Maximum number of processes that are tracked and reported for one instance id.
 const PROCESSES_MAX: usize = 16;
 
+/// Maximum number of ids that are tracked. Beyond it, the one that has been silent longest is
+/// forgotten.
+const IDS_MAX: usize = 1_000;
+
 /// Maximum number of ids that [`SharedIds::describe`] describes individually. The rest are only
 /// counted.
 const DESCRIBED_MAX: usize = 20;
@@ -63,7 +67,7 @@ impl SharedIds {
         let is_recorded = recorded == sender.process;
         let Some(users) = ids.get_mut(key) else {
             if !is_recorded {
-                forget_silent(&mut ids, now);
+                make_room(&mut ids);
                 // The registered process may still be running. Track it too, so that its next
                 // heartbeat reveals that the id is shared.
                 let earlier = Sender { process: recorded.into(), address: "".into() };
@@ -115,6 +119,15 @@ fn forget_silent(ids: &mut BTreeMap<InstanceKey, Users>, now: u64) {
     ids.retain(|_, users| {
         users.processes.iter().any(|process| process.is_heard(users.ttl_ms, now))
     });
+}
+
+fn make_room(ids: &mut BTreeMap<InstanceKey, Users>) {
+    let last = |users: &Users| users.processes.iter().map(|process| process.last).max();
+    if ids.len() >= IDS_MAX
+        && let Some((key, _)) = ids.iter().min_by_key(|(_, users)| last(users))
+    {
+        ids.remove(&key.clone());
+    }
 }
 
 impl Process {
@@ -221,6 +234,19 @@ mod tests {
             recorded = host.into();
         }
         assert_eq!(ids.count(60_000), 0);
+    }
+
+    #[test]
+    fn a_flood_of_ids_pushes_out_only_those_that_are_silent() {
+        let ids = SharedIds::default();
+        let stranger = Sender { process: "other".into(), address: "".into() };
+        for now in 0..2 * IDS_MAX as u64 {
+            let is_shared = heartbeat(&ids, ["1", "2"][now as usize % 2], "1", now);
+            assert_eq!(is_shared, now >= 2, "at {now}");
+            let key = InstanceKey { id: now.to_string().parse().expect("an id"), ..key() };
+            ids.heard(&key, &stranger, "1", TTL_MS, now, || 0);
+        }
+        assert_eq!(ids.0.lock().len(), IDS_MAX);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! HTTP server: accepts connections and serves them until the node stops.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -267,45 +268,55 @@ struct Port<H> {
     stop: CancellationToken,
 }
 
-/// Tracks new connections, and closes unused ones when many more arrive, so that unauthenticated
-/// callers cannot use up the connection limit. A client's connection is unused until the API
-/// accepts one of its requests (see [`InUse`]); a peer's connection is unused until a
-/// request says which node it is from.
+/// Tracks new connections, and closes unused ones at the connection limit, so that unauthenticated
+/// callers cannot use it up. A client's connection is unused until the API accepts one of its
+/// requests (see [`InUse`]); a peer's connection is unused until a request says which node it is
+/// from.
 struct Opening {
-    /// Arrival times and cancellation tokens of the newest connections, oldest first. Cancelling a
-    /// token closes its connection, unless the connection is already [`InUse`].
-    newest: Mutex<VecDeque<(Instant, CancellationToken)>>,
-    connections_max: usize,
+    /// Arrival times and cancellation tokens of the open connections, in the order of their arrival.
+    /// Cancelling a token closes its connection, unless the connection is already [`InUse`].
+    newest: Mutex<BTreeMap<u64, (Instant, CancellationToken)>>,
+    arrivals: AtomicU64,
+    /// The number of the newest connections that get their [`UNUSED_MAX`] even at the limit.
+    protected: usize,
+}
+
+/// A connection's place in [`Opening`].
+struct Arrival<'a> {
+    opening: &'a Opening,
+    number: u64,
+}
+
+impl Drop for Arrival<'_> {
+    fn drop(&mut self) {
+        self.opening.newest.lock().remove(&self.number);
+    }
 }
 
 impl Opening {
-    fn new(connections_max: usize) -> Self {
-        Self { newest: Mutex::default(), connections_max }
+    fn new(protected: usize) -> Self {
+        Self { newest: Mutex::default(), arrivals: AtomicU64::new(0), protected }
     }
 
-    /// Closes the oldest connections that are still unused after [`UNUSED_MAX`].
+    /// Closes the oldest connections that are still unused.
     fn close_oldest(&self) {
         let mut newest = self.newest.lock();
         for _ in 0..CHECKED_AT_ONCE {
-            match newest.pop_front_if(|(arrived, _)| arrived.elapsed() >= UNUSED_MAX) {
-                Some((_, token)) => token.cancel(),
+            let is_flooded = newest.len() > self.protected;
+            let oldest = newest.first_entry();
+            match oldest.filter(|oldest| is_flooded || oldest.get().0.elapsed() >= UNUSED_MAX) {
+                Some(oldest) => oldest.remove().1.cancel(),
                 None => return,
             }
         }
     }
 
-    /// Tracks a new connection. The returned token is cancelled once enough newer connections have
-    /// arrived. That closes the connection, unless it is [`InUse`] by then.
-    fn begin(&self, stop: &CancellationToken) -> CancellationToken {
-        let token = stop.child_token();
-        let mut newest = self.newest.lock();
-        if newest.len() >= self.connections_max
-            && let Some((_, oldest)) = newest.pop_front()
-        {
-            oldest.cancel();
-        }
-        newest.push_back((Instant::now(), token.clone()));
-        token
+    /// Tracks a new connection. The returned token is cancelled if others need its place. That
+    /// closes the connection, unless it is [`InUse`] by then.
+    fn begin(&self, stop: &CancellationToken) -> (CancellationToken, Arrival<'_>) {
+        let (token, number) = (stop.child_token(), self.arrivals.fetch_add(1, Ordering::Relaxed));
+        self.newest.lock().insert(number, (Instant::now(), token.clone()));
+        (token, Arrival { opening: self, number })
     }
 }
 
@@ -383,7 +394,7 @@ async fn connection(stream: TcpStream, from: IpAddr, port: Arc<Port<impl HttpSer
         Encryption::Required(_) => HANDSHAKE_TIMEOUT,
         Encryption::Optional(_) | Encryption::Off => HEAD_TIMEOUT,
     };
-    let closed = port.opening.begin(&port.stop);
+    let (closed, _arrival) = port.opening.begin(&port.stop);
     let protocol = tokio::select! {
         detected = timeout(limit, detect(&stream)) => detected,
         () = closed.cancelled() => return,
@@ -580,6 +591,7 @@ async fn run_connection(
 #[cfg(test)]
 mod tests {
     use axum::routing::{MethodRouter, get};
+    use futures::future::select_all;
 
     use super::*;
 
@@ -644,6 +656,19 @@ mod tests {
         assert!((revoked_at..=revoked_at + TOKEN_CHECK_EVERY).contains(&Instant::now()));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_new_connection_is_closed_only_for_room_and_not_for_those_that_have_ended() {
+        let (opening, stop) = (Opening::new(2), CancellationToken::new());
+        let (closed, _slow) = opening.begin(&stop);
+        let burst: Vec<_> = (0..10).map(|_| opening.begin(&stop)).collect();
+        drop(burst);
+        opening.close_oldest();
+        assert!(!closed.is_cancelled());
+        sleep(UNUSED_MAX).await;
+        opening.close_oldest();
+        assert!(closed.is_cancelled());
+    }
+
     #[tokio::test]
     async fn unused_connections_make_room_on_all_ports_that_share_a_limit() {
         let limit = ConnectionLimit::new(4, TaskTracker::new(), Vec::new);
@@ -663,24 +688,23 @@ mod tests {
         // Wait less than `HEAD_TIMEOUT`, which would close the idle connections anyway.
         let soon = HEAD_TIMEOUT / 2;
         let mut unused = Vec::new();
-        for port in [0, 0, 1, 1] {
+        for port in [0, 0, 0, 0, 1] {
             unused.push(connect(port).await);
         }
-        let closed = timeout(soon, unused[0].read(&mut [0])).await.expect("newer ones replace it");
+        let ends = unused.iter_mut().map(|it| Box::pin(async { it.read(&mut [0]).await }));
+        let (closed, ..) = timeout(soon, select_all(ends)).await.expect("a newer one replaces one");
         assert_eq!(closed.expect("it is closed"), 0);
 
         let mut used = Vec::new();
-        for _ in 0..3 {
-            let mut client = connect(0).await;
-            assert_eq!(ask(&mut client).await, "HTTP/1.1 200");
-            used.push(client);
-        }
-        let _unused = connect(1).await;
         let room = async {
-            while ask(&mut connect(0).await).await != "HTTP/1.1 200" {
-                sleep(Duration::from_millis(10)).await;
+            while used.len() < 4 {
+                let mut client = connect(0).await;
+                match ask(&mut client).await.as_str() {
+                    "HTTP/1.1 200" => used.push(client),
+                    _ => sleep(Duration::from_millis(10)).await,
+                }
             }
         };
-        timeout(soon, room).await.expect("the unused connection makes room");
+        timeout(soon, room).await.expect("the unused connections make room");
     }
 }

@@ -102,9 +102,11 @@ impl Identity {
     }
 
     /// Reads the identity of a folder that another process may be using. `None` if it is missing or
-    /// unreadable.
+    /// unreadable, or is a link.
     pub fn read_unlocked(folder: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(folder.join(FILE)).ok()?).ok()
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
+        let file = File::options().read(true).custom_flags(flags).open(folder.join(FILE)).ok()?;
+        serde_json::from_reader(io::BufReader::new(file)).ok()
     }
 
     /// Returns the cluster id, or an empty text before the cluster is created.
@@ -335,6 +337,15 @@ mod tests {
         assert_eq!(mode(), 0o755, "it may be somebody else's");
         data.identity(1).expect("is made");
         assert_eq!(mode(), 0o700);
+    }
+
+    #[test]
+    fn an_identity_is_not_read_through_a_link() {
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        DataDir::open(other.path()).expect("opens").identity(1).expect("is made");
+        std::os::unix::fs::symlink(other.path().join(FILE), own.path().join(FILE)).expect("a link");
+        assert!(Identity::read_unlocked(other.path()).is_some());
+        assert_eq!(Identity::read_unlocked(own.path()), None);
     }
 
     #[test]

@@ -13,6 +13,9 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
+/// The group `nogroup`. It replaces that of root, which a folder keeps after `chown USER`.
+const NO_GROUP: u32 = 65_534;
+
 /// Calls `work` with a path of `folder`. If this process is root's and the folder is another user's,
 /// `work` and the threads that it starts run as that user. The caller stays root, so it can write
 /// the result wherever it was asked to.
@@ -34,9 +37,6 @@ pub(super) fn as_owner<T: Send>(
         format!("--data-dir {name}: cannot act as its owner: {e}; run this as the node's user")
     };
     let Some((user, group)) = owner(Path::new(&direct)).map_err(failed)? else {
-        if opened.metadata().map_err(failed)?.mode() & 0o022 != 0 {
-            return Err(failed(io::Error::other("it is root's, but others can write to it")));
-        }
         return work(folder);
     };
     thread::scope(|scope| {
@@ -52,24 +52,32 @@ pub(super) fn as_owner<T: Send>(
 /// before any other thread is started.
 ///
 /// # Errors
-/// The process may not change its user.
+/// The process may not change its user, or the folder is root's and others can write to it.
 pub fn become_owner(folder: &Path) -> Result<(), String> {
     // A folder that does not exist yet becomes root's own.
-    let other = geteuid().is_root().then(|| owner(folder).ok().flatten()).flatten();
-    let Some((user, group)) = other else { return Ok(()) };
+    if !geteuid().is_root() || !folder.exists() {
+        return Ok(());
+    }
     let name = folder.display();
-    tracing::info!("running as user {}, who owns {name}", user.as_raw());
-    become_user(user, group).map_err(|e| {
+    let failed = |e: io::Error| {
         format!("--data-dir {name}: cannot act as its owner: {e}; run this as the node's user")
-    })
+    };
+    let Some((user, group)) = owner(folder).map_err(failed)? else { return Ok(()) };
+    tracing::info!("running as user {}, who owns {name}", user.as_raw());
+    become_user(user, group).map_err(failed)
 }
 
 /// Returns the user and the group of the node; `None` if that user is root. The top folder of a
 /// volume may belong to root although the node does not run as root, so the log's folder counts too.
 fn owner(folder: &Path) -> io::Result<Option<(Uid, Gid)>> {
     let (top, log) = (fs::metadata(folder)?, fs::symlink_metadata(folder.join(LOG_DIR)));
-    let owned = [Some(top), log.ok()].into_iter().flatten().find(|it| it.uid() != 0);
-    Ok(owned.map(|it| (Uid::from_raw(it.uid()), Gid::from_raw(it.gid()))))
+    let is_shared = top.mode() & 0o022 != 0;
+    let Some(owned) = [Some(top), log.ok()].into_iter().flatten().find(|it| it.uid() != 0) else {
+        let why = "it is root's, but others can write to it (`chmod go-w` ends that)";
+        return if is_shared { Err(io::Error::other(why)) } else { Ok(None) };
+    };
+    let group = if owned.gid() == 0 { NO_GROUP } else { owned.gid() };
+    Ok(Some((Uid::from_raw(owned.uid()), Gid::from_raw(group))))
 }
 
 /// Gives up the rights of root for good. On Linux, this affects only the calling thread.
@@ -82,6 +90,8 @@ fn become_user(user: Uid, group: Gid) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{PermissionsExt, chown, symlink};
+
+    use rustix::process::getegid;
 
     use super::*;
 
@@ -109,5 +119,25 @@ mod tests {
         write("file").expect("the owner may");
         let file = fs::metadata(data.join("file")).expect("it is there");
         assert_eq!((file.uid(), file.gid()), (1, 2));
+    }
+
+    #[test]
+    fn a_node_that_root_starts_keeps_neither_its_user_nor_its_group() {
+        if !geteuid().is_root() {
+            return;
+        }
+        let data = tempfile::tempdir().expect("a folder");
+        let started = || {
+            let ids = || (geteuid().as_raw(), getegid().as_raw());
+            let start = || become_owner(data.path()).map(|()| ids());
+            thread::scope(|scope| scope.spawn(start).join().expect("no panic"))
+        };
+        assert_eq!(started(), Ok((0, 0)));
+        fs::set_permissions(data.path(), fs::Permissions::from_mode(0o775)).expect("opened");
+        for refused in [started().map(drop), as_owner(data.path(), |_| Ok(()))] {
+            assert!(refused.is_err_and(|why| why.contains("others can write to it")));
+        }
+        chown(data.path(), Some(1), None).expect("another owner");
+        assert_eq!(started(), Ok((1, NO_GROUP)));
     }
 }

@@ -301,5 +301,7 @@ async fn an_admin_socket_that_another_user_may_have_planted_is_refused() {
         let ended = end(roster(&["whoami"], "").env("ROSTER_ADMIN_SOCKET", &link)).await;
         assert_eq!(ended.code, Some(code), "{}", ended.error);
     }
+    let in_data = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", cluster.folder.path())).await;
+    assert_exit(&in_data, 2, "is a link");
     cluster.stop().await;
 }

@@ -8,7 +8,6 @@ use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
 
-use crate::access::authorize_item;
 use crate::answer::{Answer, HandlerResult};
 use crate::conventions::record_denial;
 use crate::error::{ApiError, decided};
@@ -53,7 +52,7 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
     let mut denial = None;
     for item in read {
         let allowed =
-            item.and_then(|item| match api.registry.check_grants(|it| authorize_item(&item, it)) {
+            item.and_then(|item| match api.registry.check_grants(|it| item.authorize(it)) {
                 Ok(()) => Ok(item),
                 Err(forbidden) => {
                     denial.get_or_insert_with(|| forbidden.clone());

@@ -9,6 +9,7 @@ use roster_registry::names::Revision;
 
 use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
+use crate::budget::Resource;
 use crate::error::{ApiError, Invalid};
 use crate::extract::{Params, Reading};
 use crate::openapi::parameters::{EventFilterParams, SinceIndex};
@@ -71,7 +72,7 @@ async fn collect(
     let give_up_at = deadline + LAG_MAX;
     let followed = api.registry.follow(interest.clone(), after, wait).await?;
     let mut feed = followed.map_err(|why| ApiError::not_followed(why, after))?;
-    let mut changed = BTreeSet::new();
+    let (mut changed, mut claims) = (BTreeSet::new(), Vec::new());
     let mut revision = after;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -92,10 +93,15 @@ async fn collect(
         };
         match feed.next(max_wait).await {
             FeedItem::Changes(changes) => {
+                let mut new_bytes = 0;
                 for change in &changes {
-                    changed.extend(of_interest(change, &interest));
+                    for object in of_interest(change, &interest) {
+                        let bytes = object.bytes();
+                        new_bytes += if changed.insert(object) { bytes } else { 0 };
+                    }
                     revision = change.at.revision;
                 }
+                claims.push(api.registry.budget.claim(Resource::Traffic, new_bytes)?);
                 if changed.len() > CHANGED_MAX {
                     return Err(ApiError::too_much_changed(after, CHANGED_MAX, revision));
                 }

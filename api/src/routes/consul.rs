@@ -30,7 +30,7 @@ use crate::discovery::{
     Endpoint, Member, apps, array, cached_lists, instance_count, object, push_item,
 };
 use crate::error::{ApiError, Invalid};
-use crate::extract::{App, LINEARIZABLE_READ, STALE_READ, form_pairs};
+use crate::extract::{App, LINEARIZABLE_READ, STALE_READ, counted_query, form_pairs};
 use crate::foreign_paths::is_consul_path;
 use crate::lists::ListCache;
 use crate::long_poll::Poll;
@@ -61,6 +61,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum number of apps that are found by one name in different cases.
 const SPELLINGS_MAX: usize = 8;
+
+/// Maximum length in bytes of a name that is found in any case. The search takes its square.
+const SPELLED_BYTES_MAX: usize = 128;
 
 /// Maximum number of tags in a query. Each is compared with all metadata of each instance.
 const TAGS_MAX: usize = 16;
@@ -161,15 +164,15 @@ impl<S: Send + Sync> FromRequestParts<S> for Query {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let Ok(compression) = Compression::from_request_parts(parts, state).await;
-        Ok(Self::of(&parts.uri, compression)?)
+        Ok(Self::of(counted_query(parts)?, compression)?)
     }
 }
 
 impl Query {
-    fn of(uri: &Uri, compression: Compression) -> Result<Self, Invalid> {
+    fn of(query: &str, compression: Compression) -> Result<Self, Invalid> {
         let (mut index, mut wait, mut selection) = (0, WAIT, Selection::default());
         let (mut is_stale, mut is_consistent) = (false, false);
-        for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
+        for (name, value) in form_pairs(query.as_bytes()) {
             match (name.as_str(), value.as_str()) {
                 ("passing", value) => selection.passing = flag("passing", value)?,
                 ("stale", value) => is_stale = flag("stale", value)?,
@@ -252,6 +255,9 @@ fn dated(api: &Api, answer: Answer) -> Answer {
 /// Returns the names of the apps that equal `name` but for the case of their letters. It follows
 /// only the spellings with which the name of some app begins.
 fn spellings(catalog: &Catalog, name: &AppName) -> BTreeSet<AppName> {
+    if name.as_str().len() > SPELLED_BYTES_MAX {
+        return BTreeSet::new();
+    }
     let begins_a_name = |begin: &String| {
         let Ok(name) = AppName::new(begin.clone()) else { return true };
         let next = catalog.apps_after(Some(&name)).next();
@@ -326,6 +332,7 @@ enum Form {
 /// Answers with a list of a service's instances. The `X-Consul-Index` is that of the last change to
 /// these instances, so changes to other apps do not wake a blocking query.
 async fn of_service(api: Api, name: AppName, query: Query, form: Form) -> HandlerResult {
+    api.registry.budget.take_turn().await;
     let names = apps_of_service(&api, &name);
     let readable = names.first().unwrap_or(&name).clone();
     api.registry.authorize(Subject::from(&readable))?;

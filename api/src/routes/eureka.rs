@@ -20,6 +20,7 @@ use roster_registry::command::{
 };
 use roster_registry::events::{Event, EventFilter, InstanceState, Kind};
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
+use roster_registry::vips::{FIELDS, is_shown};
 use roster_storage::version::Version;
 use serde_json::{Value, json};
 use smol_str::SmolStr;
@@ -28,7 +29,7 @@ use tokio::sync::Mutex;
 use crate::access::Subject;
 use crate::answer::Answer;
 use crate::background;
-use crate::discovery::{Member, apps, cached_lists, instance_count, joined};
+use crate::discovery::{Member, apps, cached_lists, instance_count, joined, push_item};
 use crate::error::{ApiError, Invalid, decided};
 use crate::extract::{App, Content, Id, Key, LINEARIZABLE_READ, Params, Reading, form_pairs};
 use crate::lists::ListCache;
@@ -43,8 +44,8 @@ use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfB
 use crate::shared_answers::{Compression, Question};
 use crate::state::{Api, ApiState};
 use crate::wire::eureka::{
-    Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, is_shown, payload_dirtied,
-    read_xml, status, status_named, vips, write_xml,
+    Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
+    status, status_named, vips, write_xml,
 };
 use crate::wire::scalar::unix_ms;
 use crate::wire::sentinel::is_machine;
@@ -71,6 +72,10 @@ const QUIET_DELTA_AGE: Duration = Duration::from_secs(30);
 /// Maximum time to spend reading the changes for `/eureka/apps/delta` from the event history,
 /// including the wait for the newest changes to be written there.
 const HISTORY_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum memory of the changes that are read for a delta, in bytes. Beyond it, clients are better
+/// off with the full list.
+const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
 /// A value for `apps__hashcode`, the checksum with which a Eureka client verifies its copy of the
 /// registry. This value never matches, so the client fetches the full list. It is sent if this
@@ -150,18 +155,32 @@ impl Format {
     /// Encodes an app as one item of Eureka's list of apps, with the leading one-byte separator
     /// that [`joined`] expects. Returns no bytes for an app without instances, which leaves the app
     /// out.
-    fn application(self, name: &AppName, instances: Vec<Value>) -> Bytes {
-        if instances.is_empty() {
-            return Bytes::new();
-        }
-        let app = json!({"name": name.as_str(), "instance": instances});
+    fn application(self, name: &AppName, instances: impl IntoIterator<Item = Value>) -> Bytes {
+        // A `Value` takes many times the memory of its text, so only one exists at a time.
+        let (mut instances, name) = (instances.into_iter(), Value::from(name.as_str()));
+        let Some(first) = instances.next() else { return Bytes::new() };
         match self {
-            Self::Json => format!(",{app}").into(),
-            Self::Xml => {
-                let mut xml = String::from("\n");
-                write_xml(&mut xml, "application", &app);
-                xml.into()
+            Self::Json => {
+                let mut json = format!(r#",{{"instance":[{first}"#).into_bytes();
+                instances.for_each(|instance| push_item(&mut json, &instance));
+                json.extend(format!(r#"],"name":{name}}}"#).bytes());
+                json.into()
             }
+            Self::Xml => {
+                let mut xml = String::from("\n<application>");
+                write_xml(&mut xml, "instance", &first);
+                instances.for_each(|instance| write_xml(&mut xml, "instance", &instance));
+                write_xml(&mut xml, "name", &name);
+                (xml + "</application>").into()
+            }
+        }
+    }
+
+    /// Answers with one app that [`Self::application`] has encoded.
+    fn one_application(self, app: Bytes) -> Answer {
+        match self {
+            Self::Json => Answer::json_body(joined(r#"{"application":"#, vec![app], "}")),
+            Self::Xml => Answer::xml(app.slice(1..).into()),
         }
     }
 }
@@ -256,7 +275,7 @@ fn described(catalog: &Catalog, member: &Member<'_>) -> Value {
 
 fn encode(format: Format, catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     let instances = members(catalog, name, app).map(|member| described(catalog, &member));
-    format.application(name, instances.collect())
+    format.application(name, instances)
 }
 
 fn count(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
@@ -270,7 +289,7 @@ fn count_statuses<'a>(members: impl Iterator<Item = Member<'a>>) -> Bytes {
 }
 
 fn all_vips(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
-    let both = |member| ["vipAddress", "secureVipAddress"].map(|field| vips(&member, field));
+    let both = |member| FIELDS.map(|field| vips(&member, field));
     let all: BTreeSet<_> = members(catalog, name, app).flat_map(both).flatten().collect();
     Vec::from_iter(all).join(",").into()
 }
@@ -415,7 +434,7 @@ async fn with_vip(
                 .filter(|member| vips(member, field).is_some_and(|own| has_vip(own.as_bytes())))
                 .collect();
             let instances = found.iter().map(|member| described(catalog, member));
-            lists.push(format.application(name, instances.collect()));
+            lists.push(format.application(name, instances));
             counts.push(count_statuses(found.into_iter()));
         }
         Ok(format.applications(version.revision(), &hash(&counts), lists))
@@ -512,9 +531,9 @@ async fn changed(
         newest_first: false,
         count: 1_000,
     };
-    let (begun, mut changed) = (Instant::now(), Changed::new());
+    let (begun, mut changed, mut bytes) = (Instant::now(), Changed::new(), 0);
     while query.after < query.upto {
-        if begun.elapsed() > HISTORY_TIME_MAX {
+        if begun.elapsed() > HISTORY_TIME_MAX || bytes > HISTORY_BYTES_MAX {
             return Ok(None);
         }
         let step = api.registry.query_history(query.clone()).await?;
@@ -527,25 +546,24 @@ async fn changed(
                 _ => None,
             };
         }
+        bytes += step.changes.iter().map(|change| change.bytes()).sum::<u64>();
         query.after = step.reached;
     }
     Ok(Some(changed))
 }
 
 fn encode_changes(format: Format, catalog: &Catalog, changed: &Changed) -> Vec<Bytes> {
-    let mut of_apps: BTreeMap<&AppName, Vec<Value>> = BTreeMap::new();
-    for (key, gone) in changed {
-        let described = match gone {
-            Some(last) => member(catalog, &key.app, &key.id, &last.instance)
-                .map(|member| instance(&member, 0, "DELETED")),
-            None => catalog
-                .instance(key)
-                .and_then(|live| member(catalog, &key.app, &key.id, live))
-                .map(|member| described(catalog, &member)),
-        };
-        of_apps.entry(&key.app).or_default().extend(described);
-    }
-    of_apps.into_iter().map(|(name, instances)| format.application(name, instances)).collect()
+    let describe = |(key, gone): &(&InstanceKey, &Option<InstanceState>)| match gone {
+        Some(last) => member(catalog, &key.app, &key.id, &last.instance)
+            .map(|member| instance(&member, 0, "DELETED")),
+        None => catalog
+            .instance(key)
+            .and_then(|live| member(catalog, &key.app, &key.id, live))
+            .map(|member| described(catalog, &member)),
+    };
+    let changed = Vec::from_iter(changed);
+    let of_apps = changed.chunk_by(|(one, _), (next, _)| one.app == next.app);
+    of_apps.map(|app| format.application(&app[0].0.app, app.iter().filter_map(describe))).collect()
 }
 
 /// Lists the instances of an app, in the format of Eureka.
@@ -572,17 +590,12 @@ pub(super) async fn app(
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
     let text = format!("eureka {format:?} app {name:?}");
     let question = Question::about(instance_count(&version.catalog, &name), text, compression);
-    let render = move |_, version: Arc<Version>| async move {
-        let app = version.catalog.app(&name);
-        let app = app.ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
-        let instances: Vec<_> = members(&version.catalog, &name, app)
-            .map(|member| described(&version.catalog, &member))
-            .collect();
+    let render = move |api: Api, version: Arc<Version>| async move {
+        let cache = api.cache::<EurekaLists>();
+        let found = cached_lists(&cache.encoded(format).apps, &version.catalog, Some(&name)).await;
         // In Eureka, an app exists only as long as it has instances.
-        if instances.is_empty() {
-            return Err(Refusal::UnknownApp(name).into());
-        }
-        Ok(format.element("application", json!({"name": name.as_str(), "instance": instances})))
+        let app = found.into_iter().find(|app| !app.is_empty());
+        Ok(format.one_application(app.ok_or(Refusal::UnknownApp(name))?))
     };
     api.shared_answer(question, version, render).await
 }

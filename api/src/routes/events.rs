@@ -251,6 +251,11 @@ fn bound(field: &'static str, text: &str) -> Result<Bound, Invalid> {
 
 fn interest(params: &mut Params) -> Result<EventFilter, Invalid> {
     let mut interest = params.interest()?;
+    let is_alone = [Kind::Token, Kind::Audit].map(Kinds::from).contains(&interest.kinds);
+    if interest.kinds.intersects(Kinds::administrative()) && !is_alone {
+        let why = "must be token alone or audit alone, since each has a history of its own";
+        return Err(Invalid::new("kind", why));
+    }
     let Some(instance) = params.text("instance") else { return Ok(interest) };
     let id = InstanceId::new(instance).map_err(Invalid::name("instance"))?;
     interest.id = Some(id.into());

@@ -9,6 +9,7 @@ use roster_registry::names::{Incarnation, InstanceKey, Revision};
 use super::instances;
 use crate::access::Subject;
 use crate::answer::{Answer, HandlerResult};
+use crate::background::INLINE_ITEMS_MAX;
 use crate::conventions::record_denial;
 use crate::error::{ApiError, Invalid};
 use crate::extract::{Content, Key, Params, Session};
@@ -146,6 +147,17 @@ pub(super) async fn session(
     let acked_epochs =
         acked_epochs.filter_map(|(app, epoch)| Some((app, Revision(epoch?.0)))).collect();
     let heartbeat = Heartbeat { acked_epochs, ..Heartbeat::of(HeartbeatTarget::Session(session)) };
+    // An acknowledgement counts for each instance of the session, so it costs as much as a batch.
+    let attached =
+        || Some(usize::from(api.registry.newest().catalog.session(session)?.attachments));
+    let count = acks_epochs.then(attached).flatten().filter(|count| *count > INLINE_ITEMS_MAX);
+    let _place = match count {
+        Some(count) => {
+            api.registry.budget.take_turn().await;
+            api.registry.budget.queue_place(count * HEARTBEATS_BYTES_MAX / HEARTBEATS_MAX).await?
+        }
+        None => None,
+    };
     renew(&api, heartbeat, acks_epochs).await
 }
 
@@ -211,15 +223,21 @@ pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerR
         // report the exact error without forwarding it.
         content.json_or_msgpack::<HeartbeatsBody>()?;
     }
-    let _place = api.registry.budget.queue_place(body.bytes.len()).await?;
+    let place = api.registry.budget.queue_place(body.bytes.len()).await?;
     content.reserve_answer(FAILURE_BYTES * (body.bytes.len() / 4).min(HEARTBEATS_MAX))?;
-    let (revision, answer) = api.registry.heartbeats(body).await?;
+    // A client that closes its connection must neither get its place back early, nor go unnoticed.
+    let sent = tokio::spawn(async move {
+        let (revision, answer) = api.registry.heartbeats(body).await?;
+        drop(place);
+        if let BodyAnswer::Renewed { forbidden: Some(missing), .. } = &answer {
+            let denial = api.registry.forbidden(missing);
+            record_denial(&api.options.traffic, &denial, None, ("POST", "/v1/heartbeats"));
+        }
+        Ok::<_, ApiError>((revision, answer))
+    });
+    let (revision, answer) = sent.await.map_err(|_| ApiError::not_ready("this node stops"))??;
     match answer {
-        BodyAnswer::Renewed { answer, forbidden } => {
-            if let Some(missing) = forbidden {
-                let denial = api.registry.forbidden(&missing);
-                record_denial(&api.options.traffic, &denial, None, ("POST", "/v1/heartbeats"));
-            }
+        BodyAnswer::Renewed { answer, .. } => {
             Ok(Answer::encoded_body(encoding, answer.into()).at(revision))
         }
         BodyAnswer::NotRead => Err(content.json_or_msgpack::<HeartbeatsBody>()?.problem()),

@@ -32,9 +32,12 @@ use crate::wire::scalar::Integer;
 /// Number of keys that `POST …/ring/simulate` generates if the request has no keys.
 const PROBES: usize = 10_000;
 
-/// Maximum number of keys that the request's own task looks up. Requests with more keys run on a
-/// background thread.
-const INLINE_KEYS_MAX: usize = 1_000;
+/// Maximum of keys times slots for which the request's own task looks up owners. A key with copies,
+/// or one that hits only vacant slots, is compared with all slots.
+const INLINE_STEPS_MAX: usize = 1 << 18;
+
+/// Maximum size of the ids in the answer to a look-up, in bytes.
+const OWNERS_BYTES_MAX: usize = 8 << 20;
 
 /// Number of keys to look up between two checks of whether the task should yield or has run out of
 /// time.
@@ -290,15 +293,20 @@ pub(super) async fn owners_of_many(
     body.keys.within_limits()?;
     let named = body.replicas.map(|Integer(number)| replicas(number)).transpose()?;
     let version = api.read(&app, reading).await?;
-    epoch_is(known(&version, &app)?, body.epoch.map(|Integer(epoch)| epoch))?;
-    let count = body.keys.len();
+    let ring = known(&version, &app)?.clone();
+    drop(version);
+    epoch_is(&ring, body.epoch.map(|Integer(epoch)| epoch))?;
+    let (count, replicas) = (body.keys.len(), usize::from(named.unwrap_or(ring.replicas())));
+    let is_short = count * replicas <= INLINE_ITEMS_MAX && count * ring.slots() <= INLINE_STEPS_MAX;
     let answer = async move {
-        let ring = known(&version, &app)?;
-        let results = look_up(ring, &body.keys, named.unwrap_or(ring.replicas()).into()).await?;
-        let list = OwnersList { epoch: ring.epoch().0, results };
-        Ok(Answer::encoded(encoding, &list))
+        let results = look_up(&ring, &body.keys, replicas).await?;
+        if results.each().flatten().map(|id| id.len()).sum::<usize>() > OWNERS_BYTES_MAX {
+            let detail = "the owners' ids take more than 8 MiB; use fewer keys or fewer replicas";
+            return Err(ApiError::too_large(detail));
+        }
+        Ok(Answer::encoded(encoding, &OwnersList { epoch: ring.epoch().0, results }))
     };
-    if count <= INLINE_KEYS_MAX { answer.await } else { api.run_in_background(answer).await? }
+    if is_short { answer.await } else { api.run_in_background(answer).await? }
 }
 
 fn epoch_is(ring: &Ring, asked: Option<u64>) -> Result<(), ApiError> {

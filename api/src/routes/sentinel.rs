@@ -344,6 +344,7 @@ async fn propose(api: &Api, command: Command) -> Result<Revision, ApiError> {
 /// recently removed in this way. Both machines are then alive, as can happen behind a NAT, and
 /// would otherwise keep removing each other.
 async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
+    api.registry.budget.take_turn().await;
     let version = api.registry.newest();
     let others = version.catalog.apps_after(None).filter(|(name, _)| **name != machine.key.app);
     let others = others.filter_map(|(name, app)| {

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use roster_registry::access::{Grants, Level, Missing};
 use roster_registry::catalog::{Instance, State};
 use roster_registry::command::{MetadataPatch, Profile};
 use roster_registry::limits::{HEARTBEATS_PER_TTL, PAYLOAD_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use roster_registry::names::{AppName, InstanceId, InstanceKey};
+use roster_registry::vips::{DIRTY, vips_in};
 use roxmltree::{Document, Node};
 use serde_json::{Map, Value, json};
 use smol_str::{SmolStr, ToSmolStr};
@@ -32,10 +32,6 @@ const KEPT: [&str; 9] = [
     "appGroupName",
     "asgName",
 ];
-
-/// The field with the time at which a client last changed its record, by the client's clock. It
-/// orders the registrations of an instance. Every registration through Eureka stores it.
-const DIRTY: &str = "lastDirtyTimestamp";
 
 /// The key in an instance's metadata for the status that was set through Eureka's `…/status`.
 const OVERRIDE: &str = "eureka.override";
@@ -123,37 +119,6 @@ pub(crate) fn payload_dirtied(instance: &Instance, at_ms: u64) -> Option<Vec<u8>
 /// which clients look for it.
 pub(crate) fn vips(member: &Member<'_>, field: &str) -> Option<String> {
     vips_in(&kept(member.instance), member.app, field)
-}
-
-fn vips_in(kept: &Value, app: &AppName, field: &str) -> Option<String> {
-    // Spring finds services by `vipAddress`, not by the name of the app. So instances that did not
-    // register through Eureka get one.
-    let needs_one = field == "vipAddress" && !kept[DIRTY].is_u64();
-    let given = kept[field].as_str().map(str::to_owned);
-    given.or_else(|| needs_one.then(|| app.as_str().to_lowercase()))
-}
-
-/// Returns whether Eureka's clients see an app, which they do if its name is in upper case.
-pub(crate) fn is_shown(app: &AppName) -> bool {
-    app.as_str().to_uppercase() == app.as_str()
-}
-
-/// Checks that a caller may join every service as which Eureka's clients would find an instance of
-/// `app` with this payload. They compare names in upper case, so `cart` needs `join CART`.
-pub(crate) fn authorize_vips(
-    app: &AppName,
-    payload: &[u8],
-    grants: &Grants,
-) -> Result<(), Missing> {
-    if grants.require_for_all(Level::Join).is_ok() || !is_shown(app) {
-        return Ok(());
-    }
-    let kept: Value = serde_json::from_slice(payload).unwrap_or_default();
-    let lists = ["vipAddress", "secureVipAddress"].map(|field| vips_in(&kept, app, field));
-    let names = lists.iter().flatten().flat_map(|list| list.split(',')).map(str::trim);
-    names
-        .filter(|name| !name.is_empty())
-        .try_for_each(|name| grants.require(Level::Join, &name.to_uppercase()))
 }
 
 /// A registration by one of Eureka's clients.

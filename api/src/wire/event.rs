@@ -622,4 +622,9 @@ impl Changed {
         let app = event.app().map(|app| SmolStr::from(app.clone()));
         Some(Self { kind: kind.as_str(), app, id: id(event, kind)?.into() })
     }
+
+    /// The memory that it takes in a set, in bytes.
+    pub fn bytes(&self) -> usize {
+        2 * size_of::<Self>() + self.id.len()
+    }
 }

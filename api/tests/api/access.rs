@@ -313,7 +313,9 @@ async fn an_image_on_a_web_page_neither_registers_nor_removes_a_machine() {
     let mut of_own_name = image("rebound.example:7400");
     of_own_name.push(("referer", "http://rebound.example:7400/"));
     let script = vec![("host", "rebound.example:7400"), ("accept", "*/*")];
-    for headers in [image("0.0.0.0:7400"), image("[::ffff:7f00:1]:7400"), of_own_name, script] {
+    let prefetch = vec![("host", "localhost:7400"), ("sec-fetch-site", "none")];
+    let images = [image("0.0.0.0:7400"), image("[::ffff:7f00:1]:7400"), of_own_name];
+    for headers in images.into_iter().chain([script, prefetch]) {
         for line in [register, remove] {
             let reply = server.call_with(line, &headers, "").await;
             assert_eq!(reply.status, 403, "{line} {headers:?}");
@@ -539,6 +541,78 @@ async fn the_grants_of_anonymous_are_those_of_callers_without_a_token() {
     let foreign = [("host", "a:7400"), ("origin", "https://evil.example")];
     let reply = server.call_with("PUT /v1/apps/legacy/instances/b", &foreign, body).await;
     assert_eq!(reply.problem(), (403, "forbidden".into()));
+}
+
+#[tokio::test]
+async fn a_page_whose_name_resolves_to_the_node_does_not_get_the_grants_of_anonymous() {
+    let (authentication, host_names) = (Authentication::Required, Some(vec!["roster".into()]));
+    let server = Server::with(ApiOptions { authentication, host_names, ..ApiOptions::default() });
+    server.as_admin("PUT /v1/tokens/anonymous", json!({"grants": ["join legacy"]})).await;
+    for (host, status) in [("rebound.example", 403), ("roster", 201)] {
+        let line = "PUT /v1/apps/legacy/instances/a";
+        assert_eq!(server.call_with(line, &[("host", host)], "{}").await.status, status, "{host}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_else() {
+    let server = secured();
+    server.registry.raise_level(LEVEL, None).await.expect("an answer");
+    let cart = server.token("cart", "1", &["join CART", "join PAY"]).await;
+    let other = server.token("other", "1", &["join PAY"]).await;
+    let session = server.call_as(&cart, "POST /v1/sessions", "{}").await.json()["session"].take();
+    let on_session = json!({"session": session}).to_string();
+    let as_pay = json!({"payload": STANDARD.encode(r#"{"vipAddress":"cart,pay"}"#)}).to_string();
+    for (token, line, body) in [
+        (&cart, "PUT /v1/apps/CART/instances/stays", on_session.as_str()),
+        (&cart, "PUT /v1/apps/CART/instances/vip", &as_pay),
+        (&cart, "PUT /v1/apps/PAY/instances/own", &on_session),
+        (&other, "PUT /v1/apps/PAY/instances/of-other", "{}"),
+        (&cart, "POST /v1/locks/CART/acquire", &on_session),
+        (&cart, "POST /v1/locks/PAY/acquire", &on_session),
+    ] {
+        assert!(server.call_as(token, line, body).await.status.is_success(), "{line}");
+    }
+    server.token("cart", "1", &["join CART"]).await;
+    let catalog = &server.registry.version().catalog;
+    let instances = catalog.apps_after(None).flat_map(|(_, app)| app.instances.keys());
+    assert_eq!(Vec::from_iter(instances.map(|id| id.as_str())), ["stays", "of-other"]);
+    assert_eq!(Vec::from_iter(catalog.all_locks_after(None).map(|it| it.name.as_str())), ["CART"]);
+    assert_eq!(catalog.verify(), Ok(()));
+}
+
+#[tokio::test]
+async fn nothing_outlives_its_token_on_the_session_of_another() {
+    let server = secured();
+    server.registry.raise_level(LEVEL, None).await.expect("an answer");
+    let side = server.token("side", "1", &["join pay"]).await;
+    let leaked = server.token("leaked", "1", &["join pay"]).await;
+    let session = server.call_as(&side, "POST /v1/sessions", "{}").await.json()["session"].take();
+    let (on_session, put) = (json!({"session": session}).to_string(), "PUT /v1/apps/pay/instances");
+    for line in [&format!("{put}/a"), "POST /v1/locks/pay/acquire"] {
+        let reply = server.call_as(&leaked, line, &on_session).await;
+        assert_eq!(reply.problem(), (403, "forbidden".into()), "{line}");
+    }
+
+    // An instance with a session of its own belongs to the token that registered it last.
+    for (token, id) in [(&side, "a"), (&leaked, "a"), (&leaked, "b"), (&side, "b")] {
+        assert!(server.call_as(token, &format!("{put}/{id}"), "{}").await.status.is_success());
+    }
+    server.as_admin("DELETE /v1/tokens/leaked", Value::Null).await;
+    for (id, status) in [("a", 404), ("b", 200)] {
+        let line = format!("GET /v1/apps/pay/instances/{id}");
+        assert_eq!(server.call_as(&side, &line, "").await.status, status, "{id}");
+    }
+}
+
+#[tokio::test]
+async fn administrative_events_are_not_read_from_the_history_that_anybody_can_flood() {
+    let server = secured();
+    let admin = server.token("ops", "1", &["admin *"]).await;
+    for (kinds, status) in [("token", 200), ("token,audit", 400), ("audit,instance", 400)] {
+        let reply = server.call_as(&admin, &format!("GET /v1/events?kind={kinds}"), "").await;
+        assert_eq!(reply.status, status, "{kinds}");
+    }
 }
 
 #[tokio::test]

@@ -2,12 +2,13 @@
 //! what it has.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use futures::future::join_all;
-use futures::{FutureExt, stream};
-use http::{Request, Response, Version};
+use futures::{FutureExt, StreamExt, stream};
+use http::{HeaderValue, Request, Response, Version};
 use roster_api::registry::{IfBusy, Registry};
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
 use roster_registry::command::LEVEL;
@@ -65,6 +66,21 @@ fn request(token: &str, line: &str, body: Body) -> Request<Body> {
     request.header("authorization", format!("Bearer {token}")).body(body).expect("a request")
 }
 
+/// Lets a call run as far as it can, and returns whether it has no answer yet.
+async fn is_waiting(call: &mut (impl Future + Unpin)) -> bool {
+    for _ in 0..10 {
+        if (&mut *call).now_or_never().is_some() {
+            return false;
+        }
+        yield_now().await;
+    }
+    true
+}
+
+fn pending_body() -> Body {
+    Body::from_stream(stream::pending::<Result<Bytes, Infallible>>())
+}
+
 #[track_caller]
 fn assert_over(reply: &Reply, quota: &str) {
     assert_eq!(reply.problem(), (429, "rate-limited".into()), "{}", reply.text());
@@ -91,8 +107,6 @@ async fn a_token_with_all_its_objects_keeps_renews_and_removes_them_but_gets_no_
     ] {
         assert_over(&server.call_as(&a, line, body).await, "objects");
     }
-    // The session's token pays, whoever uses it.
-    assert_over(&server.call_as(&b, "POST /v1/locks/b-lock/acquire", &on_session).await, "objects");
     server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
 
     server.succeeds(&a, &format!("PUT {INSTANCE}/heartbeat"), "").await;
@@ -154,9 +168,9 @@ async fn unfinished_bodies_keep_out_neither_heartbeats_nor_other_tokens() {
     let b = server.team("b", json!({})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
     let begun = stream::iter([Ok::<_, Infallible>(Bytes::from(vec![b' '; 100_000]))]);
-    let body = Body::from_stream(stream::StreamExt::chain(begun, stream::pending()));
+    let body = Body::from_stream(begun.chain(stream::pending()));
     let mut unfinished = server.send(request(&a, "POST /v1/instances:batch", body)).boxed_local();
-    assert!((&mut unfinished).now_or_never().is_none());
+    assert!(is_waiting(&mut unfinished).await);
 
     assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
     server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
@@ -228,11 +242,10 @@ async fn small_requests_count_with_the_memory_that_they_will_take() {
     let mut items = vec![json!(0); 999];
     items.push(json!({"op": "register", "app": "a-pay", "id": "one"}));
     let batch = Body::from(json!({"items": items}).to_string());
-    let unfinished = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
     let long_query = format!("POST /v1/sessions?{}", "a&".repeat(1_000));
-    for (line, body) in [("POST /v1/instances:batch", batch), (&long_query, unfinished)] {
+    for (line, body) in [("POST /v1/instances:batch", batch), (&long_query, pending_body())] {
         let mut running = server.send(request(&a, line, body)).boxed_local();
-        assert!((&mut running).now_or_never().is_none());
+        assert!(is_waiting(&mut running).await);
         assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
     }
 }
@@ -304,6 +317,129 @@ async fn a_full_shard_set_stops_the_registrations_of_its_own_team_only() {
 }
 
 #[tokio::test]
+async fn a_ring_counts_with_its_departed_workers_and_stops_growing_whoever_pays_for_it() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes": 100_000})).await;
+    let second = server.token("second", "secret", &["operate a-*"]).await;
+    server.succeeds(&a, "PUT /v1/apps/a-own", "{}").await;
+    server.as_admin("PUT /v1/apps/a-given", json!({})).await;
+    for (app, joiner) in [("a-given", &a), ("a-own", &second)] {
+        server.succeeds(&second, &format!("PUT /v1/apps/{app}/ring"), "{}").await;
+        let batch = |op: &str| {
+            let items =
+                (0..100).map(|id| json!({"op": op, "app": app, "id": format!("{id:01000}")}));
+            json!({"items": Vec::from_iter(items)}).to_string()
+        };
+        for op in ["register", "deregister"] {
+            server.succeeds(&second, "POST /v1/instances:batch", &batch(op)).await;
+        }
+        let join = format!("PUT /v1/apps/{app}/instances/new");
+        assert_over(&server.call_as(joiner, &join, "{}").await, "bytes");
+        server.succeeds(&second, &format!("POST /v1/apps/{app}/ring/compact"), "").await;
+        server.succeeds(joiner, &join, "{}").await;
+    }
+    assert_eq!(server.registry.version().catalog.verify(), Ok(()));
+}
+
+#[tokio::test]
+async fn a_look_up_with_many_copies_runs_in_the_background_and_has_a_limit() {
+    let server = Server::new();
+    for id in 0..16 {
+        server.call(&format!("PUT /v1/apps/work/instances/{id:01000}"), "{}").await;
+    }
+    server.call("PUT /v1/apps/work/ring", r#"{"replicas":16}"#).await;
+    for (keys, status, in_background) in [(16, 200, 0), (17, 200, 1), (1_000, 413, 2)] {
+        let body = json!({"keys": vec![""; keys]}).to_string();
+        assert_eq!(server.call("POST /v1/apps/work/ring/owners", &body).await.status, status);
+        assert_eq!(server.registry.background_calls.lock().len(), in_background, "{keys} keys");
+    }
+}
+
+#[tokio::test]
+async fn a_list_that_waits_for_a_thread_keeps_no_earlier_state() {
+    let server = Server::new();
+    server.call(&format!("PUT {INSTANCE}"), "{}").await;
+    let held = server.registry.background_gate.lock().await;
+    let mut list = server.get("/v1/health/service/a-pay").boxed_local();
+    assert!(is_waiting(&mut list).await);
+    let earlier = Arc::downgrade(&server.registry.version());
+    server.call(&format!("DELETE {INSTANCE}"), "").await;
+    assert_eq!(earlier.strong_count(), 0);
+    drop(held);
+    assert_eq!(list.await.json(), json!([]));
+}
+
+#[tokio::test]
+async fn a_stalled_watch_keeps_no_lock_queue_and_pays_for_the_shards_that_it_keeps() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    let session = server.succeeds(&a, "POST /v1/sessions", "{}").await["session"].take();
+    for owner in 0..100 {
+        let owner = format!("{owner:01000}");
+        let shared = json!({"session": session, "owner": owner, "mode": "shared"});
+        server.succeeds(&a, "POST /v1/locks/a-lock/acquire", &shared.to_string()).await;
+    }
+    let item = |id| json!({"op": "register", "app": "a-big", "id": format!("{id:0500}")});
+    let batch = json!({"items": Vec::from_iter((0..400).map(item))}).to_string();
+    server.succeeds(&a, "POST /v1/instances:batch", &batch).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    server
+        .succeeds(&a, "PUT /v1/shard-sets/a-set", r#"{"apps":["a-big"],"workers":"a-pay"}"#)
+        .await;
+    server.registry.rebalance("a-set").await;
+    let stalled = async |query: &str| {
+        let answer = server.unread(&a, &format!("/v1/watch?{query}")).await;
+        let mut chunks = answer.into_body().into_data_stream();
+        for _ in 0..2 {
+            chunks.next().await.expect("a chunk").expect("no error");
+        }
+        chunks
+    };
+
+    let version = server.registry.version();
+    let lock = version.catalog.all_locks_after(None).next().expect("a lock");
+    let last = version.catalog.lock(lock).and_then(|it| it.lock_requests().last()).expect("held");
+    let before = Arc::strong_count(last);
+    let _of_lock = stalled("lock=a-lock").await;
+    assert_eq!(Arc::strong_count(last), before);
+    let _of_shards = stalled("app=a-pay&kind=worker").await;
+    assert!(server.used(&a, "bytes_in_flight").await.as_u64() > Some(150_000));
+}
+
+#[tokio::test]
+async fn the_headers_of_http_2_and_consuls_tags_count_and_tags_are_few() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes_in_flight": 30_000})).await;
+    let mut many_headers = request(&a, "POST /v1/sessions", pending_body());
+    *many_headers.version_mut() = Version::HTTP_2;
+    for _ in 0..400 {
+        many_headers.headers_mut().append("a", HeaderValue::from_static(""));
+    }
+    let long_tag = format!("GET /v1/health/service/a-pay?tag={}", "t".repeat(30_000));
+    let _busy = server.registry.background_gate.lock().await;
+    for request in [many_headers, request(&a, &long_tag, Body::empty())] {
+        let mut running = server.send(request).boxed_local();
+        assert!(is_waiting(&mut running).await);
+        assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
+    }
+    let many_tags = format!("GET /v1/health/service/a-pay?{}", "tag=t&".repeat(17));
+    assert_eq!(server.call_as(&a, &many_tags, "").await.status, 400);
+}
+
+#[tokio::test]
+async fn a_batch_of_heartbeats_keeps_its_place_in_the_queue_when_its_client_leaves() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    let batch = json!({"sessions": vec!["1"; 10_000]}).to_string();
+    let _leader_is_busy = server.registry.heartbeat_gate.lock().await;
+    for _ in 0..2 {
+        let mut call = server.call_as(&a, "POST /v1/heartbeats", &batch).boxed_local();
+        assert!(is_waiting(&mut call).await);
+    }
+    assert_eq!(server.registry.bodies.lock().len(), 1);
+}
+
+#[tokio::test]
 async fn the_large_batches_of_one_token_join_the_queue_to_the_leader_one_at_a_time() {
     let server = secured();
     let (a, b) = (server.team("a", json!({})).await, server.team("b", json!({})).await);
@@ -311,10 +447,7 @@ async fn the_large_batches_of_one_token_join_the_queue_to_the_leader_one_at_a_ti
     let leader_is_busy = server.registry.heartbeat_gate.lock().await;
     let calls = [&a, &a, &a, &b].map(|token| server.call_as(token, "POST /v1/heartbeats", &batch));
     let mut calls = join_all(calls).boxed_local();
-    for _ in 0..10 {
-        assert!((&mut calls).now_or_never().is_none());
-        yield_now().await;
-    }
+    assert!(is_waiting(&mut calls).await);
     let queued: Vec<_> = server.registry.bodies.lock().iter().map(|it| json!(it.caller)).collect();
     assert_eq!(queued, ["a", "b"]);
     drop(leader_is_busy);
@@ -350,12 +483,28 @@ async fn the_searches_of_one_token_wait_for_each_other_and_not_for_those_of_anot
     let search = "GET /v1/apps/a-pay/instances?q=one";
     let held = server.registry.background_gate.lock().await;
     let mut running = server.call_as(&a, search, "").boxed_local();
-    assert!((&mut running).now_or_never().is_none());
+    assert!(is_waiting(&mut running).await);
     assert_over(&server.call_as(&a, search, "").await, "background_percent");
     assert_eq!(*server.registry.background_calls.lock(), [IfBusy::Refuse]);
     drop(held);
     running.await;
     server.succeeds(&b, "GET /v1/apps/b-pay/instances?q=one", "").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_stops_waiting_once_it_would_keep_a_whole_earlier_state() {
+    let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
+    let authentication = Authentication::Required;
+    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let a = server.team("a", json!({})).await;
+    server.register_large(&a, 10).await;
+    let _busy = server.registry.background_gate.lock().await;
+    let search = || server.call_as(&a, "GET /v1/apps/a-big/instances?q=1", "").boxed_local();
+    let (mut running, mut waiting) = (search(), search());
+    assert!(is_waiting(&mut running).await && is_waiting(&mut waiting).await);
+    server.register_large(&a, 10).await;
+    server.register_large(&a, 10).await;
+    assert_eq!(waiting.await.problem(), (503, "overloaded".into()));
 }
 
 #[tokio::test]
@@ -366,7 +515,7 @@ async fn filters_run_only_in_the_background() {
     let mut watch = server.lines(&format!("/v1/watch?from=1&{filter}")).await;
     let poll = format!("/v1/apps/a-pay/instances?index=1&{filter}");
     let mut poll = server.get(&poll).boxed_local();
-    assert!((&mut poll).now_or_never().is_none());
+    assert!(is_waiting(&mut poll).await);
     server.call(&format!("PATCH {INSTANCE}"), r#"{"weight":2}"#).await;
     server.registry.background_calls.lock().clear();
     watch.line().await;

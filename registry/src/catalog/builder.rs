@@ -74,9 +74,15 @@ impl CatalogBuilder {
         if let Some(level) = newer {
             return Err(Inconsistent(newer_level(level).to_string()));
         }
-        if !hashed.records.into_iter().all(|record| self.insert_record(record)) {
-            let why = "a record is repeated, out of order, or refers to a missing one";
-            return Err(Inconsistent(why.into()));
+        for record in hashed.records {
+            if !self.insert_record(record) {
+                let why = "a record is repeated, out of order, or refers to a missing one";
+                return Err(Inconsistent(why.into()));
+            }
+            // Each set has a table of its workers, so few records could take much memory.
+            if self.catalog.shard_sets.len() > SHARD_SETS_MAX {
+                return Err(Inconsistent(format!("more than {SHARD_SETS_MAX} are shard sets")));
+            }
         }
         self.hash.add_hash(hashed.hash);
         Ok(())
@@ -121,7 +127,6 @@ impl CatalogBuilder {
             }
             Record::ShardSet { set, value } => {
                 let is_new = !catalog.shard_sets.contains_key(&set)
-                    && catalog.shard_sets.len() < SHARD_SETS_MAX
                     && catalog.apps.contains_key(&value.config.workers);
                 if is_new {
                     let table = catalog.new_shard_table(&value);

@@ -19,6 +19,7 @@ use crate::limits::{
     TTL_MS_MIN,
 };
 use crate::names::{AppName, Incarnation, InstanceKey, SessionId};
+use crate::quota::Usage;
 
 impl Catalog {
     pub(super) fn register(
@@ -120,8 +121,8 @@ impl Catalog {
     }
 
     /// Handles a repeated registration of a live instance: updates its profile (address, metadata
-    /// and so on) and renews its session. A requested TTL applies only if the session is private,
-    /// which means that it was created for this instance alone.
+    /// and so on) and renews its session. If the session is private, which means that it was
+    /// created for this instance alone, it gets the requested TTL and passes to the author's token.
     fn renew(
         &mut self,
         at: At,
@@ -134,6 +135,13 @@ impl Catalog {
         if let Some(mut value) = self.sessions.get(&session).cloned() {
             if let (true, Some(named)) = (value.is_private(), c.ttl_ms) {
                 value.set_ttl_ms(named);
+            }
+            let author = &self.touched.author;
+            if value.is_private() && author.is_some() && value.token != *author {
+                let size = Usage::of_instance(&c.key.id, live);
+                let before = std::mem::replace(&mut value.token, author.clone());
+                self.charge(before.as_ref(), size, Usage::default());
+                self.charge(value.token.as_ref(), Usage::default(), size);
             }
             value.touched = at.revision;
             ttl_ms = value.ttl_ms();
@@ -337,9 +345,9 @@ impl Catalog {
         }
     }
 
-    /// Checks that `session` exists and has room for one more instance or lock request.
-    /// `losing_one` is the session of the instance that the command replaces. If the two are the
-    /// same, there is always room.
+    /// Checks that `session` exists, is not another token's, and has room for one more instance or
+    /// lock request. `losing_one` is the session of the instance that the command replaces. If the
+    /// two are the same, the session gets nothing more.
     pub(super) fn check_session_room(
         &self,
         session: Option<SessionId>,
@@ -350,8 +358,17 @@ impl Catalog {
         let Some(named) = self.sessions.get(&id).filter(|s| !s.is_private()) else {
             return Err(Refusal::UnknownSession(id));
         };
+        if losing_one == Some(id) {
+            return Ok(());
+        }
+        // What is attached ends with the session's token, so it would outlive that of the author.
+        if let (Some(token), Some(author)) = (&named.token, &self.touched.author)
+            && token != author
+        {
+            return Err(Refusal::SessionOfOtherToken { session: id, token: token.clone() });
+        }
         let limit = SESSION_ATTACHMENTS_MAX as u64;
-        if losing_one != Some(id) && u64::from(named.attachments) >= limit {
+        if u64::from(named.attachments) >= limit {
             return Err(Refusal::SessionFull { session: id, limit });
         }
         Ok(())

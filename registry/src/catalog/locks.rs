@@ -197,16 +197,18 @@ impl Catalog {
         Ok(Reply::LockBroken(broken))
     }
 
-    /// Removes all lock requests of a session.
+    /// Removes the requests of a session for the locks that `ends` selects.
     pub(super) fn end_lock_requests(
         &mut self,
         at: At,
         session: SessionId,
+        ends: impl Fn(&LockKey) -> bool,
         reason: &Reason,
         events: &mut Vec<Event>,
     ) {
         let lock_requests: Vec<_> = self
             .lock_requests_of(session)
+            .filter(|(lock, _)| ends(lock))
             .map(|(lock, lock_request)| (lock.clone(), lock_request.clone()))
             .collect();
         for (lock, lock_request) in lock_requests {

@@ -67,7 +67,7 @@ impl Catalog {
         for key in &keys {
             self.end_instance(at, key, reason, events);
         }
-        self.end_lock_requests(at, session, reason, events);
+        self.end_lock_requests(at, session, |_| true, reason, events);
         // A private session (one that was created for a single instance) is already gone here:
         // `end_instance` has removed it together with its instance.
         if self.remove_session(session).is_some() {

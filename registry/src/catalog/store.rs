@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use super::usage::ring_slots;
 use super::{
     App, AppRecord, CachedResponse, Catalog, Clock, Document, Instance, Override, Record, Session,
     ShardSet, ShardSetRecord, StateHash, Timer,
@@ -44,7 +43,7 @@ impl Catalog {
             documents,
             document_bytes: 0,
             instance_bytes: 0,
-            ring_slots: 0,
+            ring_usage: Usage::default(),
             ring: None,
             worker_sets: 0,
             suspects: 0,
@@ -194,9 +193,9 @@ impl Catalog {
     /// Counts the present size of an app's ring for the app's token.
     pub(super) fn charge_ring(&mut self, name: &AppName) {
         let Some(app) = self.apps.get_mut(name).map(Arc::make_mut) else { return };
-        let (token, slots) = (app.record.token.clone(), ring_slots(app));
-        let before = std::mem::replace(&mut app.ring_slots, slots);
-        self.charge(token.as_ref(), Usage::of_ring(before), Usage::of_ring(slots));
+        let (token, now) = (app.record.token.clone(), Usage::of_ring(app));
+        let before = std::mem::replace(&mut app.ring_usage, now);
+        self.charge(token.as_ref(), before, now);
     }
 
     /// Changes an app's ring, if it has one. Returns true if anything changed. The state hash and

@@ -7,15 +7,16 @@ use smol_str::format_smolstr;
 
 use super::apps::check;
 use super::{ApplyResult, At, Catalog};
-use crate::access::{Secret, Token};
+use crate::access::{Grants, Level, Secret, Token};
 use crate::command::{DeleteToken, PutToken, RaiseLevel, Refusal, Reply};
 use crate::events::{Event, Reason};
 use crate::limits::TOKENS_MAX;
-use crate::names::TokenName;
+use crate::names::{LockKey, SessionId, TokenName};
 
 impl Catalog {
     /// Creates a token, or replaces its grants, quotas and note. Adds the command's secret to the
     /// token's secrets, unless it is already among them, so repeating the command is harmless.
+    /// Removes the token's instances and lock requests that the new grants do not permit.
     pub(super) fn put_token(
         &mut self,
         at: At,
@@ -31,6 +32,7 @@ impl Catalog {
             return Err(Refusal::TooManyTokens { limit: TOKENS_MAX as u64 });
         }
         let created = known.is_none();
+        let has_other_grants = known.is_some_and(|known| known.grants != grants);
         let secrets = known.map(|token| token.secrets.clone()).unwrap_or_default();
         let restricted_at = match known {
             Some(known) if known.grants == grants => known.restricted_at,
@@ -58,8 +60,40 @@ impl Catalog {
             Some(_) | None => {}
         }
         events.push(Event::TokenPut { name: name.clone(), grants: token.grants.clone() });
+        if has_other_grants {
+            self.end_forbidden(at, &name, &token.grants, events);
+        }
         self.set_token(&name, Some(Arc::new(token)));
         Ok(Reply::TokenPut { created })
+    }
+
+    /// Removes from a token's sessions what `grants` do not permit. Renewing a session needs no
+    /// grant, so it could otherwise stay for ever.
+    fn end_forbidden(
+        &mut self,
+        at: At,
+        name: &TokenName,
+        grants: &Grants,
+        events: &mut Vec<Event>,
+    ) {
+        let reason = Reason::operator(&format_smolstr!("token {name} has lost its grant"));
+        for session in self.sessions_of_token(name) {
+            let instances = self.instances_of_session(session).filter(|key| {
+                let payload = self.instance(key).map(|live| live.profile.payload());
+                grants.require_for_instance(&key.app, payload.unwrap_or_default()).is_err()
+            });
+            for key in Vec::from_iter(instances) {
+                self.end_instance(at, &key, &reason, events);
+            }
+            let is_forbidden =
+                |lock: &LockKey| grants.require(Level::Join, lock.name.as_str()).is_err();
+            self.end_lock_requests(at, session, is_forbidden, &reason, events);
+        }
+    }
+
+    fn sessions_of_token(&self, name: &TokenName) -> Vec<SessionId> {
+        let own = self.sessions().filter(|(_, known)| known.token.as_ref() == Some(name));
+        own.map(|(id, _)| id).collect()
     }
 
     pub(super) fn delete_token(
@@ -73,9 +107,8 @@ impl Catalog {
         check(c.condition, Some(revision), || Refusal::TokenExists(c.name.clone()))?;
         self.set_token(&c.name, None);
         events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
-        let of_token = self.sessions().filter(|(_, known)| known.token.as_ref() == Some(&c.name));
         let reason = Reason::operator(&format_smolstr!("token {} was revoked", c.name));
-        for session in Vec::from_iter(of_token.map(|(id, _)| id)) {
+        for session in self.sessions_of_token(&c.name) {
             self.end_session(at, session, &reason, events);
         }
         Ok(Reply::TokenDeleted)

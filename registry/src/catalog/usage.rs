@@ -25,9 +25,9 @@ const OBJECT_BYTES: usize = 640;
 /// Like [`OBJECT_BYTES`], for an app or a lock request, which may be the first in maps of their own.
 const CONTAINER_BYTES: usize = 2_048;
 
-/// Memory of a shard or a worker in one shard set, and of a slot on a ring, in bytes.
+/// Memory of a shard or a worker in one shard set or ring, and of a slot on a ring, in bytes.
 const SHARD_BYTES: usize = 256;
-const SLOT_BYTES: u64 = 16;
+const SLOT_BYTES: usize = 16;
 
 /// Number of copies of a name that the state keeps, in the record and in its indexes.
 const NAME_COPIES: usize = 3;
@@ -60,8 +60,13 @@ impl Usage {
         Self::of_object(CONTAINER_BYTES + NAME_COPIES * name.as_str().len())
     }
 
-    pub(super) fn of_ring(slots: usize) -> Self {
-        Self { bytes: slots as u64 * SLOT_BYTES, ..Self::default() }
+    /// The ids of the present workers are a part of their instances.
+    pub(super) fn of_ring(app: &App) -> Self {
+        let bytes = app.ring.as_ref().map_or(0, |ring| {
+            let (departed, id_bytes) = ring.last_holders();
+            ring.slots() * SLOT_BYTES + departed * SHARD_BYTES + id_bytes
+        });
+        Self { bytes: bytes as u64, ..Self::default() }
     }
 
     pub(super) fn of_instance(id: &InstanceId, instance: &Instance) -> Self {
@@ -106,17 +111,24 @@ impl Usage {
 }
 
 /// What a command would add to the state.
-#[derive(Clone, Copy)]
-struct Growth {
-    /// False if an object only becomes larger.
+#[derive(Clone, Copy, Default)]
+struct Growth<'a> {
     adds_object: bool,
+    adds_bytes: bool,
+    adds_shard_set: bool,
     /// The session for whose token the growth counts, if not for the command's author.
     session: Option<SessionId>,
+    /// The app whose ring and shard sets grow, too.
+    app: Option<&'a AppName>,
 }
 
-impl Growth {
-    fn of(adds_object: bool, adds_bytes: bool, session: Option<SessionId>) -> Option<Self> {
-        (adds_object || adds_bytes).then_some(Self { adds_object, session })
+impl Growth<'_> {
+    fn of(adds_object: bool, adds_bytes: bool) -> Self {
+        Self { adds_object, adds_bytes, ..Self::default() }
+    }
+
+    fn is_any(&self) -> bool {
+        self.adds_object || self.adds_bytes
     }
 }
 
@@ -159,12 +171,12 @@ impl Catalog {
     /// Returns whether a command by `author` would store more than is stored now.
     pub fn would_grow(&self, command: &Command, author: Option<&TokenName>) -> bool {
         let item_grows = |item: &BatchItem| match item {
-            BatchItem::Register(c) => self.growth_by_registration(c, author).is_some(),
+            BatchItem::Register(c) => self.growth_by_registration(c, author).is_any(),
             BatchItem::Deregister(_) | BatchItem::Displace(_) => false,
         };
         match command {
             Command::Batch(batch) => batch.items.iter().any(item_grows),
-            command => self.growth(command, author).is_some(),
+            command => self.growth(command, author).is_any(),
         }
     }
 
@@ -172,57 +184,50 @@ impl Catalog {
     /// batch are left to [`Self::check_quotas_of_item`].
     pub(super) fn check_quotas(&self, command: &Command) -> Result<(), Refusal> {
         let Some(author) = &self.touched.author else { return Ok(()) };
-        if let Command::Register(c) = command {
-            return self.check_quotas_of_item(c);
-        }
-        if let Command::PutShardSet(c) = command
-            && self.shard_set(&c.set).is_none()
-        {
-            let used = self.usage_of(author).shard_sets;
-            self.check_quota(author, Quota::ShardSets, used, QUOTA_SHARD_SETS_DEFAULT)?;
-        }
-        self.check_growth(author, self.growth(command, Some(author)))?;
-        match command {
-            Command::Patch(c) if self.growth(command, Some(author)).is_some() => {
-                self.check_shard_sets_of(&c.key.app)
-            }
-            _ => Ok(()),
-        }
+        self.check_growth(author, self.growth(command, Some(author)))
     }
 
     pub(super) fn check_quotas_of_item(&self, item: &Register) -> Result<(), Refusal> {
         let Some(author) = &self.touched.author else { return Ok(()) };
-        let growth = self.growth_by_registration(item, Some(author));
-        self.check_growth(author, growth)?;
-        growth.map_or(Ok(()), |_| self.check_shard_sets_of(&item.key.app))
+        self.check_growth(author, self.growth_by_registration(item, Some(author)))
     }
 
-    fn check_growth(&self, author: &TokenName, growth: Option<Growth>) -> Result<(), Refusal> {
-        let Some(Growth { adds_object, session }) = growth else { return Ok(()) };
-        let other = session.and_then(|id| self.token_of(id)).filter(|other| *other != author);
+    fn check_growth(&self, author: &TokenName, growth: Growth<'_>) -> Result<(), Refusal> {
+        if !growth.is_any() {
+            return Ok(());
+        }
+        let app = growth.app.and_then(|name| self.app(name));
+        let ring = app.filter(|app| app.ring.is_some());
+        let other = growth.session.and_then(|id| self.token_of(id)).filter(|it| *it != author);
         for name in other.into_iter().chain([author]) {
-            let used = self.usage_of(name);
-            if adds_object {
+            // Nobody enlarges a ring for which it would have no room, whoever pays for it.
+            let of_other = ring.filter(|app| app.record.token.as_ref() != Some(name));
+            let used = self.usage_of(name) + of_other.map(|app| app.ring_usage).unwrap_or_default();
+            if growth.adds_shard_set {
+                let default = QUOTA_SHARD_SETS_DEFAULT;
+                self.check_quota(name, Quota::ShardSets, used.shard_sets, default)?;
+            }
+            if growth.adds_object {
                 self.check_quota(name, Quota::Objects, used.objects, QUOTA_OBJECTS_DEFAULT)?;
             }
             self.check_quota(name, Quota::Bytes, used.bytes, QUOTA_BYTES_DEFAULT)?;
         }
-        Ok(())
+        let ring_payer = ring.and_then(|app| app.record.token.as_ref());
+        growth.app.map_or(Ok(()), |app| self.check_payers_of(app, ring_payer))
     }
 
-    /// Refuses to let an app grow if that enlarges a shard set whose token has no bytes left. A token
-    /// that may only read the app is left out, or it could stop the registrations of another team.
-    fn check_shard_sets_of(&self, app: &AppName) -> Result<(), Refusal> {
-        if self.shard_sets.is_empty() {
-            return Ok(());
-        }
+    /// Refuses to let an app grow if that enlarges a ring or a shard set whose token has no bytes
+    /// left. A token that may only read the app is left out, or it could stop the registrations of
+    /// another team.
+    fn check_payers_of(&self, app: &AppName, of_ring: Option<&TokenName>) -> Result<(), Refusal> {
         let may_join = |name: &&TokenName| {
             let token = self.access.tokens.get(*name);
             token.is_some_and(|token| token.grants.require(Level::Join, app.as_str()).is_ok())
         };
         let records = self.shard_sets.values().map(|set| &set.record);
         let enlarged = records.filter(|set| set.config.covers(app) || set.config.workers == *app);
-        let tokens: BTreeSet<_> = enlarged.filter_map(|set| set.token.as_ref()).collect();
+        let of_sets = enlarged.filter_map(|set| set.token.as_ref());
+        let tokens: BTreeSet<_> = of_sets.chain(of_ring).collect();
         tokens.into_iter().filter(may_join).try_for_each(|name| {
             self.check_quota(name, Quota::Bytes, self.usage_of(name).bytes, QUOTA_BYTES_DEFAULT)
         })
@@ -243,23 +248,23 @@ impl Catalog {
         }
     }
 
-    /// Returns `None` if a command stores nothing more. An object that passes from one token to
-    /// another is a new one for the latter.
-    fn growth(&self, command: &Command, author: Option<&TokenName>) -> Option<Growth> {
+    /// An object that passes from one token to another is a new one for the latter.
+    fn growth<'a>(&self, command: &'a Command, author: Option<&TokenName>) -> Growth<'a> {
         let replacing = |old: Option<(&Option<TokenName>, usize)>, bytes: usize| {
             let own = old.filter(|(token, _)| token.as_ref() == author);
-            Growth::of(own.is_none(), own.is_some_and(|(_, before)| bytes > before), None)
+            Growth::of(own.is_none(), own.is_some_and(|(_, before)| bytes > before))
         };
         match command {
             Command::Register(c) => self.growth_by_registration(c, author),
             Command::Patch(c) => {
-                let live = self.instance(&c.key)?;
-                Growth::of(false, enlarges(c, live), Some(live.session))
+                let live = self.instance(&c.key);
+                let growth = Growth::of(false, live.is_some_and(|live| enlarges(c, live)));
+                Growth { session: live.map(|live| live.session), app: Some(&c.key.app), ..growth }
             }
             Command::AcquireLock(c) => {
                 let known = self.lock_request_of(&c.by, &c.lock);
                 let is_larger = known.is_some_and(|known| c.value.len() > known.value.len());
-                Growth::of(known.is_none(), is_larger, Some(c.by.session))
+                Growth { session: Some(c.by.session), ..Growth::of(known.is_none(), is_larger) }
             }
             Command::PutDocument(c) => {
                 let old = self.document(&c.app, &c.name);
@@ -270,22 +275,35 @@ impl Catalog {
                 let old = self.override_of(&c.key).map(|old| (&old.token, old.reason.len()));
                 replacing(old, c.reason.len())
             }
-            Command::PutApp(c) => Growth::of(self.app(&c.app).is_none(), false, None),
-            Command::PutRing(c) => Growth::of(false, self.ring(&c.app).is_none(), None),
-            Command::PutShardSet(c) => Growth::of(self.shard_set(&c.set).is_none(), true, None),
-            Command::OpenSession(_) => Growth::of(true, false, None),
-            _ => None,
+            Command::PutApp(c) => Growth::of(self.app(&c.app).is_none(), false),
+            Command::PutRing(c) => Growth::of(false, self.ring(&c.app).is_none()),
+            Command::PutShardSet(c) => {
+                let is_new = self.shard_set(&c.set).is_none();
+                Growth { adds_shard_set: is_new, ..Growth::of(is_new, true) }
+            }
+            Command::OpenSession(_) => Growth::of(true, false),
+            _ => Growth::default(),
         }
     }
 
-    fn growth_by_registration(&self, c: &Register, author: Option<&TokenName>) -> Option<Growth> {
-        let Some(live) = self.instance(&c.key) else { return Growth::of(true, false, c.session) };
-        let stays = !c.takeover && !self.is_restored(live);
-        let session = c.session.or(stays.then_some(live.session));
+    fn growth_by_registration<'a>(
+        &self,
+        c: &'a Register,
+        author: Option<&TokenName>,
+    ) -> Growth<'a> {
+        let app = Some(&c.key.app);
+        let Some(live) = self.instance(&c.key) else {
+            return Growth { session: c.session, app, ..Growth::of(true, false) };
+        };
+        let passes =
+            author.is_some() && self.session(live.session).is_some_and(Session::is_private);
+        let stays = !c.takeover && !self.is_restored(live) && !passes;
+        let named = c.session.filter(|named| !passes || *named != live.session);
+        let session = named.or(stays.then_some(live.session));
         let token = session.map_or(author, |session| self.token_of(session));
         let is_larger = c.profile.memory_bytes() > live.profile.memory_bytes()
             || c.profile.weight() > live.profile.weight();
-        Growth::of(token != self.token_of(live.session), is_larger, session)
+        Growth { session, app, ..Growth::of(token != self.token_of(live.session), is_larger) }
     }
 
     /// Adds up all objects from scratch.
@@ -299,7 +317,7 @@ impl Catalog {
         }
         let token_of = |session| if has_tokens { self.token_of(session) } else { None };
         for (name, app) in &self.apps {
-            add(app.record.token.as_ref(), Usage::of_app(name) + Usage::of_ring(ring_slots(app)));
+            add(app.record.token.as_ref(), Usage::of_app(name) + Usage::of_ring(app));
             for (id, instance) in &app.instances {
                 add(token_of(instance.session), Usage::of_instance(id, instance));
             }
@@ -320,11 +338,6 @@ impl Catalog {
         }
         ledger
     }
-}
-
-/// Returns the number of slots on an app's ring, including the vacant ones.
-pub(super) fn ring_slots(app: &App) -> usize {
-    app.ring.as_ref().map_or(0, |ring| ring.slots())
 }
 
 /// Returns whether a patch makes any part of an instance larger.

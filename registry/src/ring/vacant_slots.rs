@@ -21,6 +21,8 @@ pub(super) struct VacantSlots {
     by_holder: OrdSet<(InstanceId, Age)>,
     next_age: Age,
     count: usize,
+    /// The number of different last holders, and the bytes of their ids.
+    holders: (usize, usize),
     fingerprint: u64,
 }
 
@@ -51,6 +53,16 @@ impl VacantSlots {
         self.count == 0
     }
 
+    /// The number of different last holders, and the bytes of their ids. Unlike the number of
+    /// [`Run`]s, both are the same after a snapshot is loaded.
+    pub fn holders(&self) -> (usize, usize) {
+        self.holders
+    }
+
+    fn has_holder(&self, holder: &InstanceId) -> bool {
+        self.by_holder.get_next(&(holder.clone(), 0)).is_some_and(|(next, _)| next == holder)
+    }
+
     /// The vacant slots with their last holders, the longest vacant first.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &InstanceId)> {
         self.runs.values().flat_map(|run| run.rest().iter().map(|slot| (*slot, &run.holder)))
@@ -69,6 +81,9 @@ impl VacantSlots {
             before = Some(mark);
         }
         self.count += slots.len();
+        if !self.has_holder(holder) {
+            self.holders = (self.holders.0 + 1, self.holders.1 + holder.as_str().len());
+        }
         self.by_holder.insert((holder.clone(), self.next_age));
         let vacant = 0..slots.len();
         let run = Run { holder: holder.clone(), holder_hash, slots: slots.into(), vacant };
@@ -130,7 +145,10 @@ impl VacantSlots {
         self.count -= 1;
         if run.vacant.is_empty() {
             self.runs.remove(&age);
-            self.by_holder.remove(&(run.holder, age));
+            self.by_holder.remove(&(run.holder.clone(), age));
+            if !self.has_holder(&run.holder) {
+                self.holders = (self.holders.0 - 1, self.holders.1 - run.holder.as_str().len());
+            }
         } else {
             self.runs.insert(age, run);
         }

@@ -62,6 +62,7 @@ impl Backup {
     /// Decodes the state, and verifies that its records are consistent with each other.
     pub fn read(&self) -> Result<Version, BackupError> {
         let (version, _) = format::read(&self.path, &self.file, &|_| {})?;
+        format::verify_clock(&self.path, &version.catalog)?;
         if Summary::of(&version) != self.summary {
             let what = "its header does not match its records";
             return Err(DiskError::damaged(&self.path, 0, what).into());

@@ -36,9 +36,10 @@ use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
 use crate::version::{LoadProgress, Version};
 use roster_registry::catalog::{
-    Catalog, CatalogBuilder, HashedRecords, Inconsistent, Record, Restore, Restorer,
+    Catalog, CatalogBuilder, Clock, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
 use roster_registry::command::LEVEL;
+use roster_registry::limits::SCALE_PERCENT_MAX;
 use roster_registry::msgpack;
 use roster_registry::names::Revision;
 
@@ -48,11 +49,6 @@ const FORMAT: u32 = 1;
 /// The size at which a block of records is full, so that the next record begins a new block. Also
 /// the size of the read buffer.
 const BLOCK_BYTES: usize = 256 * 1024;
-
-/// The maximum length of a block that a reader accepts. A valid block exceeds [`BLOCK_BYTES`] by at
-/// most one record, so it stays far below this limit. A greater length means damage and must not
-/// cause a large allocation.
-const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The settings of Zstandard. They favour speed, since backups compete with requests for the CPU. A
 /// small hash table (2^11 entries) is faster and compresses just as well, because most repeated
@@ -326,7 +322,7 @@ fn compressed(compressor: &mut Compressor<'_>, block: &[u8]) -> io::Result<Vec<u
 }
 
 fn decompressed(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let length_max = bytes.len().saturating_mul(EXPANSION_MAX).min(BLOCK_BYTES_MAX);
+    let length_max = bytes.len().saturating_mul(EXPANSION_MAX);
     match get_frame_content_size(bytes) {
         Ok(Some(length)) if length <= length_max as u64 => decompress(bytes, length as usize),
         Ok(_) | Err(_) => Err(io::Error::other("a block has no valid length")),
@@ -395,7 +391,19 @@ pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Cata
     let (catalog, sum) =
         read_restored(input, &header, header.without_dropped_tokens(restore), &|_| {})?;
     catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
+    verify_clock(path, &catalog)?;
     Ok(catalog)
+}
+
+/// Checks the numbers that a restore takes from a backup's clock. A node must not check its own
+/// snapshots like this: whatever it began with, it has to read what it has written since.
+pub(super) fn verify_clock(path: &Path, catalog: &Catalog) -> Result<(), DiskError> {
+    let Clock { cluster_ms, ttl_scale, .. } = catalog.clock();
+    let scales = [100, ttl_scale.advertised_percent, ttl_scale.enforced_percent, SCALE_PERCENT_MAX];
+    match cluster_ms <= BACKUP_MS_MAX && scales.is_sorted() {
+        true => Ok(()),
+        false => Err(DiskError::damaged(path, 0, "its cluster time or TTL scale is impossible")),
+    }
 }
 
 /// Reads the records that follow the header, and builds the replicated state from them.
@@ -547,9 +555,6 @@ impl Block {
         let mut records = Vec::new();
         loop {
             match Record::deserialize(&mut input) {
-                Ok(Record::Clock(clock)) if clock.cluster_ms > BACKUP_MS_MAX => {
-                    return Err(damaged(&"its cluster time is impossible"));
-                }
                 Ok(record) => records.push(record),
                 // The end of the block. If its last record was truncated, the record count in the
                 // file's footer will not match.
@@ -631,9 +636,6 @@ impl<'a> Checked<'a> {
         if length == 0 {
             return Ok(None);
         }
-        if length > BLOCK_BYTES_MAX {
-            return Err(self.damaged("a block is too long"));
-        }
         let checksum = u64::from_be_bytes(self.array()?);
         let at = self.input.sum().bytes;
         let file = self.file.metadata().map_err(DiskError::io("read", self.path))?;
@@ -682,5 +684,16 @@ mod tests {
         let without_padding = compressor.compress(&block).expect("it is compressed");
         let refused = decompressed(&without_padding).map(drop).expect_err("it is refused");
         assert_eq!(refused.to_string(), "a block has no valid length");
+    }
+
+    /// A ring is one record, and has up to a million ids.
+    #[test]
+    fn a_block_of_any_size_is_read_back() {
+        let (block, file) = (vec![7; 65 << 20], tempfile::tempfile().expect("a file"));
+        write_block(&mut &file, &block).expect("it is written");
+        let read = Checked::new(Path::new("file"), &file).block().expect("it is read");
+        assert!(read.is_some_and(|read| read.bytes == block));
+        let written = compressed(&mut compressor().expect("its settings"), &block);
+        assert!(decompressed(&written.expect("it is compressed")).expect("it is read") == block);
     }
 }

@@ -18,7 +18,7 @@ use openraft::storage::{
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
+use tokio::task::{spawn_blocking, yield_now};
 
 use super::decoding::Decoder;
 use super::measures::{ApplyMeasures, SnapshotMeasures, Stopwatch};
@@ -43,6 +43,10 @@ const INSTALLING_NICE: i32 = 5;
 /// The maximum number of log entries that are applied as one batch. Readers see an entry only once
 /// its whole batch is applied, so larger batches would add latency while saving little work.
 const APPLY_BATCH_MAX: usize = 512;
+
+/// The memory of a batch's changes at which the batch ends early. A small entry can have a large
+/// change, such as the copy of a ring.
+const APPLY_BYTES_MAX: u64 = 32 << 20;
 
 type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
@@ -183,16 +187,26 @@ impl StateMachine {
         Ok(version)
     }
 
-    fn apply_batch(&self, batch: Vec<io::Result<EntryResponder<TypeConfig>>>) -> io::Result<()> {
-        let (since, entries) = (Stopwatch::start(), batch.len());
+    /// Applies entries until there are none left or their changes reach [`APPLY_BYTES_MAX`], and
+    /// publishes the result.
+    fn apply_batch(
+        &self,
+        batch: impl Iterator<Item = io::Result<EntryResponder<TypeConfig>>>,
+        decoder: &Decoder,
+    ) -> io::Result<()> {
+        let (since, mut entries, mut bytes) = (Stopwatch::start(), 0, 0);
         let mut version = Version::clone(&self.published.load());
-        let mut changes = Vec::with_capacity(batch.len());
+        let mut changes = Vec::with_capacity(batch.size_hint().0);
         let mut answers: Vec<(ApplyResponder<TypeConfig>, Outcome)> = Vec::new();
-        let decoder = Decoder::of(commands(&batch));
         for item in batch {
-            let (entry, responder) = item?;
-            let outcome = apply_entry(&mut version, entry, &decoder, &mut changes)?;
+            let ((entry, responder), known) = (item?, changes.len());
+            let outcome = apply_entry(&mut version, entry, decoder, &mut changes)?;
             answers.extend(responder.map(|responder| (responder, outcome)));
+            entries += 1;
+            bytes += changes.get(known).map_or(0, |change| change.bytes());
+            if bytes >= APPLY_BYTES_MAX {
+                break;
+            }
         }
         let version = Arc::new(version);
         self.published.store(version.clone());
@@ -287,7 +301,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.wait_until_loaded().await?;
         let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
         while let Some(batch) = batches.next().await {
-            self.apply_batch(batch)?;
+            let decoder = Decoder::of(commands(&batch));
+            let mut rest = batch.into_iter();
+            self.apply_batch(&mut rest, &decoder)?;
+            while rest.len() > 0 {
+                yield_now().await;
+                self.apply_batch(&mut rest, &decoder)?;
+            }
         }
         Ok(())
     }

@@ -347,6 +347,24 @@ fn a_backup_with_an_impossible_revision_is_refused_although_its_checksums_fit() 
     }
 }
 
+#[tokio::test]
+async fn a_backup_with_an_impossible_time_is_refused_but_a_node_reads_its_own_snapshot() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut machine = filled(folder.path(), 2).await;
+    let command = EncodedCommand::new(&Command::Tick).expect("it is small");
+    let stamp = Stamp { cluster_ms: 1 << 62, wall_ms: 1 };
+    apply(&mut machine, vec![entry(3, EntryPayload::Normal(Proposal { stamp, command }))]).await;
+    let snapshot = snapshot(&mut machine).await;
+    snapshot.read().expect("it is read");
+
+    let backup = Backup::open(&snapshot.path).expect("its checksums fit");
+    let (began_after, session_key) = (Revision(10), SessionKey::new([7; 16]));
+    let restore = Restore { began_after, session_key, keeps_tokens: true, grace_ms: None };
+    for refused in [backup.read().map(drop), backup.restore(restore).map(drop)] {
+        assert!(refused.is_err_and(|why| why.to_string().contains("is impossible")));
+    }
+}
+
 /// The number of records in the missing block.
 fn records_missing(all: &[Vec<u8>], less: &[Vec<u8>]) -> u64 {
     let missing = all.iter().find(|block| !less.contains(block)).expect("one is missing");
@@ -591,6 +609,33 @@ async fn a_batch_is_published_once_and_before_the_observer_is_called() {
     let seen = witness.seen.lock();
     let expected = [(512, 512, (1..=512).collect::<Vec<_>>()), (513, 513, vec![513])];
     assert_eq!(*seen, expected);
+}
+
+#[tokio::test]
+async fn a_batch_is_published_in_parts_if_each_entry_copies_a_large_ring() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let witness = Arc::new(Witness::default());
+    let mut machine = StateMachine::open(folder.path(), witness.clone()).expect("it opens");
+    *witness.published.lock() = Some(machine.published());
+    let app = AppName::new("work").expect("a name");
+    let join = |index: u64| {
+        let command = Command::Register(Register {
+            key: InstanceKey::new(app.clone(), index.to_string().parse().expect("an id")),
+            profile: Profile { weight: 1_024, ..Profile::default() }.into(),
+            session: None,
+            ttl_ms: None,
+            takeover: false,
+            create_app: Some(0),
+            condition: Condition::Any,
+        });
+        proposed(index, &command)
+    };
+    let ring = PutRing { app: app.clone(), seed: 7, replicas: 1, condition: Condition::Any };
+    let entries = [join(1), proposed(2, &Command::PutRing(ring))].into_iter();
+    apply(&mut machine, entries.chain((3..=120).map(join)).collect()).await;
+    let seen = witness.seen.lock();
+    assert_eq!(seen.len(), 2, "the copies have 60 MiB");
+    assert!(seen.iter().flat_map(|(.., at)| at).copied().eq(1..=120));
 }
 
 #[tokio::test]
