@@ -1,5 +1,5 @@
-//! Old versions of the state, which are kept for lists that are read page by page and for watches
-//! that are still sending the initial state.
+//! Old versions of the state, which are kept for lists that are read page by page or wait for a
+//! thread, and for watches that are still sending the initial state.
 //!
 //! An old version keeps all that was replaced or removed since. Clients decide for how long, so the
 //! oldest versions are dropped when all together take too much memory.

@@ -105,7 +105,8 @@ impl Api {
         answer: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
     ) -> HandlerResult {
         let (asked, wanted) = (Instant::now(), read.revision());
-        // A request that waits must not keep all that changes meanwhile.
+        // A request may wait long, and must not keep all that changes meanwhile.
+        let kept = self.kept_versions.keep(&read);
         drop(read);
         let queue = self.cache::<Questions>().get_or_make((text, compression), Queue::default);
         // This comes first, so that other tokens do not wait behind one that has used up its share.
@@ -117,9 +118,11 @@ impl Api {
         let result = if let Some(last) = last.as_ref().filter(is_good) {
             last.result.clone()
         } else {
-            let api = self.clone();
+            // Where requests queue, only the newest state is new enough for all of them.
+            let (api, kept) = (self.clone(), last.is_none().then_some(kept));
             let work = async move {
-                let version = api.registry.newest();
+                let version = kept.and_then(|kept| kept.get());
+                let version = version.unwrap_or_else(|| api.registry.newest());
                 let revision = version.revision();
                 let result = match answer(api, version).await {
                     Ok(answer) => Ok(buffered(answer.at(revision), compression).await),

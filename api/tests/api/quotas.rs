@@ -245,7 +245,7 @@ async fn small_requests_count_with_the_memory_that_they_will_take() {
     let long_query = format!("POST /v1/sessions?{}", "a&".repeat(1_000));
     for (line, body) in [("POST /v1/instances:batch", batch), (&long_query, pending_body())] {
         let mut running = server.send(request(&a, line, body)).boxed_local();
-        assert!(is_waiting(&mut running).await);
+        assert!((&mut running).now_or_never().is_none());
         assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
     }
 }
@@ -356,17 +356,23 @@ async fn a_look_up_with_many_copies_runs_in_the_background_and_has_a_limit() {
 }
 
 #[tokio::test]
-async fn a_list_that_waits_for_a_thread_keeps_no_earlier_state() {
-    let server = Server::new();
-    server.call(&format!("PUT {INSTANCE}"), "{}").await;
-    let held = server.registry.background_gate.lock().await;
-    let mut list = server.get("/v1/health/service/a-pay").boxed_local();
-    assert!(is_waiting(&mut list).await);
-    let earlier = Arc::downgrade(&server.registry.version());
-    server.call(&format!("DELETE {INSTANCE}"), "").await;
-    assert_eq!(earlier.strong_count(), 0);
-    drop(held);
-    assert_eq!(list.await.json(), json!([]));
+async fn lists_that_wait_for_a_thread_keep_no_more_of_earlier_states_than_the_state_may_have() {
+    let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
+    let authentication = Authentication::Required;
+    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let a = server.team("a", json!({})).await;
+    let busy = server.registry.background_gate.lock().await;
+    let (mut lists, mut read) = (Vec::new(), Vec::new());
+    for _ in 0..3 {
+        server.register_large(&a, 10).await;
+        read.push(Arc::downgrade(&server.registry.version()));
+        let mut list = server.call_as(&a, "GET /v1/health/service/a-big", "").boxed_local();
+        assert!(is_waiting(&mut list).await);
+        lists.push(list);
+    }
+    assert_eq!(read[0].strong_count(), 0);
+    drop(busy);
+    assert!(join_all(lists).await.iter().all(|list| list.status == 200));
 }
 
 #[tokio::test]
