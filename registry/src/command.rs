@@ -947,8 +947,8 @@ pub enum Refusal {
     #[error("too many idempotency keys are kept; try again later")]
     TooManyKeys,
     #[error(
-        "session {session} belongs to token \"{token}\", and only that token can add instances and \
-         locks to it; open a session with your own"
+        "session {session} belongs to token \"{token}\", and only that token can add instances, their \
+         names and locks to it; open a session with your own"
     )]
     SessionOfOtherToken { session: SessionId, token: TokenName },
 }

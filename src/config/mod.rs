@@ -232,6 +232,8 @@ impl Settings {
         let advertise_peer = self.advertise_peer.get_or_insert(entry).clone();
         let advertise_api =
             self.advertise_api.get_or_insert_with(|| reachable(listen, &advertise_peer)).clone();
+        // Where a node asks for tokens, the names matter only on the port without TLS.
+        let without_token = self.listen_plain.filter(|_| !allowed).unwrap_or(listen);
         Ok(Config {
             node_id,
             data_dir,
@@ -240,7 +242,7 @@ impl Settings {
             admin_socket,
             peer_listen,
             security,
-            host_names: host_names(self.host_names.as_deref(), listen.ip())?,
+            host_names: host_names(self.host_names.as_deref(), without_token.ip())?,
             advertise_api,
             advertise_peer,
             cluster,

@@ -44,8 +44,7 @@ export async function open({ root, signal, query }) {
   const instance = field('instance', 'Events of instances with this text in their ids', 'Part of the instance');
   const by = field('by', 'Changes under tokens with this text in their names', 'By token');
   const until = field('until', 'Until this revision or time', 'Until: revision or time');
-  const all = may('admin') ? [...KINDS, 'token'] : KINDS;
-  const kind = choice('Kind', 'all kinds', [...all, 'shard'], query.get('kind'));
+  const kind = choice('Kind', 'all kinds', [...KINDS, ...(may('admin') ? ['token'] : []), 'shard'], query.get('kind'));
   const reason = choice('Reason', 'any reason', REASONS, query.get('reason'));
   const live = el('button', { type: 'button', 'aria-pressed': 'true' }, 'Live');
   const table = rowTable({ caption: 'Events', columns: EVENT_COLUMNS, key: eventKey, emptyText: 'No matching events found.' });
@@ -72,7 +71,7 @@ export async function open({ root, signal, query }) {
    *  names of the matching apps. */
   const prepare = async () => {
     const text = app.value.trim();
-    const kinds = kind.value ? [kind.value] : instance.value ? ['instance'] : all;
+    const kinds = kind.value ? [kind.value] : instance.value ? ['instance'] : KINDS;
     filter = { app: text && isFullName() ? [text] : [], kind: kinds };
     if (!text || isFullName()) return;
     const { apps, next_cursor: more } = await get('v1/apps', { q: text, limit: APPS_MAX }, signal);

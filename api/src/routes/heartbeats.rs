@@ -151,14 +151,23 @@ pub(super) async fn session(
     let attached =
         || Some(usize::from(api.registry.newest().catalog.session(session)?.attachments));
     let count = acks_epochs.then(attached).flatten().filter(|count| *count > INLINE_ITEMS_MAX);
-    let _place = match count {
-        Some(count) => {
-            api.registry.budget.take_turn().await;
-            api.registry.budget.queue_place(count * HEARTBEATS_BYTES_MAX / HEARTBEATS_MAX).await?
-        }
-        None => None,
-    };
-    renew(&api, heartbeat, acks_epochs).await
+    let Some(count) = count else { return renew(&api, heartbeat, acks_epochs).await };
+    api.registry.budget.take_turn().await;
+    let place =
+        api.registry.budget.queue_place(count * HEARTBEATS_BYTES_MAX / HEARTBEATS_MAX).await?;
+    to_the_end(async move {
+        let _place = place;
+        renew(&api, heartbeat, acks_epochs).await
+    })
+    .await
+}
+
+/// Runs `work` even if the client closes its connection, by which it must neither get its place in
+/// the queue back early, nor go unnoticed.
+async fn to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::spawn(work).await.map_err(|_| ApiError::not_ready("this node stops"))?
 }
 
 /// Sends a heartbeat to the leader and renders the answer. Never registers a missing instance. If
@@ -225,17 +234,16 @@ pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerR
     }
     let place = api.registry.budget.queue_place(body.bytes.len()).await?;
     content.reserve_answer(FAILURE_BYTES * (body.bytes.len() / 4).min(HEARTBEATS_MAX))?;
-    // A client that closes its connection must neither get its place back early, nor go unnoticed.
-    let sent = tokio::spawn(async move {
+    let sent = to_the_end(async move {
         let (revision, answer) = api.registry.heartbeats(body).await?;
         drop(place);
         if let BodyAnswer::Renewed { forbidden: Some(missing), .. } = &answer {
             let denial = api.registry.forbidden(missing);
             record_denial(&api.options.traffic, &denial, None, ("POST", "/v1/heartbeats"));
         }
-        Ok::<_, ApiError>((revision, answer))
+        Ok((revision, answer))
     });
-    let (revision, answer) = sent.await.map_err(|_| ApiError::not_ready("this node stops"))??;
+    let (revision, answer) = sent.await?;
     match answer {
         BodyAnswer::Renewed { answer, .. } => {
             Ok(Answer::encoded_body(encoding, answer.into()).at(revision))

@@ -304,6 +304,7 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
         None if is_small(app) => api.lists.encoded(page.catalog(), &name, app),
         None => {
             let (limit, read) = (page.limit, page.version.clone());
+            drop(page);
             let question = Question::long(format!("instances {name:?} {limit}"), Compression::None);
             let answer = move |api: Api, version: Arc<Version>| async move {
                 let app = version.catalog.app(&name);

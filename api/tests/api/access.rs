@@ -594,6 +594,13 @@ async fn nothing_outlives_its_token_on_the_session_of_another() {
         assert_eq!(reply.problem(), (403, "forbidden".into()), "{line}");
     }
 
+    let cart = server.token("cart", "1", &["join CART"]).await;
+    let both = server.token("both", "1", &["join CART", "join PAY"]).await;
+    server.call_as(&cart, "PUT /v1/apps/CART/instances/a", "{}").await;
+    let as_pay = json!({"payload": STANDARD.encode(r#"{"vipAddress":"pay"}"#)}).to_string();
+    let reply = server.call_as(&both, "PATCH /v1/apps/CART/instances/a", &as_pay).await;
+    assert_eq!(reply.problem(), (403, "forbidden".into()));
+
     // An instance with a session of its own belongs to the token that registered it last.
     for (token, id) in [(&side, "a"), (&leaked, "a"), (&leaked, "b"), (&side, "b")] {
         assert!(server.call_as(token, &format!("{put}/{id}"), "{}").await.status.is_success());

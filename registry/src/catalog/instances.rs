@@ -54,6 +54,10 @@ impl Catalog {
             live.as_ref().map_or(Ok(()), |old| may_end(at, old))?;
             self.check_session_room(c.session, live.as_ref().map(|old| old.session))?;
         }
+        let shared = c.session.or(stays.map(|live| live.session));
+        if let Some(id) = shared.filter(|id| self.session(*id).is_some_and(|it| !it.is_private())) {
+            self.check_names_on(id, &c.key.app, c.profile.payload())?;
+        }
 
         // Do all checks above this line. The code below changes the state, and a refused command
         // must leave the state unchanged.
@@ -159,6 +163,9 @@ impl Catalog {
             app: c.key.app.clone(),
             id: c.key.id.clone(),
         })?;
+        if let Some(payload) = &c.payload {
+            self.check_names_on(live.session, &c.key.app, payload)?;
+        }
         let before = live.clone();
         let mut instance = Instance::clone(live);
         let mut profile = instance.profile.unpacked();
@@ -343,6 +350,24 @@ impl Catalog {
             Some(_) if self.is_restored(live) => Err(unknown()),
             Some(_) => Err(Refusal::StaleIncarnation { current: live.incarnation }),
         }
+    }
+
+    /// Refuses to give an instance on another token's session a name for which that token has no
+    /// grant. The name would stay when the author's token is revoked.
+    fn check_names_on(
+        &self,
+        session: SessionId,
+        app: &AppName,
+        payload: &[u8],
+    ) -> Result<(), Refusal> {
+        let author = self.touched.author.as_ref();
+        let token = self.session(session).and_then(|known| known.token.as_ref());
+        let Some(token) = token.filter(|token| author.is_some_and(|by| by != *token)) else {
+            return Ok(());
+        };
+        let Some(known) = self.access.tokens.get(token) else { return Ok(()) };
+        let refusal = |_| Refusal::SessionOfOtherToken { session, token: token.clone() };
+        known.grants.require_for_instance(app, payload).map_err(refusal)
     }
 
     /// Checks that `session` exists, is not another token's, and has room for one more instance or
