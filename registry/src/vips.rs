@@ -14,7 +14,7 @@ pub const DIRTY: &str = "lastDirtyTimestamp";
 
 /// Returns whether Eureka's clients see an app, which they do if its name is in upper case.
 pub fn is_shown(app: &AppName) -> bool {
-    app.as_str().to_uppercase() == app.as_str()
+    app.as_str().chars().all(|letter| letter.to_uppercase().eq([letter]))
 }
 
 /// Returns one of the [`FIELDS`] of a parsed payload: names, separated by commas.

@@ -35,6 +35,7 @@ impl Catalog {
         let default_policy = AppPolicy { kind: c.create_app.unwrap_or(0), ..AppPolicy::default() };
         let policy = known.map_or(&default_policy, |app| &app.record.policy);
         let live = known.and_then(|app| app.instances.get(&c.key.id)).cloned();
+        self.check_quotas_of_registration(&c, live.as_ref())?;
         // An instance restored from a backup is only a placeholder until its process registers
         // again. The process does so after its heartbeat was refused, and sends `If-None-Match: *`
         // (create only if absent). That registration must succeed and replace the placeholder, so
@@ -224,10 +225,7 @@ impl Catalog {
         items
             .into_iter()
             .map(|item| match item {
-                BatchItem::Register(c) => {
-                    self.check_quotas_of_item(&c)?;
-                    self.register(at, c, events).map(Reply::Registered)
-                }
+                BatchItem::Register(c) => self.register(at, c, events).map(Reply::Registered),
                 BatchItem::Deregister(c) => self.deregister(at, &c, events),
                 BatchItem::Displace(c) => self.displace(at, c, events),
             })

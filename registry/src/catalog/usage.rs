@@ -5,6 +5,7 @@
 //! wrote it, and an instance or a lock request for the token of its session.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use imbl::OrdMap;
 
@@ -171,7 +172,9 @@ impl Catalog {
     /// Returns whether a command by `author` would store more than is stored now.
     pub fn would_grow(&self, command: &Command, author: Option<&TokenName>) -> bool {
         let item_grows = |item: &BatchItem| match item {
-            BatchItem::Register(c) => self.growth_by_registration(c, author).is_any(),
+            BatchItem::Register(c) => {
+                self.growth_by_registration(c, self.instance(&c.key), author).is_any()
+            }
             BatchItem::Deregister(_) | BatchItem::Displace(_) => false,
         };
         match command {
@@ -180,16 +183,23 @@ impl Catalog {
         }
     }
 
-    /// Refuses a command that would store more for a token that has reached a quota. The items of a
-    /// batch are left to [`Self::check_quotas_of_item`].
+    /// Refuses a command that would store more for a token that has reached a quota. Registrations
+    /// are left to [`Self::check_quotas_of_registration`].
     pub(super) fn check_quotas(&self, command: &Command) -> Result<(), Refusal> {
-        let Some(author) = &self.touched.author else { return Ok(()) };
-        self.check_growth(author, self.growth(command, Some(author)))
+        match (&self.touched.author, command) {
+            (None, _) | (_, Command::Register(_)) => Ok(()),
+            (Some(author), _) => self.check_growth(author, self.growth(command, Some(author))),
+        }
     }
 
-    pub(super) fn check_quotas_of_item(&self, item: &Register) -> Result<(), Refusal> {
+    /// `live` is the instance that has the id now, which the caller has looked up anyway.
+    pub(super) fn check_quotas_of_registration(
+        &self,
+        c: &Register,
+        live: Option<&Arc<Instance>>,
+    ) -> Result<(), Refusal> {
         let Some(author) = &self.touched.author else { return Ok(()) };
-        self.check_growth(author, self.growth_by_registration(item, Some(author)))
+        self.check_growth(author, self.growth_by_registration(c, live, Some(author)))
     }
 
     fn check_growth(&self, author: &TokenName, growth: Growth<'_>) -> Result<(), Refusal> {
@@ -255,7 +265,7 @@ impl Catalog {
             Growth::of(own.is_none(), own.is_some_and(|(_, before)| bytes > before))
         };
         match command {
-            Command::Register(c) => self.growth_by_registration(c, author),
+            Command::Register(c) => self.growth_by_registration(c, self.instance(&c.key), author),
             Command::Patch(c) => {
                 let live = self.instance(&c.key);
                 let growth = Growth::of(false, live.is_some_and(|live| enlarges(c, live)));
@@ -289,10 +299,11 @@ impl Catalog {
     fn growth_by_registration<'a>(
         &self,
         c: &'a Register,
+        live: Option<&Arc<Instance>>,
         author: Option<&TokenName>,
     ) -> Growth<'a> {
         let app = Some(&c.key.app);
-        let Some(live) = self.instance(&c.key) else {
+        let Some(live) = live else {
             return Growth { session: c.session, app, ..Growth::of(true, false) };
         };
         let passes =
