@@ -349,7 +349,7 @@ async fn of_service(api: Api, name: AppName, query: Query, form: Form) -> Handle
     let count = names.iter().map(|name| instance_count(&version.catalog, name)).sum();
     let text = format!("consul {form:?} {names:?} {selection:?}");
     let answer = move |api: Api, version: Arc<Version>| async move {
-        let lists = encode_service(&api, &version.catalog, &names, &selection, form);
+        let lists = encode_service(&api, &version.catalog, &names, &selection, form).await;
         // The state does not record when an app was deleted, so for a missing app, the index is
         // that of the newest revision.
         let changed = last_change(&version.catalog, &names).unwrap_or(version.revision());
@@ -359,7 +359,7 @@ async fn of_service(api: Api, name: AppName, query: Query, form: Form) -> Handle
     Ok(dated(&api, api.shared_answer(question, version, answer).await?))
 }
 
-fn encode_service(
+async fn encode_service(
     api: &Api,
     catalog: &Catalog,
     names: &BTreeSet<AppName>,
@@ -370,20 +370,29 @@ fn encode_service(
     let found: Vec<_> = found.filter(|(_, app)| !app.instances.is_empty()).collect();
     // A service may be `pay` for Sentinel and `PAY` for Eureka. Only the latter takes its calls.
     let is_whole = found.len() == 1;
-    let encode = |(name, app): (&AppName, &Arc<AppEntry>)| {
-        let wanted = services_of(catalog, name, app).filter(|Service { member, .. }| {
-            selection.matches(member) && (is_whole || !is_machine(member.instance))
-        });
-        match form {
-            Form::Health if is_whole && *selection == Selection::default() => {
-                api.cache::<ConsulLists>().services.encoded(catalog, name, app)
-            }
-            Form::Health => list::<ServiceEntry<'_>>(wanted),
-            Form::Catalog => list::<CatalogEntry<'_>>(wanted),
-            Form::Checks => list::<CheckEntry<'_>>(wanted),
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for (name, app) in found {
+        if form == Form::Health && is_whole && *selection == Selection::default() {
+            lists.push(api.cache::<ConsulLists>().services.encoded(catalog, name, app));
+            continue;
         }
-    };
-    found.into_iter().map(encode).collect()
+        let mut list = Vec::new();
+        for (id, instance) in &app.instances {
+            // No cache has this list, so a client can ask for it again and again.
+            let _ = timer.maybe_yield().await;
+            let Some(member) = Member::of(catalog, name, id, instance) else { continue };
+            if selection.matches(&member) && (is_whole || !is_machine(instance)) {
+                let service = Service::new(member, Indexes::of(catalog));
+                match form {
+                    Form::Health => push_item(&mut list, &ServiceEntry::from(service)),
+                    Form::Catalog => push_item(&mut list, &CatalogEntry::from(service)),
+                    Form::Checks => push_item(&mut list, &CheckEntry::from(service)),
+                }
+            }
+        }
+        lists.push(list.into());
+    }
+    lists
 }
 
 /// Lists the instances of an app with their checks, in the format of Consul.
