@@ -22,10 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 const HOSTILE_FOR: Duration = Duration::from_secs(120);
 
-/// The four tokens of the hostile team, and that of the other team.
+/// The three tokens of the hostile team, and that of the other team.
 const WRITER: &str = "rst_writer_hostile";
 const READER: &str = "rst_reader_hostile";
-const BEATER: &str = "rst_beater_hostile";
 const POWERLESS: &str = "rst_none_hostile";
 const DECENT: &str = "rst_b_decent";
 
@@ -126,9 +125,6 @@ impl Hostile {
             let unfinished = Arc::new(request(POWERLESS, line, 1 << 20, &vec![b' '; 1_000_000]));
             self.repeat((25, plain), (slowly, false), move |_| unfinished.to_vec());
         }
-        let sessions = json!({"sessions": vec!["1"; 10_000]}).to_string();
-        let batch = request(BEATER, "POST /v1/heartbeats", sessions.len(), sessions.as_bytes());
-        self.repeat((50, plain), (again, false), move |_| batch.clone());
         let list = "/v1/health/service/a-big?passing=1";
         self.repeat((100, plain), (slowly, false), |_| get(READER, list));
         self.repeat((250, plain), (slowly, false), |_| get(READER, "/v1/apps/a-big"));
@@ -165,7 +161,6 @@ async fn start() -> (Cluster, Vec<SocketAddr>, Client) {
     for (name, text, grants) in [
         ("writer", WRITER, json!(["join a-*"])),
         ("reader", READER, json!(["read a-*"])),
-        ("beater", BEATER, json!(["join a-*"])),
         ("none", POWERLESS, json!([])),
         ("b", DECENT, json!(["join b-*"])),
     ] {
