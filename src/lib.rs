@@ -1,33 +1,151 @@
-//! The server process: what `roster serve` runs.
-//!
-//! - [`node`]: one node from its start to its end: identity, threads, disk space, the HTTP port.
-//! - `raft`: the connections between nodes, elections, and how a cluster forms.
-//! - `leader`: how a request reaches the leader, and what the leader does: it answers requests,
-//!   evicts expired sessions, lengthens TTLs if there are too many heartbeats, and rebalances
-//!   shards.
-//! - `leases`: the last heartbeat of each session, and which expired sessions may be evicted when.
-//! - `tls`: the certificates of a node, and encrypted connections.
-//! - `watch`: the fan-out of changes to watchers, and the event history.
-//! - [`config`], `metrics`, [`logging`].
-//!
-//! The replicated state is in `roster-registry`, the HTTP API in `roster-api`.
+//! The command line. `serve`, `dev`, `bench` and `demo` run nodes or generate load; `config`,
+//! `completion` and `man` work offline; all other commands are clients of a running cluster.
 
-pub mod config;
-mod leader;
-mod leases;
-pub mod logging;
-mod metrics;
-pub mod node;
-mod raft;
-mod tls;
-mod watch;
+mod backup;
+mod config;
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::path::PathBuf;
+use std::process::ExitCode;
 
-/// Version of this binary.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use roster_cli::completion::{Completion, Manual};
+use roster_cli::output::{FAILED, USAGE, exit, fail};
+use roster_cli::shutdown;
+use roster_server::config::variables::{own_names, unknown_variables};
+use roster_server::config::{Config, ConfigError, Settings};
+use roster_server::node::runtimes::{RuntimeHandles, Threads};
+use roster_server::node::start::Ended;
+use roster_server::node::start_error::StartError;
+use roster_server::node::{owner, process, start};
 
-/// Returns the milliseconds since 1970 by the clock of this machine; for display only.
-fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
+/// The global allocator. A node allocates and frees many small records, which takes half as much
+/// CPU time with mimalloc as with glibc's allocator (docs/performance.md).
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// A replicated service registry: instances, locks, elections, hash rings and shards
+#[derive(Debug, Parser)]
+#[command(name = "roster", version, max_term_width = 100)]
+#[command(after_help = "Start with `roster dev`. `roster man` lists exit codes and variables.")]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run one node of a cluster
+    ///
+    /// Required are --node-id, --data-dir, and either --cluster or --join. To listen on other
+    /// addresses than 127.0.0.1, a node also needs --certs or --allow-unauthenticated. To try
+    /// Roster out, use `roster dev` instead.
+    ///
+    /// Each option is also a key in the --config file, with underscores: node_id. Durations are
+    /// written as 250ms, 30s, 5m, 2h or 7d, switches as --eureka or --eureka=false.
+    #[command(
+        after_help = "Example: roster serve --node-id 1 --data-dir /var/lib/roster --certs certs/1 \\
+    --cluster 1=a:7500,2=b:7500,3=c:7500 --listen 0.0.0.0:7400 --peer-listen 0.0.0.0:7500"
+    )]
+    Serve(Box<Serve>),
+    #[command(flatten)]
+    Client(roster_cli::Command),
+    /// Write a backup of the cluster, or check a backup
+    ///
+    /// The backup is one file with the whole state: instances, documents, locks and the hashes of
+    /// access tokens. The event history and TLS keys are not included. `roster serve --restore`
+    /// creates a new cluster from the file. Writing a backup needs the grant `admin *`.
+    Backup(backup::Backup),
+    /// Measure Roster's performance
+    ///
+    /// The `basic`, `watch`, `ring` and `lock` suites put a heavy load on the cluster at
+    /// --endpoint, and delete their test data afterwards; do not run them in production. The
+    /// `scale` suite starts its own nodes, and kills only those.
+    Bench(roster_bench::Bench),
+    /// Check or show the settings that `roster serve` would use
+    Config(Box<config::Config>),
+    /// Print a completion script for a shell
+    Completion(Completion),
+    /// Print manual pages
+    #[command(name = "man")]
+    Manual(Manual),
+}
+
+#[derive(Debug, clap::Args)]
+struct Serve {
+    /// TOML file with settings; environment variables and flags override it
+    #[arg(long, env = "ROSTER_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+impl Serve {
+    /// Reads the settings file, if `--config` names one.
+    fn file(&self) -> Result<Settings, ConfigError> {
+        self.config.as_deref().map_or_else(|| Ok(Settings::default()), Settings::from_file)
+    }
+}
+
+/// Runs the command line. Exit codes: 0 success, 1 failure, 2 wrong setting or argument, 3 not
+/// found, 4 conflict, 5 no leader or no answer in time. Commands that run a program pass its exit
+/// code on.
+pub fn main() -> ExitCode {
+    let matches = Cli::command().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
+    process::raise_file_limit();
+    match cli.command {
+        Command::Serve(serve) => match settings(*serve) {
+            Ok(config) => serve_node(config),
+            Err(code) => code,
+        },
+        Command::Client(command) => command.run(),
+        Command::Backup(backup) => roster_cli::run(None, backup.run()),
+        Command::Bench(bench) => roster_cli::run(None, roster_bench::run(bench)),
+        Command::Config(config) => exit(config.run(&matches)),
+        Command::Completion(completion) => exit(completion.run(Cli::command())),
+        Command::Manual(manual) => exit(manual.run(Cli::command())),
+    }
+}
+
+/// Resolves a node's settings and starts logging. Prints errors and returns the exit code for them.
+fn settings(serve: Serve) -> Result<Config, ExitCode> {
+    let file = serve.file().map_err(|e| fail(USAGE, &e))?;
+    let mut settings = serve.settings.over(file);
+    settings.start_logging().map_err(|e| fail(USAGE, &e))?;
+    for warning in unknown_variables(own_names()) {
+        tracing::warn!("{warning}");
+    }
+    settings.resolve().map_err(|e| fail(USAGE, &e))
+}
+
+/// Runs a node on its own threads.
+fn serve_node(config: Config) -> ExitCode {
+    if let Err(e) = owner::become_owner(&config.data_dir) {
+        return fail(FAILED, &e);
+    }
+    match Threads::start(config.threads) {
+        Ok(threads) => {
+            let runtimes = threads.runtimes();
+            threads.run(run_node(config, runtimes))
+        }
+        Err(e) => fail(FAILED, &format!("cannot start the node's threads: {e}")),
+    }
+}
+
+async fn run_node(config: Config, runtimes: RuntimeHandles) -> ExitCode {
+    let stop = match shutdown::on_signal() {
+        Ok(stop) => stop,
+        Err(e) => return fail(FAILED, &format!("cannot listen for signals: {e}")),
+    };
+    match start::run(config, runtimes, stop).await {
+        Ok(Ended::Stopped) => ExitCode::SUCCESS,
+        Ok(Ended::ToReturnAsNewDisk) => {
+            let e = process::restart();
+            fail(FAILED, &format!("cannot restart this process: {e}; start the node again"))
+        }
+        // A restart would fail again, so `deploy/roster.service` does not restart the node after
+        // this exit code.
+        Err(e @ (StartError::Config(_) | StartError::Removed(_))) => fail(USAGE, &e),
+        Err(e) => fail(FAILED, &e),
+    }
 }

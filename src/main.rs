@@ -1,7 +1,5 @@
 //! The program `roster`.
 
-mod commands;
-
 fn main() -> std::process::ExitCode {
-    commands::main()
+    roster::main()
 }

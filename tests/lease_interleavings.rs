@@ -3,7 +3,7 @@
 
 #![allow(dead_code, reason = "the tests use only a part of the lease")]
 
-#[path = "../src/leases/lease.rs"]
+#[path = "../server/src/leases/lease.rs"]
 mod lease;
 
 /// Takes the place of `src/leases/sync.rs`.

@@ -20,7 +20,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa::openapi::Ref;
 
-use crate::access::PREFIX;
+use crate::http::access::PREFIX;
 use crate::registry::{HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
 
 macro_rules! codes {

@@ -9,8 +9,8 @@ use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revi
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
 
-pub use crate::access::{GivenSession, SessionIds};
-use crate::extract::is_msgpack_array;
+pub use crate::http::access::{GivenSession, SessionIds};
+use crate::http::extract::is_msgpack_array;
 use crate::registry::HeartbeatError;
 pub use crate::registry::{BodyAnswer, Encoding, HeartbeatBatchBody};
 use crate::wire::heartbeat::{FailedHeartbeat, HeartbeatsView};

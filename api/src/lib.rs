@@ -8,54 +8,33 @@
 //! resource, and `state` the state that the handlers share. `error` maps errors to status codes,
 //! and `conventions` adds the common headers to every answer and the body to every error.
 
-mod access;
-mod answer;
-mod background;
-mod budget;
-mod conventions;
-mod discovery;
-mod dyn_handler;
+mod compat;
 mod error;
-mod extract;
-mod filter;
-mod foreign_paths;
 pub mod heartbeat_batch;
-mod in_flight;
-mod in_use;
-mod kept_versions;
-mod lists;
-mod long_poll;
-mod machine_refusals;
+mod http;
 mod openapi;
 pub mod options;
-mod rare_heartbeats;
+mod reads;
 pub mod registry;
-mod retry_after;
-mod reused_addresses;
 mod routes;
-mod service;
-mod shared_answers;
 mod state;
-pub mod token_expiry;
-pub mod traffic;
-mod watch_stream;
-mod weak_map;
 mod wire;
 
 use std::sync::Arc;
 
-pub use conventions::AUDIT;
-pub use dyn_handler::DynHandler;
-pub use extract::{ClientConnection, ConnectionKind};
-pub use in_use::InUse;
-pub use machine_refusals::MachineRefusal;
+pub use compat::sentinel::machine_refusals::MachineRefusal;
+pub use compat::sentinel::messages::machine_process;
+pub use http::conventions::AUDIT;
+pub use http::dyn_handler::DynHandler;
+pub use http::extract::{ClientConnection, ConnectionKind};
+pub use http::in_use::InUse;
+pub use http::service::ApiService;
+pub use http::traffic::AccessIssue;
+pub use http::{token_expiry, traffic};
 pub use options::{ApiOptions, Authentication, NodeLimits, SentinelSettings};
-pub use service::ApiService;
-pub use traffic::AccessIssue;
-pub use wire::sentinel::machine_process;
 
+use http::retry_after::RetryAfter;
 use registry::Registry;
-use retry_after::RetryAfter;
 
 /// Creates the service for the whole API, to be served on any listener. The `Host` header is only
 /// validated if [`ApiOptions::host_names`] is set. Otherwise any host name is accepted, because
@@ -69,5 +48,5 @@ pub fn service(registry: Arc<dyn Registry>, options: ApiOptions) -> ApiService {
 /// responses, so that the clients do not all reconnect at the same time.
 pub fn too_many_connections(registry: Arc<dyn Registry>, limit: usize) -> impl Fn() -> Vec<u8> {
     let retry_after = RetryAfter::new();
-    move || conventions::too_many_connections(&*registry, limit, &retry_after)
+    move || http::conventions::too_many_connections(&*registry, limit, &retry_after)
 }

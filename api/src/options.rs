@@ -3,7 +3,7 @@
 use roster_registry::limits::SENTINEL_TTL_MS;
 use serde_json::{Map, Value};
 
-use crate::traffic::Traffic;
+use crate::http::traffic::Traffic;
 
 /// Handling of requests without a token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

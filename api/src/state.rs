@@ -16,18 +16,18 @@ use roster_storage::version::Version;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::access::{Caller, GuardedRegistry, Subject};
-use crate::background;
-use crate::budget::Accounts;
-use crate::conventions::record_read;
+use crate::compat::sentinel::rare_heartbeats::RareHeartbeats;
 use crate::error::{ApiError, decided};
-use crate::extract::{BodyLimit, Reading};
-use crate::in_flight::InFlight;
-use crate::in_use::InUse;
-use crate::kept_versions::KeptVersions;
-use crate::lists::{self, ListCache, ListId, Page, Paging, Pins};
+use crate::http::access::{Caller, GuardedRegistry, Subject};
+use crate::http::budget::Accounts;
+use crate::http::conventions::record_read;
+use crate::http::extract::{BodyLimit, Reading};
+use crate::http::in_flight::InFlight;
+use crate::http::in_use::InUse;
 use crate::options::ApiOptions;
-use crate::rare_heartbeats::RareHeartbeats;
+use crate::reads::background;
+use crate::reads::kept_versions::KeptVersions;
+use crate::reads::lists::{self, ListCache, ListId, Page, Paging, Pins};
 use crate::registry::{Check, Consistency, IfBusy, Node, Registry};
 
 /// Interval at which waiting work checks how much the state has changed.

@@ -356,7 +356,7 @@ impl Cluster {
             ("--log-format", "json".into()),
             // At this log level, nodes log every eviction and deregistration on its own line, even
             // if there are many at the same time. The checks in `history` read these lines.
-            ("--log", "info,roster::logging::eviction_log=debug".into()),
+            ("--log", "info,roster_server::logging::eviction_log=debug".into()),
         ];
         match &node.joins {
             Some(through) => settings

@@ -11,14 +11,14 @@ use utoipa::openapi::{Ref, RefOr, Required, Schema};
 use utoipa::{IntoParams, ToSchema};
 
 use super::schemas::{Name, Number, Replicas, SessionText, ShardText, ShortText, Tag, TokenText};
-use crate::extract::{
+use crate::compat::eureka::messages::STATUSES;
+use crate::http::extract::{
     App, DocumentKey, Id, Key, Lock, NodeNumber, Reading, Session, Set, SetWorker, Token,
     VALUES_MAX, When,
 };
-use crate::filter::STATES;
-use crate::lists::{LIMIT_DEFAULT, LIMIT_MAX, Paging};
-use crate::long_poll::Poll;
-use crate::wire::eureka::STATUSES;
+use crate::reads::filter::STATES;
+use crate::reads::lists::{LIMIT_DEFAULT, LIMIT_MAX, Paging};
+use crate::reads::long_poll::Poll;
 use crate::wire::scalar::Millis;
 
 macro_rules! parameters {

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use crate::compat::sentinel::messages::MachineInfo;
 use crate::wire::event::{EventView, MarkView};
 use crate::wire::heartbeat::RenewedView;
 use crate::wire::instance::RegisteredView;
-use crate::wire::sentinel::MachineInfo;
 
 /// A document: any JSON value.
 #[derive(ToSchema)]

@@ -6,19 +6,19 @@ use roster_registry::events::Kind;
 use roster_registry::names::AppName;
 use roster_storage::version::Version;
 
-use crate::answer::{Answer, HandlerResult};
-use crate::background::INLINE_ITEMS_MAX;
 use crate::error::{ApiError, Invalid};
-use crate::extract::{App, Content, Params, Reading, When};
-use crate::filter::states;
-use crate::lists::{ListId, Page, Paging};
-use crate::long_poll::{Poll, app_changed, changes_app, in_app};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{App, Content, Params, Reading, When};
 use crate::openapi::parameters::{After, Cascade, WhichApps};
 use crate::openapi::refusals::{
     APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Refused,
     UNKNOWN_APP, WRITE,
 };
 use crate::openapi::schemas::Tag;
+use crate::reads::background::INLINE_ITEMS_MAX;
+use crate::reads::filter::states;
+use crate::reads::lists::{ListId, Page, Paging};
+use crate::reads::long_poll::{Poll, app_changed, changes_app, in_app};
 use crate::state::Api;
 use crate::wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use crate::wire::list::AppList;

@@ -13,17 +13,17 @@ use roster_storage::version::Version;
 
 use super::batch::propose_sequentially;
 use super::shard_sets::known;
-use crate::answer::{Answer, HandlerResult};
-use crate::background::YieldTimer;
 use crate::error::ApiError;
-use crate::extract::{Content, Params, Reading, Set, SetWorker};
-use crate::lists::{ListId, Page, Paging};
-use crate::long_poll::{Poll, changes_worker, in_app, worker_changed};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, Params, Reading, Set, SetWorker};
 use crate::openapi::parameters::{AfterShard, IncarnationGuard, LongPaging, WhichShards};
 use crate::openapi::refusals::{
     BODY, LIST, READ, Refused, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
     WRITE,
 };
+use crate::reads::background::YieldTimer;
+use crate::reads::lists::{ListId, Page, Paging};
+use crate::reads::long_poll::{Poll, changes_worker, in_app, worker_changed};
 use crate::state::Api;
 use crate::wire::assignment::{
     ReleaseBody, ReleaseView, ReleasedView, SetShardView, WorkerLine, WorkerView,

@@ -12,10 +12,10 @@ use roster_storage::disk::write_backup;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc;
 
-use crate::access::Subject;
-use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
-use crate::extract::{Params, Reading};
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Params, Reading};
 use crate::openapi::refusals::{READ, Refused};
 use crate::state::Api;
 

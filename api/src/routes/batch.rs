@@ -8,10 +8,10 @@ use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
 
-use crate::answer::{Answer, HandlerResult};
-use crate::conventions::record_denial;
 use crate::error::{ApiError, decided};
-use crate::extract::{Content, Params};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::conventions::record_denial;
+use crate::http::extract::{Content, Params};
 use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{BODY, ONCE, Refused, WRITE};
 use crate::state::Api;

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
 
-use crate::access::Subject;
-use crate::answer::{Answer, HandlerResult};
-use crate::budget::Resource;
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Params, Reading};
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::budget::Resource;
+use crate::http::extract::{Params, Reading};
 use crate::openapi::parameters::{EventFilterParams, SinceIndex};
 use crate::openapi::refusals::{LIST, Refused};
 use crate::registry::FeedItem;

@@ -9,17 +9,17 @@ use roster_registry::access::Level;
 use roster_registry::command::{LEVEL, Reply};
 use roster_registry::names::Revision;
 
-use crate::access::Subject;
-use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, ProblemDocument, decided};
-use crate::extract::{Params, Reading};
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Params, Reading};
+use crate::http::token_expiry;
 use crate::openapi::parameters::Readiness;
 use crate::openapi::refusals::{
     ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
 };
 use crate::registry::{Check, ClusterNode, Consistency};
 use crate::state::{Api, ApiState};
-use crate::token_expiry;
 use crate::wire::cluster::{
     ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
 };

@@ -6,12 +6,9 @@ use roster_registry::events::{Event, Kind};
 use roster_registry::names::DocumentName;
 use roster_storage::version::Version;
 
-use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
-use crate::extract::{App, Content, DocumentKey, Origin, Params, Reading, When};
-use crate::filter::Wanted;
-use crate::lists::{ListId, Paging};
-use crate::long_poll::{Poll, changes_list, document_changed, in_app};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{App, Content, DocumentKey, Origin, Params, Reading, When};
 use crate::openapi::parameters::{ChangedBy, CreatingApp};
 use crate::openapi::refusals::{
     BODY, DOCUMENT_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, UNKNOWN_APP, UNKNOWN_DOCUMENT,
@@ -19,6 +16,9 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::schemas::Tag;
 use crate::openapi::shapes::AnyDocument;
+use crate::reads::filter::Wanted;
+use crate::reads::lists::{ListId, Paging};
+use crate::reads::long_poll::{Poll, changes_list, document_changed, in_app};
 use crate::state::Api;
 use crate::wire::document::{DocumentChanged, DocumentView};
 use crate::wire::list::DocumentList;

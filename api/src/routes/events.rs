@@ -9,14 +9,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use roster_registry::events::{Change, EventFilter, Kind, Kinds, Reason};
 use roster_registry::names::{InstanceId, Revision, TokenName};
 
-use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Params, Reading};
-use crate::filter::Wanted;
-use crate::lists::Paging;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Params, Reading};
 use crate::openapi::parameters::{EventFilterParams, WhichEvents};
 use crate::openapi::refusals::{READ, Refused};
 use crate::openapi::shapes::EventList;
+use crate::reads::filter::Wanted;
+use crate::reads::lists::Paging;
 use crate::registry::{HistoryPage, HistoryQuery};
 use crate::state::Api;
 use crate::wire::event::{HistoryView, filter_event, reason_code};

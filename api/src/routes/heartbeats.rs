@@ -7,13 +7,12 @@ use roster_registry::limits::{ACKED_EPOCHS_MAX, HEARTBEATS_MAX};
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
 
 use super::instances;
-use crate::access::Subject;
-use crate::answer::{Answer, HandlerResult};
-use crate::background::INLINE_ITEMS_MAX;
-use crate::conventions::record_denial;
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Content, Key, Params, Session};
 use crate::heartbeat_batch::HEARTBEATS_BYTES_MAX;
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::conventions::record_denial;
+use crate::http::extract::{Content, Key, Params, Session};
 use crate::openapi::parameters::{Acked, CreatingApp, IncarnationGuard, ObservedBy};
 use crate::openapi::refusals::{
     ADDRESS_REUSED, BODY, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
@@ -21,6 +20,7 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::schemas::Tag;
 use crate::openapi::shapes::RenewedOrRegistered;
+use crate::reads::background::INLINE_ITEMS_MAX;
 use crate::registry::{
     BodyAnswer, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget, Renewed,
 };

@@ -8,21 +8,21 @@ use roster_registry::events::Kind;
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey};
 use roster_storage::version::Version;
 
-use crate::answer::{Answer, HandlerResult};
-use crate::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
 use crate::error::{ApiError, decided_with_session};
-use crate::extract::{App, Content, Key, Params, Reading, When};
-use crate::filter::Wanted;
-use crate::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_body};
-use crate::long_poll::{Poll, in_app, instance_changed, members_changed};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{App, Content, Key, Params, Reading, When};
 use crate::openapi::parameters::{After, BecauseOf, IncarnationGuard, Registering, WhichInstances};
 use crate::openapi::refusals::{
     BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
     UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
 };
 use crate::openapi::schemas::Tag;
+use crate::reads::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
+use crate::reads::filter::Wanted;
+use crate::reads::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_body};
+use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
+use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, LastHeartbeat};
-use crate::shared_answers::{Compression, Question};
 use crate::state::Api;
 use crate::wire::instance::{
     ChangedView, InstanceBody, InstanceView, PatchBody, RegisterHow, RegisteredView,

@@ -15,10 +15,10 @@ use roster_storage::version::Version;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, Invalid, decided, decided_with_session};
-use crate::extract::{LINEARIZABLE_READ, Params, Reading};
-use crate::long_poll::{of_lock, of_lock_request};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{LINEARIZABLE_READ, Params, Reading};
+use crate::reads::long_poll::{of_lock, of_lock_request};
 use crate::registry::{Consistency, FeedItem, SubscribeError};
 use crate::state::Api;
 use crate::wire::lock::{

@@ -3,17 +3,17 @@
 use roster_registry::names::{LockKey, LockKind, LockName};
 
 use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
-use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
-use crate::extract::{Content, Lock, Params, Reading, Unconditional};
-use crate::lists::{ListId, Paging};
-use crate::long_poll::Poll;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, Lock, Params, Reading, Unconditional};
 use crate::openapi::parameters::{Checking, Idempotent, UnderToken};
 use crate::openapi::refusals::{
     BODY, LIST, LOCK_HELD, ONCE, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
     UNKNOWN_SESSION, WRITE,
 };
 use crate::openapi::schemas::Tag;
+use crate::reads::lists::{ListId, Paging};
+use crate::reads::long_poll::Poll;
 use crate::state::Api;
 use crate::wire::list::{ElectionList, LockList};
 use crate::wire::lock::{

@@ -6,9 +6,7 @@ mod backup;
 mod batch;
 mod changes;
 mod cluster;
-pub(crate) mod consul;
 mod documents;
-pub(crate) mod eureka;
 mod events;
 pub(crate) mod heartbeats;
 mod instances;
@@ -18,10 +16,8 @@ mod metrics;
 mod nodes;
 mod openapi;
 mod overrides;
-pub(crate) mod prometheus;
 mod rings;
 mod self_preservation;
-mod sentinel;
 mod sessions;
 mod shard_sets;
 mod shards;
@@ -37,9 +33,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use utoipa::{OpenApi, Path};
 
-use crate::dyn_handler::DynHandler;
+use crate::compat::consul::routes as consul;
+use crate::compat::eureka::routes as eureka;
+use crate::compat::foreign_paths::UnservedConsulPath;
+use crate::compat::prometheus::routes as prometheus;
+use crate::compat::sentinel::routes as sentinel;
 use crate::error::ApiError;
-use crate::foreign_paths::UnservedConsulPath;
+use crate::http::dyn_handler::DynHandler;
 use crate::state::{Api, ApiState};
 
 /// Defines the router (`described_routes`) and its OpenAPI description (`Descriptions`) from one

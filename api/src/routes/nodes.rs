@@ -4,9 +4,9 @@
 use roster_registry::command::{Command, Reply, SetVoters};
 use roster_registry::names::NodeId;
 
-use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Content, NodeNumber, Params};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, NodeNumber, Params};
 use crate::openapi::parameters::{Force, Shrink};
 use crate::openapi::refusals::{
     BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Refused, UNKNOWN_NODE, WRITE,

@@ -9,7 +9,7 @@ use twox_hash::XxHash64;
 use utoipa::OpenApi;
 
 use super::Descriptions;
-use crate::answer::cacheable;
+use crate::http::answer::cacheable;
 use crate::openapi::parameters::Cached;
 use crate::openapi::refusals::{OVERLOADED, Refused};
 

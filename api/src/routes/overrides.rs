@@ -2,9 +2,9 @@
 
 use roster_registry::command::{ClearOverride, Command, OverrideState, Refusal, Reply};
 
-use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
-use crate::extract::{Content, Key, Params, Reading, Unconditional};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, Key, Params, Reading, Unconditional};
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE};
 use crate::openapi::schemas::{ReasonText, Tag};
 use crate::state::Api;

@@ -9,18 +9,18 @@ use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::ring::Ring;
 use roster_storage::version::Version;
 
-use crate::answer::{Answer, HandlerResult};
-use crate::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::error::{ApiError, Invalid};
-use crate::extract::{App, Content, Params, Reading, When};
-use crate::long_poll::{Poll, in_app};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{App, Content, Params, Reading, When};
 use crate::openapi::parameters::OneKey;
 use crate::openapi::refusals::{
     BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Refused, STALE_EPOCH, UNKNOWN_APP, WRITE,
 };
 use crate::openapi::schemas::Tag;
+use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
+use crate::reads::long_poll::{Poll, in_app};
+use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::Encoding;
-use crate::shared_answers::{Compression, Question};
 use crate::state::Api;
 use crate::wire::keys::{Keys, key_within_limit};
 use crate::wire::ring::{

@@ -3,10 +3,10 @@
 
 use roster_registry::command::{ClearEvictionOverride, Command, Reply};
 
-use crate::access::Subject;
-use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
-use crate::extract::{Content, Params, Reading, Unconditional};
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, Params, Reading, Unconditional};
 use crate::openapi::parameters::WhichScope;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE};
 use crate::state::Api;

@@ -8,15 +8,15 @@ use roster_registry::names::{Revision, ShardSetName};
 use roster_registry::shards::scaling;
 use roster_storage::version::Version;
 
-use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
-use crate::extract::{Content, Params, Reading, Set, When};
-use crate::lists::{ListId, Paging};
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, Params, Reading, Set, When};
 use crate::openapi::refusals::{
     BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Refused, SHARD_SET_EXISTS, UNKNOWN_APP,
     UNKNOWN_SHARD_SET, WRITE,
 };
 use crate::openapi::schemas::Tag;
+use crate::reads::lists::{ListId, Paging};
 use crate::state::Api;
 use crate::wire::list::ShardSetList;
 use crate::wire::shard_set::{

@@ -3,12 +3,12 @@
 use roster_registry::command::Refusal;
 use roster_registry::names::AppName;
 
-use crate::answer::HandlerResult;
-use crate::extract::{Params, Reading};
-use crate::filter::Wanted;
-use crate::lists::{ListId, Page, Paging};
+use crate::http::answer::HandlerResult;
+use crate::http::extract::{Params, Reading};
 use crate::openapi::parameters::OfApp;
 use crate::openapi::refusals::{LIST, Refused, UNKNOWN_APP};
+use crate::reads::filter::Wanted;
+use crate::reads::lists::{ListId, Page, Paging};
 use crate::state::Api;
 use crate::wire::list::ShardList;
 use crate::wire::shard::ShardView;

@@ -7,10 +7,10 @@ use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
 use roster_registry::names::TokenName;
 
-use crate::access::Subject;
-use crate::answer::{Answer, HandlerResult};
 use crate::error::ApiError;
-use crate::extract::{Content, Params, Reading, Token, When};
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Content, Params, Reading, Token, When};
 use crate::openapi::refusals::{
     ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Refused, TOKEN_EXISTS, UNKNOWN_TOKEN,
     WRITE,

@@ -10,8 +10,8 @@ use http::header::{
 use http::{HeaderMap, StatusCode};
 use twox_hash::XxHash64;
 
-use crate::answer::cacheable;
 use crate::error::ApiError;
+use crate::http::answer::cacheable;
 use crate::openapi::parameters::{Cached, DashboardFile};
 use crate::openapi::refusals::{INVALID, OVERLOADED, Refused, UNKNOWN_ROUTE};
 

@@ -13,15 +13,15 @@ use roster_registry::names::{
 };
 use smol_str::SmolStr;
 
-use crate::answer::{Answer, HandlerResult};
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Params, Reading};
-use crate::filter::Wanted;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{Params, Reading};
 use crate::openapi::parameters::{EventFilterParams, WatchParams};
 use crate::openapi::refusals::{LIST, Refused};
 use crate::openapi::shapes::WatchLine;
+use crate::reads::filter::Wanted;
+use crate::reads::watch_stream::{WatchOptions, WatchStream};
 use crate::state::Api;
-use crate::watch_stream::{WatchOptions, WatchStream};
 use crate::wire::event::Format;
 
 /// Default time to wait for this node to catch up if a watch starts at a revision that the node has

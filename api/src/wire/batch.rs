@@ -15,9 +15,9 @@ use utoipa::ToSchema;
 use super::entries::Entries;
 use super::instance::{ChangedView, InstanceBody, RegisterHow, RegisteredView};
 use super::scalar::{Integer, Millis, Object};
-use crate::access::SessionIds;
 use crate::error::{ApiError, Invalid};
-use crate::extract::{Content, item_from_json};
+use crate::http::access::SessionIds;
+use crate::http::extract::{Content, item_from_json};
 use crate::openapi::schemas::{
     Address, Name, Payload, Port, SessionText, ShortText, Weight, WriteOutcome,
 };

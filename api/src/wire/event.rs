@@ -24,8 +24,8 @@ use super::ring::RingDescription;
 use super::scalar::Moment;
 use super::self_preservation::AlarmView;
 use super::shard::ShardView;
-use crate::filter::Wanted;
 use crate::openapi::schemas::EventKind;
+use crate::reads::filter::Wanted;
 
 /// A change to one object.
 #[derive(Default, Serialize, ToSchema)]

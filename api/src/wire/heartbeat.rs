@@ -10,8 +10,8 @@ use utoipa::ToSchema;
 
 use super::instance::heartbeat_interval;
 use super::scalar::{Integer, Millis};
-use crate::access::GivenSession;
 use crate::error::{ApiError, Invalid};
+use crate::http::access::GivenSession;
 use crate::openapi::schemas::{Name, SessionText};
 use crate::registry::{HeartbeatError, Renewed};
 

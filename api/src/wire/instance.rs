@@ -18,8 +18,8 @@ use super::scalar::{
     Base64, Integer, Millis, Moment, Text, address, from_base64, metadata_within, parse_millis,
     parse_time, reason, ttl, unix_ms, weight, within_short_text,
 };
-use crate::access::SessionIds;
 use crate::error::{ApiError, Invalid};
+use crate::http::access::SessionIds;
 use crate::openapi::schemas::{
     Address, Expires, InstanceState, MetadataText, Payload, Port, ReasonText, SessionText,
     ShortText, Weight,

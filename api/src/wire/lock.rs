@@ -11,8 +11,8 @@ use smol_str::SmolStr;
 use utoipa::ToSchema;
 
 use super::scalar::{Integer, Millis, Text, wait};
-use crate::access::SessionIds;
 use crate::error::{ApiError, Invalid};
+use crate::http::access::SessionIds;
 use crate::openapi::schemas::{CandidateValue, Name, OwnerText, SessionText};
 
 /// Maximum number of a lock's holders that an answer lists. The rest are only counted.

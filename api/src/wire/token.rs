@@ -14,8 +14,8 @@ use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, Schem
 
 use super::instance::expires_in;
 use super::scalar::{Integer, Millis, Moment, short_text};
-use crate::budget::{Budget, Resource};
 use crate::error::Invalid;
+use crate::http::budget::{Budget, Resource};
 use crate::openapi::schemas::{Expires, Sha256Text, ShortText};
 
 /// A token to create or change. The cluster gets only the SHA-256 of the token string that clients

@@ -1,9 +1,6 @@
 //! The `roster` program for tests: the process ends with the test that started it, even if that
 //! test is killed.
 
-#[path = "../../../src/commands.rs"]
-mod commands;
-
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]
     if let Err(e) =
@@ -11,5 +8,5 @@ fn main() -> std::process::ExitCode {
     {
         eprintln!("roster-under-test: cannot tie its life to the test: {e}");
     }
-    commands::main()
+    roster::main()
 }

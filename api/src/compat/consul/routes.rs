@@ -1,0 +1,653 @@
+//! Reads of Consul's catalogue and health checks, at the paths that its clients expect.
+//!
+//! A parameter that narrows a list is honoured or refused, because ignoring it would return
+//! instances that the client wants to exclude. Every list has an `X-Consul-Index` above 0, even if
+//! the request is not a blocking query, because several clients discard a list without an index.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::FromRequestParts;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::header::HeaderName;
+use http::request::Parts;
+use http::{HeaderValue, StatusCode, Uri};
+use roster_registry::access::{Grants, Level};
+use roster_registry::catalog::{App as AppEntry, Catalog};
+use roster_registry::events::{Event, EventFilter, Kind};
+use roster_registry::names::{AppName, Revision};
+use roster_storage::version::Version;
+use serde::Serialize;
+use tokio::time::{Instant, sleep_until};
+
+use crate::compat::consul::messages::{
+    AgentSelf, CatalogEntry, CheckEntry, DATACENTER, Indexes, NodeEntry, Service, ServiceEntry,
+    status, tag,
+};
+use crate::compat::discovery::{
+    Endpoint, Member, apps, array, cached_lists, instance_count, object, push_item,
+};
+use crate::compat::foreign_paths::is_consul_path;
+use crate::compat::sentinel::messages::is_machine;
+use crate::error::{ApiError, Invalid};
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::{App, LINEARIZABLE_READ, STALE_READ, counted_query, form_pairs};
+use crate::openapi::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices};
+use crate::openapi::refusals::{
+    FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
+};
+use crate::reads::background::YieldTimer;
+use crate::reads::lists::ListCache;
+use crate::reads::long_poll::Poll;
+use crate::reads::shared_answers::{Compression, Question};
+use crate::state::Api;
+use crate::wire::scalar::{Millis, parse_millis, unix_ms};
+
+const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
+const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
+const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
+
+/// Default and maximum wait of a blocking query.
+const WAIT: Millis = Millis(5 * 60 * 1000);
+const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
+
+/// Minimum duration of a blocking query over all apps. Its answer can be tens of megabytes, so a
+/// client must not get a new one after every change.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Maximum number of apps that are found by one name in different cases.
+const SPELLINGS_MAX: usize = 8;
+
+/// Maximum length in bytes of a name that is found in any case. The search takes its square.
+const SPELLED_BYTES_MAX: usize = 128;
+
+/// Maximum number of tags in a query. Each is compared with all metadata of each instance.
+const TAGS_MAX: usize = 16;
+
+/// Caches of each app's encoded JSON, one for each kind of Consul list.
+struct ConsulLists {
+    services: ListCache,
+    checks: ListCache,
+    tags: ListCache,
+}
+
+impl Default for ConsulLists {
+    fn default() -> Self {
+        Self {
+            services: ListCache::new(|catalog, name, app| {
+                list::<ServiceEntry<'_>>(services_of(catalog, name, app))
+            }),
+            checks: ListCache::new(|catalog, name, app| {
+                list::<CheckEntry<'_>>(services_of(catalog, name, app))
+            }),
+            tags: ListCache::new(encode_tags),
+        }
+    }
+}
+
+fn services_of<'a>(
+    catalog: &'a Catalog,
+    name: &'a AppName,
+    app: &'a AppEntry,
+) -> impl Iterator<Item = Service<'a>> {
+    app.instances.iter().filter_map(move |(id, instance)| {
+        Some(Service::new(Member::of(catalog, name, id, instance)?, Indexes::of(catalog)))
+    })
+}
+
+/// Encodes instances as a fragment of a JSON array. `array` joins such fragments into a body.
+fn list<'a, T: Serialize + From<Service<'a>>>(
+    services: impl Iterator<Item = Service<'a>>,
+) -> Bytes {
+    let mut list = Vec::new();
+    services.for_each(|service| push_item(&mut list, &T::from(service)));
+    list.into()
+}
+
+/// Encodes `"app":[tags]` with the Consul tags of all the app's instances. [`object`] joins these
+/// fragments. Returns no bytes for an app without instances, since Consul omits those.
+fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
+    let mut members = services_of(catalog, name, app).map(|service| service.member).peekable();
+    if members.peek().is_none() {
+        return Bytes::new();
+    }
+    let tags: BTreeSet<_> = members.flat_map(|m| m.instance.profile.metadata()).map(tag).collect();
+    let mut list = Vec::new();
+    push_item(&mut list, &name.as_str());
+    list.push(b':');
+    let _ = serde_json::to_writer(&mut list, &tags);
+    list.into()
+}
+
+/// The parameters of a query.
+pub(crate) struct Query {
+    /// The index of the answer that the client has, or 0 if the query does not block.
+    index: u64,
+    wait: Duration,
+    selection: Selection,
+    is_stale: bool,
+    is_consistent: bool,
+    compression: Compression,
+}
+
+/// The instances of a service that a client wants.
+#[derive(Debug, Default, PartialEq)]
+struct Selection {
+    /// An instance must have all of these tags, which are in lower case.
+    tags: Vec<String>,
+    passing: bool,
+}
+
+impl Selection {
+    fn matches(&self, member: &Member<'_>) -> bool {
+        let tags = || member.instance.profile.metadata().map(|own| tag(own).to_lowercase());
+        (!self.passing || status(member) == "passing")
+            && self.tags.iter().all(|wanted| tags().any(|own| own == *wanted))
+    }
+}
+
+/// Parses a flag as Go does. A flag without a value, such as `?passing`, counts as true.
+fn flag(name: &'static str, value: &str) -> Result<bool, Invalid> {
+    match value {
+        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => Ok(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Ok(false),
+        _ => Err(Invalid::new(name, "must be true or false")),
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Query {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let Ok(compression) = Compression::from_request_parts(parts, state).await;
+        Ok(Self::of(counted_query(parts)?, compression)?)
+    }
+}
+
+impl Query {
+    fn of(query: &str, compression: Compression) -> Result<Self, Invalid> {
+        let (mut index, mut wait, mut selection) = (0, WAIT, Selection::default());
+        let (mut is_stale, mut is_consistent) = (false, false);
+        for (name, value) in form_pairs(query.as_bytes()) {
+            match (name.as_str(), value.as_str()) {
+                ("passing", value) => selection.passing = flag("passing", value)?,
+                ("stale", value) => is_stale = flag("stale", value)?,
+                ("consistent", value) => is_consistent = flag("consistent", value)?,
+                (_, "") | ("dc" | "datacenter", DATACENTER) | ("ns" | "partition", "default") => {}
+                // Only a linearizable read is sure to be new enough.
+                ("max_stale", _) => is_consistent = true,
+                ("index", value) => {
+                    index = value.parse().map_err(|_| Invalid::new("index", "is not a number"))?;
+                }
+                ("wait", value) => {
+                    wait = parse_millis(value).map_err(|why| Invalid::new("wait", why))?;
+                }
+                ("tag", _) if selection.tags.len() == TAGS_MAX => {
+                    let why = format!("must not be given more than {TAGS_MAX} times");
+                    return Err(Invalid::new("tag", why));
+                }
+                ("tag", value) => selection.tags.push(value.to_lowercase()),
+                ("dc" | "datacenter", _) => {
+                    let why = format!("must be {DATACENTER}: Roster has no other datacentre");
+                    return Err(Invalid::new("dc", why));
+                }
+                ("filter", _) => {
+                    let why = "is not supported here; GET /v1/instances?filter= has one in CEL";
+                    return Err(Invalid::new("filter", why));
+                }
+                ("node-meta" | "ns" | "partition" | "peer" | "sameness-group", _) => {
+                    let why = format!("has `{name}`, which Roster does not know; select by tag=");
+                    return Err(Invalid::new("query", why));
+                }
+                _ => {}
+            }
+        }
+        let wait = Duration::from_millis(wait.0.min(WAIT_MAX.0));
+        Ok(Self { index, wait, selection, is_stale, is_consistent, compression })
+    }
+
+    async fn read(&self, api: &Api, subject: Subject<'_>) -> Result<Arc<Version>, ApiError> {
+        match (self.is_consistent, self.is_stale) {
+            (true, _) => api.read(subject, LINEARIZABLE_READ).await,
+            (false, true) => api.read(subject, STALE_READ).await,
+            (false, false) => api.read_even_without_leader(subject).await,
+        }
+    }
+
+    /// Returns what a blocking query waits for. Returns `None` if the query does not block, or if
+    /// its index is one of another cluster: the client then needs this cluster's list at once.
+    async fn poll(&self, api: &Api, subject: Subject<'_>) -> Result<Option<Poll>, ApiError> {
+        if self.index == 0 {
+            return Ok(None);
+        }
+        let reached = |version: &Version| {
+            let revision = Indexes::of(&version.catalog).revision(self.index);
+            revision.filter(|revision| *revision <= version.revision())
+        };
+        let revision = match reached(&api.registry.newest()) {
+            Some(revision) => Some(revision),
+            // The index may come from a node that is ahead of this one.
+            None => reached(&*api.read_even_without_leader(subject).await?),
+        };
+        Ok(revision.map(|revision| Poll::new(revision, self.wait)))
+    }
+}
+
+/// Returns a list with the `X-Consul-Index` of the revision `changed`.
+fn indexed(version: &Version, changed: Revision, body: Body) -> Answer {
+    Answer::json_body(body).header(INDEX, Indexes::of(&version.catalog).index(changed).into())
+}
+
+/// Adds the headers that tell how old a list may be. Without a leader, the last contact is taken to
+/// be the last change that this node has.
+fn dated(api: &Api, answer: Answer) -> Answer {
+    let has_leader = api.registry.leader().is_some();
+    let known_leader = HeaderValue::from_static(if has_leader { "true" } else { "false" });
+    let age_ms = || unix_ms().saturating_sub(api.registry.newest().catalog.clock().wall_ms).max(1);
+    let last_contact_ms = if has_leader { 0 } else { age_ms() };
+    answer.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
+}
+
+/// Returns the names of the apps that equal `name` but for the case of their letters. It follows
+/// only the spellings with which the name of some app begins.
+fn spellings(catalog: &Catalog, name: &AppName) -> BTreeSet<AppName> {
+    if name.as_str().len() > SPELLED_BYTES_MAX {
+        return BTreeSet::new();
+    }
+    let begins_a_name = |begin: &String| {
+        let Ok(name) = AppName::new(begin.clone()) else { return true };
+        let next = catalog.apps_after(Some(&name)).next();
+        catalog.app(&name).is_some()
+            || next.is_some_and(|(next, _)| next.as_str().starts_with(begin.as_str()))
+    };
+    let mut found = vec![String::new()];
+    for letter in name.as_str().chars() {
+        let cases = BTreeSet::from([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
+        let longer =
+            found.iter().flat_map(|begin| cases.iter().map(move |c| format!("{begin}{c}")));
+        found = longer.filter(begins_a_name).take(SPELLINGS_MAX).collect();
+    }
+    found.into_iter().filter_map(|name| AppName::new(name).ok()).collect()
+}
+
+/// Returns the apps that make up the service `name` for this caller: those with this name in any
+/// case that it may read. The usual spellings are included even if no such app exists yet.
+///
+/// An app of another spelling is left out if a token may join it, but not `name`, because that
+/// token could take the service's traffic. The usual spellings are exempt while the app `name` has
+/// nobody to take it, so that `cart` finds the `CART` of a Eureka client.
+fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
+    let version = api.registry.newest();
+    let catalog = &version.catalog;
+    let mut names = spellings(catalog, name);
+    let usual = [name.as_str().to_uppercase(), name.as_str().to_lowercase(), name.to_string()];
+    names.extend(usual.iter().filter_map(|name| AppName::new(name.as_str()).ok()));
+    names.retain(|name| api.registry.authorize(Subject::from(name)).is_ok());
+    let own = catalog.app(name).filter(|_| names.contains(name));
+    let is_vacant = || own.is_none_or(|app| app.instances.iter().all(|(_, live)| is_machine(live)));
+    let may_join =
+        |grants: &Grants, app: &AppName| grants.require(Level::Join, app.as_str()).is_ok();
+    let is_open_to_others = |other: &AppName| {
+        let mut grants = catalog.access().tokens.values().map(|token| &token.grants);
+        grants.any(|grants| may_join(grants, other) && !may_join(grants, name))
+    };
+    names.retain(|other| {
+        other == name
+            || catalog.app(other).is_none()
+            || (usual.iter().any(|usual| usual.as_str() == other.as_str()) && is_vacant())
+            || !is_open_to_others(other)
+    });
+    names
+}
+
+/// Returns the revision of the last change to the instances of some apps; `None` if none exists.
+fn last_change(catalog: &Catalog, names: &BTreeSet<AppName>) -> Option<Revision> {
+    names.iter().filter_map(|name| Some(catalog.app(name)?.record.members_changed)).max()
+}
+
+/// Returns whether an event changes a list of instances. A registration that repeats what is known
+/// does not.
+fn changes_instances(event: &Event) -> bool {
+    match event {
+        Event::InstancePut { now, before: Some(before), .. } => {
+            now.state != before.state || now.instance.profile != before.instance.profile
+        }
+        Event::AppPut { .. } => false,
+        _ => true,
+    }
+}
+
+/// The forms in which the instances of a service are listed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Form {
+    Health,
+    Catalog,
+    Checks,
+}
+
+/// Answers with a list of a service's instances. The `X-Consul-Index` is that of the last change to
+/// these instances, so changes to other apps do not wake a blocking query.
+async fn of_service(api: Api, name: AppName, query: Query, form: Form) -> HandlerResult {
+    api.registry.budget.take_turn().await;
+    let names = apps_of_service(&api, &name);
+    let readable = names.first().unwrap_or(&name).clone();
+    api.registry.authorize(Subject::from(&readable))?;
+    if let Some(poll) = query.poll(&api, Subject::from(&readable)).await? {
+        let known = |version: &Version, index| {
+            last_change(&version.catalog, &names).filter(|changed| *changed <= index)
+        };
+        let kinds = [Kind::App, Kind::Instance].into_iter().collect();
+        let interest = EventFilter { apps: Some(names.clone()), kinds, ..EventFilter::default() };
+        api.await_change(poll, interest, changes_instances, known).await?;
+    }
+    let version = query.read(&api, Subject::from(&readable)).await?;
+    let (names, selection) = (apps_of_service(&api, &name), query.selection);
+    let count = names.iter().map(|name| instance_count(&version.catalog, name)).sum();
+    let text = format!("consul {form:?} {names:?} {selection:?}");
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let lists = encode_service(&api, &version.catalog, &names, &selection, form).await;
+        // The state does not record when an app was deleted, so for a missing app, the index is
+        // that of the newest revision.
+        let changed = last_change(&version.catalog, &names).unwrap_or(version.revision());
+        Ok(indexed(&version, changed, array(lists)))
+    };
+    let question = Question::about(count, text, query.compression);
+    Ok(dated(&api, api.shared_answer(question, version, answer).await?))
+}
+
+async fn encode_service(
+    api: &Api,
+    catalog: &Catalog,
+    names: &BTreeSet<AppName>,
+    selection: &Selection,
+    form: Form,
+) -> Vec<Bytes> {
+    let found = names.iter().filter_map(|name| catalog.app_entry(name));
+    let found: Vec<_> = found.filter(|(_, app)| !app.instances.is_empty()).collect();
+    // A service may be `pay` for Sentinel and `PAY` for Eureka. Only the latter takes its calls.
+    let is_whole = found.len() == 1;
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for (name, app) in found {
+        if form == Form::Health && is_whole && *selection == Selection::default() {
+            lists.push(api.cache::<ConsulLists>().services.encoded(catalog, name, app));
+            continue;
+        }
+        let mut list = Vec::new();
+        for (id, instance) in &app.instances {
+            // No cache has this list, so a client can ask for it again and again.
+            let _ = timer.maybe_yield().await;
+            let Some(member) = Member::of(catalog, name, id, instance) else { continue };
+            if selection.matches(&member) && (is_whole || !is_machine(instance)) {
+                let service = Service::new(member, Indexes::of(catalog));
+                match form {
+                    Form::Health => push_item(&mut list, &ServiceEntry::from(service)),
+                    Form::Catalog => push_item(&mut list, &CatalogEntry::from(service)),
+                    Form::Checks => push_item(&mut list, &CheckEntry::from(service)),
+                }
+            }
+        }
+        lists.push(list.into());
+    }
+    lists
+}
+
+/// Lists the instances of an app with their checks, in the format of Consul.
+///
+/// An app that does not exist has no instances.
+#[utoipa::path(
+    get,
+    path = "/v1/health/service/{app}",
+    operation_id = "consulHealthService",
+    tag = "consul",
+    params(App, ConsulPoll, WhichServices, Passing),
+    responses(
+        (status = 200, description = "The instances.", body = Vec<ServiceEntry>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(crate) async fn health_service(api: Api, App(name): App, query: Query) -> HandlerResult {
+    of_service(api, name, query, Form::Health).await
+}
+
+/// Lists the instances of an app without their checks, in the format of Consul.
+#[utoipa::path(
+    get,
+    path = "/v1/catalog/service/{app}",
+    operation_id = "consulCatalogService",
+    tag = "consul",
+    params(App, ConsulPoll, WhichServices),
+    responses(
+        (status = 200, description = "The instances.", body = Vec<CatalogEntry>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(crate) async fn catalog_service(api: Api, App(name): App, mut query: Query) -> HandlerResult {
+    // Consul's catalogue knows nothing of health.
+    query.selection.passing = false;
+    of_service(api, name, query, Form::Catalog).await
+}
+
+/// Lists the checks of an app's instances, in the format of Consul.
+#[utoipa::path(
+    get,
+    path = "/v1/health/checks/{app}",
+    operation_id = "consulServiceChecks",
+    tag = "consul",
+    params(App, ConsulPoll),
+    responses(
+        (status = 200, description = "The checks.", body = Vec<CheckEntry>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(crate) async fn checks_of_service(api: Api, App(name): App, query: Query) -> HandlerResult {
+    of_service(api, name, Query { selection: Selection::default(), ..query }, Form::Checks).await
+}
+
+/// The lists that cover all apps.
+#[derive(Debug)]
+enum Whole {
+    Services,
+    Nodes,
+    AllChecks,
+    /// The checks with this status.
+    Checks(String),
+}
+
+/// Answers a query over all apps. `changes` selects the events that end a blocking query.
+async fn of_all(
+    api: Api,
+    query: Query,
+    changes: fn(&Event) -> bool,
+    whole: Whole,
+) -> HandlerResult {
+    api.registry.authorize(Subject::Everything)?;
+    if let Some(poll) = query.poll(&api, Subject::Everything).await? {
+        let earliest = Instant::now() + PAUSE;
+        let kinds = [Kind::App, Kind::Instance].into_iter().collect();
+        let interest = EventFilter { kinds, ..EventFilter::default() };
+        api.await_change(poll, interest, changes, |_, _| None).await?;
+        sleep_until(earliest).await;
+    }
+    let version = query.read(&api, Subject::Everything).await?;
+    let question = Question::long(format!("consul {whole:?}"), query.compression);
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let (cache, catalog) = (api.cache::<ConsulLists>(), &version.catalog);
+        let body = match whole {
+            Whole::Services => object(cached_lists(&cache.tags, catalog, None).await),
+            Whole::AllChecks => array(cached_lists(&cache.checks, catalog, None).await),
+            Whole::Checks(wanted) => array(encode_checks(catalog, &wanted).await),
+            Whole::Nodes => array(encode_nodes(catalog).await),
+        };
+        Ok(indexed(&version, version.revision(), body))
+    };
+    Ok(dated(&api, api.shared_answer(question, version, answer).await?))
+}
+
+async fn encode_checks(catalog: &Catalog, wanted: &str) -> Vec<Bytes> {
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for (name, app) in apps(catalog, None) {
+        let _ = timer.maybe_yield().await;
+        let found = services_of(catalog, name, app).filter(|one| status(&one.member) == wanted);
+        lists.push(list::<CheckEntry<'_>>(found));
+    }
+    lists
+}
+
+/// Encodes one node for each instance id. Of instances with the same id, the first app's counts.
+async fn encode_nodes(catalog: &Catalog) -> Vec<Bytes> {
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    let mut seen = BTreeSet::new();
+    for (name, app) in apps(catalog, None) {
+        let _ = timer.maybe_yield().await;
+        let new = services_of(catalog, name, app).filter(|one| seen.insert(one.member.id));
+        lists.push(list::<NodeEntry<'_>>(new));
+    }
+    lists
+}
+
+/// Lists the apps with the tags of all their instances, in the format of Consul.
+#[utoipa::path(
+    get,
+    path = "/v1/catalog/services",
+    operation_id = "consulServices",
+    tag = "consul",
+    params(ConsulPoll),
+    responses(
+        (status = 200, description = "The apps.", body = BTreeMap<String, Vec<String>>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(crate) async fn services(api: Api, query: Query) -> HandlerResult {
+    of_all(api, query, changes_tags, Whole::Services).await
+}
+
+/// Returns whether an event may change the list of apps with their tags. This is the case if an
+/// instance appears or disappears, or if its metadata changes.
+fn changes_tags(event: &Event) -> bool {
+    match event {
+        Event::InstancePut { now, before: Some(before), .. } => {
+            let [now, before] = [now, before].map(|seen| &seen.instance);
+            !now.profile.metadata().eq(before.profile.metadata())
+                || Endpoint::of(now).is_some() != Endpoint::of(before).is_some()
+        }
+        Event::InstancePut { .. } | Event::InstanceDeleted { .. } => true,
+        _ => false,
+    }
+}
+
+/// Lists the checks with a status, or all checks, in the format of Consul.
+#[utoipa::path(
+    get,
+    path = "/v1/health/state/{state}",
+    operation_id = "consulChecks",
+    tag = "consul",
+    params(CheckStatus, ConsulPoll),
+    responses(
+        (status = 200, description = "The checks.", body = Vec<CheckEntry>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(crate) async fn checks(api: Api, uri: Uri, query: Query) -> HandlerResult {
+    let whole = match uri.path().rsplit('/').next().unwrap_or_default() {
+        "any" => Whole::AllChecks,
+        status => Whole::Checks(status.to_lowercase()),
+    };
+    of_all(api, query, changes_instances, whole).await
+}
+
+/// Lists the ids of all instances as nodes, in the format of Consul.
+#[utoipa::path(
+    get,
+    path = "/v1/catalog/nodes",
+    operation_id = "consulNodes",
+    tag = "consul",
+    params(ConsulPoll),
+    responses(
+        (status = 200, description = "The nodes.", body = Vec<NodeEntry>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(crate) async fn nodes(api: Api, query: Query) -> HandlerResult {
+    of_all(api, query, changes_instances, Whole::Nodes).await
+}
+
+/// Describes the Consul agent. Clients read the name of their datacentre from it.
+#[utoipa::path(
+    get,
+    path = "/v1/agent/self",
+    operation_id = "consulAgent",
+    tag = "consul",
+    responses(
+        (status = 200, description = "The agent.", body = AgentSelf),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
+    ),
+)]
+pub(crate) async fn agent(_: Api) -> Answer {
+    Answer::json(&AgentSelf::new())
+}
+
+/// Lists the datacentres. There is always one, `dc1`.
+#[utoipa::path(
+    get,
+    path = "/v1/catalog/datacenters",
+    operation_id = "consulDatacenters",
+    tag = "consul",
+    responses(
+        (status = 200, description = "The datacentres.", body = Vec<String>),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
+    ),
+)]
+pub(crate) async fn datacenters(_: Api) -> Answer {
+    Answer::json(&[DATACENTER])
+}
+
+/// Returns the address at which other nodes reach the leader; empty if there is no leader.
+#[utoipa::path(
+    get,
+    path = "/v1/status/leader",
+    operation_id = "consulLeader",
+    tag = "consul",
+    responses(
+        (status = 200, description = "The address.", body = String, content_type = "application/json"),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
+    ),
+)]
+pub(crate) async fn leader(api: Api, _: Query) -> Answer {
+    let status = api.registry.cluster().await;
+    let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
+    Answer::json(&leader.map_or("", |node| &node.peer))
+}
+
+/// Lists the addresses at which the voters reach each other.
+#[utoipa::path(
+    get,
+    path = "/v1/status/peers",
+    operation_id = "consulPeers",
+    tag = "consul",
+    responses(
+        (status = 200, description = "The addresses.", body = Vec<String>),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
+    ),
+)]
+pub(crate) async fn peers(api: Api, _: Query) -> Answer {
+    let status = api.registry.cluster().await;
+    let voters = status.nodes.iter().filter(|node| node.votes);
+    Answer::json(&voters.map(|node| &node.peer).collect::<Vec<_>>())
+}
+
+/// Returns the error response for a Consul path that Roster does not serve, or `None` for any other
+/// path. The status is 500 because Consul clients log the response body only for that status, and
+/// some of them retry a 404 in a tight loop.
+pub(crate) fn refusal(path: &str) -> Option<Response> {
+    is_consul_path(path).then(|| {
+        let text = format!(
+            "This is Roster, not Consul, and has no {path}. It answers reads of Consul's catalogue and \
+             health checks: see docs/discovery/consul.md, also for what to use instead.\n"
+        );
+        (StatusCode::INTERNAL_SERVER_ERROR, Answer::text(text)).into_response()
+    })
+}

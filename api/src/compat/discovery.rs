@@ -1,0 +1,173 @@
+//! Common parts of the protocols of other registries, such as Consul and Eureka.
+//!
+//! Lists in these protocols have no pages, so each answer is complete. The encoded list of each app
+//! is cached, since most apps do not change between two requests.
+
+use std::fmt;
+use std::net::Ipv6Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use roster_registry::catalog::{App, Catalog, Instance, State};
+use roster_registry::names::{AppName, InstanceId, InstanceKey};
+use roster_storage::version::Version;
+use tokio::time::timeout;
+
+use crate::error::ApiError;
+use crate::http::access::Subject;
+use crate::http::extract::{LINEARIZABLE_READ, STALE_READ};
+use crate::reads::background::YieldTimer;
+use crate::reads::lists::{Frames, ListCache};
+use crate::state::Api;
+
+/// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
+/// some Consul and Eureka clients time out after a few seconds.
+const LEADER_WAIT: Duration = Duration::from_secs(1);
+
+/// An instance as listed for the clients of other registries, such as Consul and Eureka. Instances
+/// without `ip` or `port` are left out, since nobody could connect to them.
+#[derive(Clone, Copy)]
+pub(crate) struct Member<'a> {
+    pub app: &'a AppName,
+    pub id: &'a InstanceId,
+    pub instance: &'a Instance,
+    pub state: State,
+    pub endpoint: Endpoint<'a>,
+}
+
+/// The key in an instance's metadata for the status that a Eureka client reports for itself. The
+/// key is absent if that status is `UP`.
+pub(crate) const OWN_STATUS: &str = "eureka.status";
+
+/// Parses a status that a Eureka client can report for itself; `None` for `UP` and unknown words.
+pub(crate) fn own_status(text: &str) -> Option<&'static str> {
+    let known = ["DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN"];
+    known.into_iter().find(|status| *status == text)
+}
+
+impl<'a> Member<'a> {
+    pub fn of(
+        catalog: &Catalog,
+        app: &'a AppName,
+        id: &'a InstanceId,
+        instance: &'a Instance,
+    ) -> Option<Self> {
+        let endpoint = Endpoint::of(instance)?;
+        let state = catalog.state_of(&InstanceKey::new(app.clone(), id.clone()));
+        Some(Self { app, id, instance, state, endpoint })
+    }
+
+    /// Returns the status that the instance reported for itself, such as `STARTING`, or `None` if
+    /// it reported `UP` or nothing. Clients should not call an instance for which this returns
+    /// `Some`.
+    pub fn own_status(&self) -> Option<&'static str> {
+        self.instance.profile.metadata().get(OWN_STATUS).and_then(own_status)
+    }
+}
+
+/// The address of an instance. `Display` writes `host:port`, with brackets around IPv6 addresses.
+#[derive(Clone, Copy)]
+pub(crate) struct Endpoint<'a> {
+    pub host: &'a str,
+    pub port: u16,
+}
+
+impl<'a> Endpoint<'a> {
+    pub fn of(instance: &'a Instance) -> Option<Self> {
+        let (host, port) = (instance.profile.ip(), instance.profile.port());
+        let port = u16::try_from(port).ok().filter(|port| *port > 0)?;
+        (!host.is_empty()).then_some(Self { host, port })
+    }
+}
+
+impl fmt::Display for Endpoint<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port } = self;
+        let without_interface = host.split('%').next().unwrap_or_default();
+        match without_interface.parse::<Ipv6Addr>() {
+            Ok(_) => write!(f, "[{host}]:{port}"),
+            Err(_) => write!(f, "{host}:{port}"),
+        }
+    }
+}
+
+/// Returns the app `only`, or all apps if `only` is `None`. An unknown app yields an empty list
+/// instead of an error, because after an error clients would keep using their last list, with
+/// instances that are gone.
+pub(crate) fn apps<'a>(
+    catalog: &'a Catalog,
+    only: Option<&AppName>,
+) -> impl Iterator<Item = (&'a AppName, &'a Arc<App>)> + use<'a> {
+    let one = only.and_then(|name| catalog.app_entry(name));
+    let all = only.is_none().then(|| catalog.apps_after(None));
+    one.into_iter().chain(all.into_iter().flatten())
+}
+
+/// Returns the number of an app's instances; 0 for an unknown app.
+pub(crate) fn instance_count(catalog: &Catalog, name: &AppName) -> usize {
+    catalog.app(name).map_or(0, |app| app.instances.len())
+}
+
+/// Appends a comma and `item` as JSON to an encoded list. Even the first item gets a comma, so that
+/// lists can be concatenated; `array` drops the leading one.
+pub(crate) fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {
+    list.push(b',');
+    // Encoding cannot fail: the writer is a vector, and all keys are strings.
+    let _ = serde_json::to_writer(list, item);
+}
+
+/// Joins lists that were built with [`push_item`] into one JSON array.
+pub(crate) fn array(lists: Vec<Bytes>) -> Body {
+    joined("[", lists, "]")
+}
+
+/// Joins lists of `,"name":value` entries into one JSON object.
+pub(crate) fn object(lists: Vec<Bytes>) -> Body {
+    joined("{", lists, "}")
+}
+
+/// Concatenates encoded lists between `open` and `close`. Every item must begin with a one-byte
+/// separator; the separator of the very first item is dropped.
+pub(crate) fn joined(open: impl Into<Bytes>, lists: Vec<Bytes>, close: &'static str) -> Body {
+    let mut frames = vec![open.into()];
+    frames.extend(lists.into_iter().filter(|list| !list.is_empty()));
+    if let Some(first) = frames.get_mut(1) {
+        *first = first.slice(1..);
+    }
+    frames.push(Bytes::from_static(close.as_bytes()));
+    Body::new(Frames::new(frames))
+}
+
+/// Returns the encoded instance list of the app `only`, or the lists of all apps. Lists that are
+/// missing from the cache are encoded and added. Encoding has no time limit: even if this request's
+/// client gives up, later requests find the lists in the cache.
+pub(crate) async fn cached_lists(
+    cache: &ListCache,
+    catalog: &Catalog,
+    only: Option<&AppName>,
+) -> Vec<Bytes> {
+    let (mut timer, mut lists) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for (name, app) in apps(catalog, only) {
+        let _ = timer.maybe_yield().await;
+        lists.push(cache.encoded(catalog, name, app));
+    }
+    lists
+}
+
+impl Api {
+    /// Tries a linearizable read, and falls back to a stale read if that fails or takes longer than
+    /// [`LEADER_WAIT`]. Clients of other registries cannot ask for stale reads, and an old list is
+    /// more useful to them than an error. The header `Roster-Consistency` reports which kind of
+    /// read was used.
+    pub async fn read_even_without_leader(
+        &self,
+        subject: Subject<'_>,
+    ) -> Result<Arc<Version>, ApiError> {
+        match timeout(LEADER_WAIT, self.read(subject.clone(), LINEARIZABLE_READ)).await {
+            Ok(Ok(version)) => Ok(version),
+            Ok(Err(_)) | Err(_) => self.read(subject, STALE_READ).await,
+        }
+    }
+}

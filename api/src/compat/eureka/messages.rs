@@ -1,0 +1,406 @@
+//! Instances in the format of Eureka, as JSON and as XML.
+//!
+//! Eureka's clients reject a whole list if it has a single unknown field, status or type, so
+//! answers contain only what Eureka's own server writes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use roster_registry::catalog::{Instance, State};
+use roster_registry::command::{MetadataPatch, Profile};
+use roster_registry::limits::{HEARTBEATS_PER_TTL, PAYLOAD_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use roster_registry::names::{AppName, InstanceId, InstanceKey};
+use roster_registry::vips::{DIRTY, vips_in};
+use roxmltree::{Document, Node};
+use serde_json::{Map, Value, json};
+use smol_str::{SmolStr, ToSmolStr};
+
+use crate::compat::discovery::{Member, OWN_STATUS, own_status};
+use crate::error::{ApiError, Invalid};
+use crate::wire::scalar::{address, is_wildcard, metadata_within, short_text};
+
+/// Texts of a Eureka registration that Roster's instance record lacks. They are stored as JSON in
+/// the instance's payload, together with a few other fields, so that lists can return them.
+const KEPT: [&str; 9] = [
+    "hostName",
+    "vipAddress",
+    "secureVipAddress",
+    "homePageUrl",
+    "statusPageUrl",
+    "healthCheckUrl",
+    "secureHealthCheckUrl",
+    "appGroupName",
+    "asgName",
+];
+
+/// The key in an instance's metadata for the status that was set through Eureka's `…/status`.
+const OVERRIDE: &str = "eureka.override";
+
+/// Eureka's TTL for registrations without a positive `durationInSecs`.
+const LEASE_SECONDS: u64 = 90;
+
+/// Eureka's interval of heartbeats for registrations without a positive `renewalIntervalInSecs`.
+const RENEWAL_SECONDS: u64 = 30;
+
+/// The secure port that Eureka shows, as disabled, for an instance that names none.
+const SECURE_PORT: u16 = 7002;
+
+/// Maximum number of tags in a registration in XML, which bounds the cost of parsing it.
+const TAGS_MAX: usize = 500;
+
+/// All statuses of Eureka.
+pub(crate) const STATUSES: [&str; 5] = ["UP", "DOWN", "STARTING", "OUT_OF_SERVICE", "UNKNOWN"];
+
+/// Returns the status with this name.
+pub(crate) fn status_named(name: &str) -> Option<&'static str> {
+    STATUSES.into_iter().find(|status| *status == name)
+}
+
+/// An instance's status in Eureka. It is stored in the instance's metadata, so it ends with the
+/// instance, and is independent of the override that an operator sets in Roster.
+#[derive(Clone, Copy)]
+pub(crate) struct Standing {
+    pub status: &'static str,
+    /// The status that later registrations cannot change to `UP` or `OUT_OF_SERVICE`.
+    pub overridden: Option<&'static str>,
+}
+
+impl Standing {
+    pub fn of(instance: &Instance) -> Self {
+        let stored = |key| instance.profile.metadata().get(key).and_then(status_named);
+        Self { status: stored(OWN_STATUS).unwrap_or("UP"), overridden: stored(OVERRIDE) }
+    }
+
+    /// Returns the standing after a registration that claims `self`, by Eureka's rules: a service
+    /// is always believed that it does not work. Whether a working service gets requests is not its
+    /// own decision, once an override or an earlier registration has settled that.
+    fn after(self, before: Option<Self>) -> Self {
+        let works = |status: &&str| matches!(*status, "UP" | "OUT_OF_SERVICE");
+        let overridden = before.and_then(|before| before.overridden).or(self.overridden);
+        let settled = overridden.or(before.map(|before| before.status).filter(works));
+        Self { status: settled.filter(|_| works(&self.status)).unwrap_or(self.status), overridden }
+    }
+
+    /// Returns the change of metadata that stores this standing.
+    pub fn patch(self) -> MetadataPatch {
+        let entries = [(OWN_STATUS, own_status(self.status)), (OVERRIDE, self.overridden)];
+        let entries =
+            entries.map(|(key, value)| (SmolStr::new_static(key), value.map(SmolStr::new_static)));
+        MetadataPatch { clear: false, entries: entries.into() }
+    }
+}
+
+/// Returns whether Eureka's clients may see and set a key of metadata. Java clients add an entry
+/// `@class` with the type of the map.
+pub(crate) fn is_plain_key(key: &str) -> bool {
+    !key.starts_with('@') && key != OWN_STATUS && key != OVERRIDE
+}
+
+/// Returns the fields that a Eureka registration stored in the payload. Other instances may have
+/// any payload, so a parse error just means that there are no such fields.
+fn kept(instance: &Instance) -> Value {
+    serde_json::from_slice(instance.profile.payload()).unwrap_or_default()
+}
+
+/// Returns an instance's [`DIRTY`] time; `None` if it did not register through Eureka.
+pub(crate) fn dirty_ms(instance: &Instance) -> Option<u64> {
+    kept(instance)[DIRTY].as_u64()
+}
+
+/// Returns an instance's payload with a later [`DIRTY`] time; `None` if that time is not later.
+pub(crate) fn payload_dirtied(instance: &Instance, at_ms: u64) -> Option<Vec<u8>> {
+    let mut kept = kept(instance);
+    kept[DIRTY].as_u64().filter(|known| *known < at_ms)?;
+    kept[DIRTY] = at_ms.into();
+    serde_json::to_vec(&kept).ok()
+}
+
+/// Returns an instance's `vipAddress` or `secureVipAddress`: the names, separated by commas, by
+/// which clients look for it.
+pub(crate) fn vips(member: &Member<'_>, field: &str) -> Option<String> {
+    vips_in(&kept(member.instance), member.app, field)
+}
+
+/// A registration by one of Eureka's clients.
+pub(crate) struct Registration {
+    pub key: InstanceKey,
+    pub ttl_ms: u64,
+    /// The profile without the standing and the payload, which depend on the live instance.
+    profile: Profile,
+    kept: Map<String, Value>,
+    standing: Standing,
+    dirty_ms: Option<u64>,
+}
+
+/// Returns a value as text. Some clients write numbers and booleans as strings, others do not.
+fn text(value: &Value) -> SmolStr {
+    match value {
+        Value::String(text) => text.into(),
+        Value::Number(_) | Value::Bool(_) => value.to_smolstr(),
+        Value::Null | Value::Array(_) | Value::Object(_) => SmolStr::default(),
+    }
+}
+
+/// Returns the entries of a map of metadata that Eureka's clients may see and set.
+fn entries(map: &Value) -> BTreeMap<SmolStr, SmolStr> {
+    let given = map.as_object().into_iter().flatten().filter(|(key, _)| is_plain_key(key));
+    given.map(|(key, value)| (key.into(), text(value))).collect()
+}
+
+/// Returns a port and whether it is enabled, or `None` if no port is given.
+fn port(value: &Value, is_enabled_by_default: bool) -> Result<Option<(u16, bool)>, Invalid> {
+    let is_enabled = text(&value["@enabled"]).parse().unwrap_or(is_enabled_by_default);
+    match text(value.get("$").unwrap_or(value)).as_str() {
+        "" => Ok(None),
+        number => match number.parse() {
+            Ok(number) => Ok(Some((number, is_enabled))),
+            Err(_) if is_enabled => Err(Invalid::new("port", "is not a port")),
+            Err(_) => Ok(None),
+        },
+    }
+}
+
+fn port_value((number, is_enabled): (u16, bool)) -> Value {
+    json!({"$": number, "@enabled": is_enabled.to_string()})
+}
+
+/// Returns a `dataCenterInfo` with only the types and fields that all clients know.
+fn data_center(given: &Value) -> Value {
+    if given["name"] == "Amazon" {
+        let metadata = entries(&given["metadata"]);
+        json!({"@class": "com.netflix.appinfo.AmazonInfo", "name": "Amazon", "metadata": metadata})
+    } else {
+        json!({"@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "name": "MyOwn"})
+    }
+}
+
+impl Registration {
+    /// Parses a registration body, `{"instance":{…}}`. Fields that Roster does not use are ignored.
+    pub fn read(app: AppName, body: &Value) -> Result<Self, Invalid> {
+        let info = &body["instance"];
+        let field = |name: &str| text(&info[name]);
+        let center = data_center(&info["dataCenterInfo"]);
+        let ids =
+            [field("instanceId"), text(&center["metadata"]["instance-id"]), field("hostName")];
+        let id = ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
+        let id = InstanceId::new(id).map_err(Invalid::name("instanceId"))?;
+        if !["", app.as_str()].contains(&field("app").to_uppercase().as_str()) {
+            return Err(Invalid::new("app", format!("must be {app}, as in the path")));
+        }
+        if field("ipAddr").is_empty() {
+            return Err(Invalid::new("ip", "is missing; give it as ipAddr"));
+        }
+        let (plain, secure) = (port(&info["port"], true)?, port(&info["securePort"], false)?);
+        let open = plain.into_iter().chain(secure).find(|(number, is_on)| *is_on && *number > 0);
+        let metadata = entries(&info["metadata"]);
+        let seconds =
+            |name: &str| text(&info["leaseInfo"][name]).parse::<u64>().ok().filter(|s| *s > 0);
+        let lease = seconds("durationInSecs").unwrap_or(LEASE_SECONDS);
+        let renewal = seconds("renewalIntervalInSecs").unwrap_or(RENEWAL_SECONDS);
+        let mut kept: Map<String, Value> = KEPT
+            .iter()
+            .map(|name| (name.to_string(), Value::from(field(name).as_str())))
+            .filter(|(_, value)| value != "")
+            .collect();
+        kept.insert("port".into(), port_value(plain.unwrap_or_default()));
+        kept.extend(secure.map(|secure| ("securePort".into(), port_value(secure))));
+        kept.insert("renewalIntervalInSecs".into(), renewal.into());
+        if center["name"] == "Amazon" {
+            kept.insert("dataCenterInfo".into(), center);
+        }
+        let status = |name: &str| {
+            let given = Some(field(name).to_uppercase()).filter(|given| !given.is_empty())?;
+            Some(status_named(&given).unwrap_or("UNKNOWN"))
+        };
+        let overridden = status("overriddenStatus").or_else(|| status("overriddenstatus"));
+        // Eureka accepts `0.0.0.0`, and its clients then call the instance by its host name.
+        let ip = field(if is_wildcard(&field("ipAddr")) { "hostName" } else { "ipAddr" });
+        Ok(Self {
+            key: InstanceKey::new(app, id),
+            ttl_ms: lease.saturating_mul(1000).clamp(TTL_MS_MIN, TTL_MS_MAX),
+            profile: Profile {
+                ip: address(&ip)?.into(),
+                port: open.map_or(0, |(number, _)| number.into()),
+                hostname: short_text("hostName", field("hostName"))?,
+                zone: short_text("zone", metadata.get("zone").cloned().unwrap_or_default())?,
+                weight: 1,
+                metadata: Arc::new(metadata),
+                ..Profile::default()
+            },
+            kept,
+            standing: Standing {
+                status: status("status").unwrap_or("UP"),
+                overridden: overridden.filter(|status| *status != "UNKNOWN"),
+            },
+            // Java's clients read this time as a signed number, and reject a list with a larger one.
+            dirty_ms: field(DIRTY).parse::<i64>().ok().and_then(|ms| ms.try_into().ok()),
+        })
+    }
+
+    /// Returns whether the client sent `live` after this registration, which was overtaken.
+    pub fn is_older_than(&self, live: &Instance) -> bool {
+        self.dirty_ms.zip(dirty_ms(live)).is_some_and(|(own, known)| own < known)
+    }
+
+    /// Returns the profile that replaces that of `live`. A registration without a time of its own
+    /// counts as made at `now_ms`.
+    pub fn profile(&self, live: Option<&Instance>, now_ms: u64) -> Result<Profile, Invalid> {
+        let standing = self.standing.after(live.map(Standing::of)).patch().entries;
+        let mut metadata = BTreeMap::clone(&self.profile.metadata);
+        metadata.extend(standing.into_iter().filter_map(|(key, value)| Some((key, value?))));
+        metadata_within(metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())))?;
+        let mut kept = self.kept.clone();
+        kept.insert(DIRTY.into(), self.dirty_ms.unwrap_or(now_ms).into());
+        let payload = serde_json::to_vec(&kept).unwrap_or_default();
+        // Leave room for a longer time, see `payload_dirtied`.
+        if payload.len() + 20 > PAYLOAD_BYTES_MAX {
+            let why = "has host names, VIP addresses or URLs that are too long in total";
+            return Err(Invalid::new("instance", why));
+        }
+        Ok(Profile { metadata: Arc::new(metadata), payload, ..self.profile.clone() })
+    }
+}
+
+/// Returns the status that Eureka's clients see.
+pub(crate) fn status(member: &Member<'_>) -> &'static str {
+    match member.state {
+        State::Draining | State::Maintenance => "OUT_OF_SERVICE",
+        State::Up | State::Suspect => member.own_status().unwrap_or("UP"),
+    }
+}
+
+/// Returns an instance in Eureka's JSON format. `action` is Eureka's `actionType`: `ADDED` or
+/// `DELETED`.
+pub(crate) fn instance(member: &Member<'_>, ttl_ms: u64, action: &str) -> Value {
+    let Member { app, id, instance, endpoint, .. } = member;
+    let profile = &instance.profile;
+    let kept = kept(instance);
+    let kept_port = |name: &str| port(&kept[name], false).ok().flatten();
+    let metadata = profile.metadata().filter(|(key, _)| is_plain_key(key));
+    let metadata: Map<String, Value> =
+        metadata.map(|(key, value)| (key.to_owned(), value.into())).collect();
+    // Java's clients reject a list with a number that does not fit their type.
+    let renewal = kept["renewalIntervalInSecs"].as_u64().filter(|s| i32::try_from(*s).is_ok());
+    let dirty_ms = kept[DIRTY].as_u64().filter(|ms| i64::try_from(*ms).is_ok());
+    let at_ms = instance.registered_at_ms;
+    let mut info = json!({
+        "instanceId": id.as_str(),
+        "app": app.as_str(),
+        "hostName": endpoint.host,
+        "ipAddr": endpoint.host,
+        "status": status(member),
+        "overriddenStatus": Standing::of(instance).overridden.unwrap_or("UNKNOWN"),
+        "port": port_value(kept_port("port").unwrap_or((endpoint.port, true))),
+        "securePort": port_value(kept_port("securePort").unwrap_or((SECURE_PORT, false))),
+        "countryId": 1,
+        "dataCenterInfo": data_center(&kept["dataCenterInfo"]),
+        "leaseInfo": {
+            "renewalIntervalInSecs": renewal.unwrap_or(ttl_ms / HEARTBEATS_PER_TTL / 1000),
+            "durationInSecs": ttl_ms / 1000,
+            "registrationTimestamp": at_ms,
+            "lastRenewalTimestamp": at_ms,
+            "evictionTimestamp": 0,
+            "serviceUpTimestamp": at_ms,
+        },
+        "metadata": metadata,
+        "isCoordinatingDiscoveryServer": "false",
+        "lastUpdatedTimestamp": at_ms.to_string(),
+        DIRTY: dirty_ms.unwrap_or(at_ms).to_string(),
+        "actionType": action,
+    });
+    for name in KEPT {
+        if let Some(text) = kept.get(name).filter(|value| value.is_string()) {
+            info[name] = text.clone();
+        }
+    }
+    if let Some(vips) = vips_in(&kept, app, "vipAddress") {
+        info["vipAddress"] = vips.into();
+    }
+    info
+}
+
+/// Parses XML into the JSON that [`write_xml`] would write as this XML. DTDs are refused.
+pub(crate) fn read_xml(body: &[u8]) -> Result<Value, ApiError> {
+    if body.iter().filter(|byte| **byte == b'<').count() > TAGS_MAX {
+        let why = format!("the body has more than {TAGS_MAX} tags; send it as JSON");
+        return Err(ApiError::too_large(why));
+    }
+    let xml = str::from_utf8(body).map_err(|_| ApiError::malformed("the body is not UTF-8"))?;
+    let document = Document::parse(xml)
+        .map_err(|why| ApiError::malformed(format!("the body is not valid XML: {why}")))?;
+    Ok(element_value(document.root()))
+}
+
+fn element_value(element: Node<'_, '_>) -> Value {
+    let attributes = element.attributes().map(|a| (format!("@{}", a.name()), a.value().into()));
+    let children = element.children().filter(Node::is_element);
+    let children = children.map(|c| (c.tag_name().name().replace("__", "_"), element_value(c)));
+    let mut members: Map<String, Value> = attributes.chain(children).collect();
+    let text = element.text().unwrap_or_default();
+    if members.is_empty() {
+        return text.into();
+    }
+    if !text.trim().is_empty() {
+        members.insert("$".into(), text.trim().into());
+    }
+    members.into()
+}
+
+/// Writes a JSON value as an XML element. As in Eureka, members whose names begin with `@` become
+/// attributes, the member `$` becomes the text of the element, and each item of an array becomes an
+/// element of its own.
+pub(crate) fn write_xml(xml: &mut String, name: &str, value: &Value) {
+    if let Value::Array(items) = value {
+        return items.iter().for_each(|item| write_xml(xml, name, item));
+    }
+    let name = element_name(name);
+    xml.extend(["<", &name]);
+    for (key, value) in value.as_object().into_iter().flatten() {
+        if let Some(key) = key.strip_prefix('@') {
+            xml.extend([" ", key, "=\""]);
+            escape(xml, &text(value));
+            xml.push('"');
+        }
+    }
+    xml.push('>');
+    match value {
+        Value::Object(members) => {
+            for (key, value) in members.iter().filter(|(key, _)| !key.starts_with('@')) {
+                match key.as_str() {
+                    "$" => escape(xml, &text(value)),
+                    "overriddenStatus" if name == "instance" => {
+                        write_xml(xml, "overriddenstatus", value);
+                    }
+                    key => write_xml(xml, key, value),
+                }
+            }
+        }
+        scalar => escape(xml, &text(scalar)),
+    }
+    xml.extend(["</", &name, ">"]);
+}
+
+/// Replaces characters that XML does not allow in the name of an element. Keys of metadata become
+/// such names. Eureka doubles underscores there, and its Java clients undo that.
+fn element_name(key: &str) -> String {
+    let is_known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
+    let key = key.replace('_', "__");
+    let name: String = key.chars().map(|c| if is_known(c) { c } else { '_' }).collect();
+    let begins_well = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    if begins_well { name } else { format!("_{name}") }
+}
+
+/// Appends text with XML escapes, and drops the characters that XML does not allow.
+fn escape(xml: &mut String, text: &str) {
+    for c in text.chars() {
+        match c {
+            '&' => xml.push_str("&amp;"),
+            '<' => xml.push_str("&lt;"),
+            '>' => xml.push_str("&gt;"),
+            '"' => xml.push_str("&quot;"),
+            '\t' | '\n' | '\r' => xml.push(c),
+            '\0'..' ' | '\u{fffe}' | '\u{ffff}' => {}
+            c => xml.push(c),
+        }
+    }
+}

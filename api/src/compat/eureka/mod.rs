@@ -1,0 +1,4 @@
+//! Eureka's REST API.
+
+pub(crate) mod messages;
+pub(crate) mod routes;

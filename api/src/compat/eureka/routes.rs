@@ -1,0 +1,942 @@
+//! Eureka's REST interface, for clients that register, send heartbeats and list other instances.
+//!
+//! Eureka clients see only apps with upper-case names, which is how Eureka writes them. This hides
+//! apps such as `pay` that Sentinel clients registered. Sentinel clients advertise their command
+//! port, which does not serve application requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::FromRequestParts;
+use bytes::Bytes;
+use http::header::{ACCEPT, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderMap, Uri};
+use roster_registry::access::Level;
+use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
+use roster_registry::command::{
+    Command, Condition, Deregister, MetadataPatch, Patch, Refusal, Register,
+};
+use roster_registry::events::{Event, EventFilter, InstanceState, Kind};
+use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
+use roster_registry::vips::{FIELDS, is_shown};
+use roster_storage::version::Version;
+use serde_json::{Value, json};
+use smol_str::SmolStr;
+use tokio::sync::Mutex;
+
+use crate::compat::discovery::{Member, apps, cached_lists, instance_count, joined, push_item};
+use crate::compat::eureka::messages::{
+    Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
+    status, status_named, vips, write_xml,
+};
+use crate::compat::sentinel::messages::is_machine;
+use crate::error::{ApiError, Invalid, decided};
+use crate::http::access::Subject;
+use crate::http::answer::Answer;
+use crate::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ, Params, Reading, form_pairs};
+use crate::openapi::parameters::{
+    EurekaDirty, EurekaHeartbeat, EurekaRegions, EurekaStatus, EurekaStatusAfter, EurekaVip,
+};
+use crate::openapi::refusals::{
+    BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
+    UNKNOWN_SESSION, WRITE,
+};
+use crate::reads::background;
+use crate::reads::lists::ListCache;
+use crate::reads::shared_answers::{Compression, Question};
+use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy};
+use crate::state::{Api, ApiState};
+use crate::wire::scalar::unix_ms;
+
+/// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
+/// clients fetch every 30 s to update their copy of the registry.
+const DELTA_MS: u64 = 3 * 60 * 1000;
+
+/// Maximum size of a registration in bytes. Decoded, it may take a hundred times as much.
+const REGISTRATION_BYTES_MAX: usize = 128 * 1024;
+
+/// Maximum number of attempts to change an instance that other requests change at the same time.
+const ATTEMPTS_MAX: usize = 16;
+
+/// Maximum age of a cached delta (Eureka's list of recent changes) once newer changes exist. Must
+/// be far below the clients' polling interval of 30 s: a delta that is older than a client's copy
+/// of the registry would undo changes in that copy.
+const DELTA_AGE: Duration = Duration::from_secs(2);
+
+/// Maximum age of a cached delta (Eureka's list of recent changes) while nothing changes. Even then
+/// the delta has to be rebuilt, to drop the changes that have become older than [`DELTA_MS`].
+const QUIET_DELTA_AGE: Duration = Duration::from_secs(30);
+
+/// Maximum time to spend reading the changes for `/eureka/apps/delta` from the event history,
+/// including the wait for the newest changes to be written there.
+const HISTORY_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum memory of the changes that are read for a delta, in bytes. Beyond it, clients are better
+/// off with the full list.
+const HISTORY_BYTES_MAX: u64 = 64 << 20;
+
+/// A value for `apps__hashcode`, the checksum with which a Eureka client verifies its copy of the
+/// registry. This value never matches, so the client fetches the full list. It is sent if this
+/// node's history lacks some of the recent changes.
+const NO_HASH: &str = "INCOMPLETE";
+
+/// An extractor like [`Api`] that rejects the request if this node's Eureka interface is off.
+pub(crate) struct Eureka(Api);
+
+impl FromRequestParts<Arc<ApiState>> for Eureka {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        state: &Arc<ApiState>,
+    ) -> Result<Self, ApiError> {
+        let api = Api::from_request_parts(parts, state).await?;
+        match api.options.eureka {
+            true => Ok(Self(api)),
+            false => Err(ApiError::eureka_is_off()),
+        }
+    }
+}
+
+/// The format of an answer. XML is the default, since some clients do not ask for a format.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Format {
+    Json,
+    Xml,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Format {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
+        Ok(Self::of(&parts.headers))
+    }
+}
+
+impl Format {
+    fn of(headers: &HeaderMap) -> Self {
+        let mut accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+        if accepted.any(|value| value.contains("json")) { Self::Json } else { Self::Xml }
+    }
+
+    /// Answers with `value` wrapped in an XML element, or in a JSON object's field, called `name`.
+    fn element(self, name: &str, value: Value) -> Answer {
+        match self {
+            Self::Json => Answer::json(&json!({name: value})),
+            Self::Xml => {
+                let mut xml = String::new();
+                write_xml(&mut xml, name, &value);
+                Answer::xml(xml.into())
+            }
+        }
+    }
+
+    /// Wraps already encoded apps in Eureka's `applications` element.
+    fn applications(self, revision: Revision, hash: &str, apps: Vec<Bytes>) -> Answer {
+        match self {
+            Self::Json => {
+                let open = format!(
+                    r#"{{"applications":{{"versions__delta":"{revision}","apps__hashcode":"{hash}","application":["#
+                );
+                Answer::json_body(joined(open, apps, "]}}"))
+            }
+            Self::Xml => {
+                let open = format!(
+                    "<applications><versions__delta>{revision}</versions__delta>\
+                     <apps__hashcode>{hash}</apps__hashcode>"
+                );
+                Answer::xml(joined(open, apps, "</applications>"))
+            }
+        }
+    }
+
+    /// Encodes an app as one item of Eureka's list of apps, with the leading one-byte separator
+    /// that [`joined`] expects. Returns no bytes for an app without instances, which leaves the app
+    /// out.
+    fn application(self, name: &AppName, instances: impl IntoIterator<Item = Value>) -> Bytes {
+        // A `Value` takes many times the memory of its text, so only one exists at a time.
+        let (mut instances, name) = (instances.into_iter(), Value::from(name.as_str()));
+        let Some(first) = instances.next() else { return Bytes::new() };
+        match self {
+            Self::Json => {
+                let mut json = format!(r#",{{"instance":[{first}"#).into_bytes();
+                instances.for_each(|instance| push_item(&mut json, &instance));
+                json.extend(format!(r#"],"name":{name}}}"#).bytes());
+                json.into()
+            }
+            Self::Xml => {
+                let mut xml = String::from("\n<application>");
+                write_xml(&mut xml, "instance", &first);
+                instances.for_each(|instance| write_xml(&mut xml, "instance", &instance));
+                write_xml(&mut xml, "name", &name);
+                (xml + "</application>").into()
+            }
+        }
+    }
+
+    /// Answers with one app that [`Self::application`] has encoded.
+    fn one_application(self, app: Bytes) -> Answer {
+        match self {
+            Self::Json => Answer::json_body(joined(r#"{"application":"#, vec![app], "}")),
+            Self::Xml => Answer::xml(app.slice(1..).into()),
+        }
+    }
+}
+
+/// The caches for Eureka's answers, in JSON and in XML.
+struct EurekaLists {
+    json: EncodedLists,
+    xml: EncodedLists,
+    /// For each app, the number of its instances by status.
+    counts: ListCache,
+    /// For each app, the VIP addresses of its instances, secure or not, separated by commas.
+    vips: ListCache,
+}
+
+/// The cached answers in one format: each app's encoded instances, and the last answer to
+/// `/eureka/apps/delta`.
+struct EncodedLists {
+    apps: ListCache,
+    delta: Mutex<Option<Delta>>,
+}
+
+impl EurekaLists {
+    fn encoded(&self, format: Format) -> &EncodedLists {
+        match format {
+            Format::Json => &self.json,
+            Format::Xml => &self.xml,
+        }
+    }
+}
+
+impl Default for EurekaLists {
+    fn default() -> Self {
+        let lists = |encode| EncodedLists { apps: ListCache::new(encode), delta: Mutex::default() };
+        Self {
+            json: lists(|catalog, name, app| encode(Format::Json, catalog, name, app)),
+            xml: lists(|catalog, name, app| encode(Format::Xml, catalog, name, app)),
+            counts: ListCache::new(count),
+            vips: ListCache::new(all_vips),
+        }
+    }
+}
+
+/// A cached answer to `/eureka/apps/delta`: the instances that changed in the last [`DELTA_MS`].
+#[derive(Clone)]
+struct Delta {
+    read_at: Instant,
+    revision: Revision,
+    /// The time at which this node first built a delta at `revision`. Rebuilding the delta at the
+    /// same revision keeps this time.
+    quiet_since: Instant,
+    hash: String,
+    /// The encoded apps with their changed instances.
+    apps: Vec<Bytes>,
+}
+
+impl Delta {
+    fn is_recent(&self, revision: Revision) -> bool {
+        let age = if self.revision == revision { QUIET_DELTA_AGE } else { DELTA_AGE };
+        self.read_at.elapsed() < age
+    }
+
+    /// Returns how long the state is known to have stayed at `revision`: the time since this node
+    /// first built a delta at that revision, or zero if this delta is of another revision.
+    fn quiet(&self, revision: Revision) -> Duration {
+        if self.revision == revision { self.quiet_since.elapsed() } else { Duration::ZERO }
+    }
+}
+
+/// Returns an instance as Eureka's clients see it; `None` if its app's name is not in upper case,
+/// if a Sentinel client registered it, or if it has no address.
+fn member<'a>(
+    catalog: &Catalog,
+    app: &'a AppName,
+    id: &'a InstanceId,
+    live: &'a Instance,
+) -> Option<Member<'a>> {
+    Member::of(catalog, app, id, live).filter(|_| is_shown(app) && !is_machine(live))
+}
+
+fn members<'a>(
+    catalog: &'a Catalog,
+    name: &'a AppName,
+    app: &'a AppEntry,
+) -> impl Iterator<Item = Member<'a>> {
+    app.instances.iter().filter_map(move |(id, live)| member(catalog, name, id, live))
+}
+
+fn described(catalog: &Catalog, member: &Member<'_>) -> Value {
+    let session = catalog.session(member.instance.session);
+    instance(member, session.map_or(0, |session| session.ttl_ms()), "ADDED")
+}
+
+fn encode(format: Format, catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
+    let instances = members(catalog, name, app).map(|member| described(catalog, &member));
+    format.application(name, instances)
+}
+
+fn count(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
+    count_statuses(members(catalog, name, app))
+}
+
+fn count_statuses<'a>(members: impl Iterator<Item = Member<'a>>) -> Bytes {
+    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+    members.for_each(|member| *counts.entry(status(&member)).or_default() += 1);
+    serde_json::to_vec(&counts).unwrap_or_default().into()
+}
+
+fn all_vips(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
+    let both = |member| FIELDS.map(|field| vips(&member, field));
+    let all: BTreeSet<_> = members(catalog, name, app).flat_map(both).flatten().collect();
+    Vec::from_iter(all).join(",").into()
+}
+
+/// Returns Eureka's `apps__hashcode`, with which clients verify their copy of the registry. It
+/// lists the number of instances in each status, as in `DOWN_1_UP_5_`.
+fn hash(counts: &[Bytes]) -> String {
+    let mut all: BTreeMap<String, u64> = BTreeMap::new();
+    for of_app in counts {
+        let of_app: BTreeMap<String, u64> = serde_json::from_slice(of_app).unwrap_or_default();
+        of_app.into_iter().for_each(|(status, count)| *all.entry(status).or_default() += count);
+    }
+    all.iter().map(|(status, count)| format!("{status}_{count}_")).collect()
+}
+
+fn upper(app: AppName) -> Result<AppName, Invalid> {
+    AppName::new(app.as_str().to_uppercase()).map_err(Invalid::name("app"))
+}
+
+fn upper_key(key: InstanceKey) -> Result<InstanceKey, Invalid> {
+    Ok(InstanceKey::new(upper(key.app)?, key.id))
+}
+
+/// Ends the parameters of a list. A client that asks for other regions must not take the instances
+/// of this cluster for all that there are.
+fn refuse_regions(mut params: Params) -> Result<(), ApiError> {
+    if params.text("regions").is_some_and(|regions| !regions.is_empty()) {
+        let why =
+            "is not supported; remove fetch-remote-regions-registry from the client's settings";
+        return Err(Invalid::new("regions", why).into());
+    }
+    params.end()
+}
+
+fn unknown_instance(key: &InstanceKey) -> ApiError {
+    Refusal::UnknownInstance { app: key.app.clone(), id: key.id.clone() }.into()
+}
+
+/// Lists the instances of all apps, in the format of Eureka.
+#[utoipa::path(
+    get,
+    path = "/eureka/apps",
+    operation_id = "eurekaApps",
+    tag = "eureka",
+    params(EurekaRegions),
+    responses(
+        (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE }>,
+    ),
+)]
+pub(crate) async fn list(
+    Eureka(api): Eureka,
+    format: Format,
+    compression: Compression,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    refuse_regions(params)?;
+    let version = api.read_even_without_leader(Subject::Everything).await?;
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let cache = api.cache::<EurekaLists>();
+        let counts = cached_lists(&cache.counts, &version.catalog, None).await;
+        let apps = cached_lists(&cache.encoded(format).apps, &version.catalog, None).await;
+        Ok(format.applications(version.revision(), &hash(&counts), apps))
+    };
+    let question = Question::long(format!("eureka {format:?}"), compression);
+    api.shared_answer(question, version, answer).await
+}
+
+/// Lists the instances with this name in their `vipAddress`, in the format of Eureka.
+///
+/// A caller who may not read all apps gets only instances of the app of this name.
+#[utoipa::path(
+    get,
+    path = "/eureka/vips/{vip}",
+    operation_id = "eurekaVip",
+    tag = "eureka",
+    params(EurekaVip, EurekaRegions),
+    responses(
+        (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE }>,
+    ),
+)]
+pub(crate) async fn vip(
+    Eureka(api): Eureka,
+    App(name): App,
+    format: Format,
+    compression: Compression,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    refuse_regions(params)?;
+    with_vip(api, format, compression, "vipAddress", name).await
+}
+
+/// Lists the instances with this name in their `secureVipAddress`, in the format of Eureka.
+///
+/// A caller who may not read all apps gets only instances of the app of this name.
+#[utoipa::path(
+    get,
+    path = "/eureka/svips/{vip}",
+    operation_id = "eurekaSecureVip",
+    tag = "eureka",
+    params(EurekaVip, EurekaRegions),
+    responses(
+        (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE }>,
+    ),
+)]
+pub(crate) async fn secure_vip(
+    Eureka(api): Eureka,
+    App(name): App,
+    format: Format,
+    compression: Compression,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    refuse_regions(params)?;
+    with_vip(api, format, compression, "secureVipAddress", name).await
+}
+
+/// Lists the instances that have `vip` among the names in their `field`. The list may be empty,
+/// because after an error clients would keep their last list.
+async fn with_vip(
+    api: Api,
+    format: Format,
+    compression: Compression,
+    field: &'static str,
+    vip: AppName,
+) -> Result<Answer, ApiError> {
+    let reads_all = api.registry.authorize(Subject::Everything).is_ok();
+    let only = (!reads_all).then(|| upper(vip.clone())).transpose()?;
+    let subject = only.as_ref().map_or(Subject::Everything, Subject::from);
+    let version = api.read_even_without_leader(subject).await?;
+    let text = format!("eureka {format:?} {field} {vip:?} {only:?}");
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let (catalog, only) = (&version.catalog, only.as_ref());
+        let of_apps = cached_lists(&api.cache::<EurekaLists>().vips, catalog, only).await;
+        let has_vip = |names: &[u8]| {
+            names.split(|byte| *byte == b',').any(|name| name == vip.as_str().as_bytes())
+        };
+        let (mut counts, mut lists) = (Vec::new(), Vec::new());
+        for ((name, app), _) in apps(catalog, only).zip(of_apps).filter(|(_, all)| has_vip(all)) {
+            let found: Vec<_> = members(catalog, name, app)
+                .filter(|member| vips(member, field).is_some_and(|own| has_vip(own.as_bytes())))
+                .collect();
+            let instances = found.iter().map(|member| described(catalog, member));
+            lists.push(format.application(name, instances));
+            counts.push(count_statuses(found.into_iter()));
+        }
+        Ok(format.applications(version.revision(), &hash(&counts), lists))
+    };
+    api.shared_answer(Question::long(text, compression), version, answer).await
+}
+
+/// Lists the instances that changed in the last three minutes, in the format of Eureka.
+#[utoipa::path(
+    get,
+    path = "/eureka/apps/delta",
+    operation_id = "eurekaDelta",
+    tag = "eureka",
+    params(EurekaRegions),
+    responses(
+        (status = 200, description = "The changes.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE }>,
+    ),
+)]
+pub(crate) async fn delta(
+    Eureka(api): Eureka,
+    format: Format,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    refuse_regions(params)?;
+    api.registry.authorize(Subject::Everything)?;
+    let Delta { revision, hash, apps, .. } = {
+        let cache = api.cache::<EurekaLists>();
+        let mut last = cache.encoded(format).delta.lock().await;
+        let newest = api.registry.newest().revision();
+        match last.as_ref().filter(|last| last.is_recent(newest)) {
+            Some(recent) => recent.clone(),
+            None => {
+                let read = read_delta(&api, format, last.as_ref()).await?;
+                last.insert(read).clone()
+            }
+        }
+    };
+    let answer = format.applications(revision, &hash, apps);
+    Ok(answer.at(revision).read(Consistency::Stale))
+}
+
+async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<Delta, ApiError> {
+    let version = api.read_even_without_leader(Subject::Everything).await?;
+    let (revision, read_at) = (version.revision(), Instant::now());
+    let quiet = last.map_or(Duration::ZERO, |last| last.quiet(revision));
+    let quiet_since = read_at - quiet;
+    let Some(changed) = changed(api, &version, quiet).await? else {
+        let hash = NO_HASH.to_owned();
+        return Ok(Delta { read_at, revision, quiet_since, hash, apps: Vec::new() });
+    };
+    let here = api.clone();
+    let encode = async move {
+        let counts =
+            cached_lists(&here.cache::<EurekaLists>().counts, &version.catalog, None).await;
+        (hash(&counts), encode_changes(format, &version.catalog, &changed))
+    };
+    let (hash, apps) = background::run(&*api.registry, encode, IfBusy::Refuse).await?;
+    Ok(Delta { read_at, revision, quiet_since, hash, apps })
+}
+
+/// Maps each changed instance to its last state if it was deleted, or to `None` if it still exists.
+type Changed = BTreeMap<InstanceKey, Option<InstanceState>>;
+
+/// Returns the instances that changed in the last [`DELTA_MS`] up to `version`, or `None` if this
+/// node's history lacks some of those changes. An incomplete result must not be sent: clients
+/// verify their copy of the registry only by instance counts, so they would not notice that one
+/// instance has replaced another.
+///
+/// `quiet` is the time since the last change. The current time is estimated as the timestamp of the
+/// last log entry plus `quiet`.
+async fn changed(
+    api: &Api,
+    version: &Version,
+    quiet: Duration,
+) -> Result<Option<Changed>, ApiError> {
+    let clock = version.catalog.clock();
+    let now_ms = clock.wall_ms.saturating_add(quiet.as_millis() as u64);
+    let since = api
+        .registry
+        .start_revision_for_time(Kind::Instance.into(), now_ms.saturating_sub(DELTA_MS))
+        .await;
+    let after = since.max(clock.began_after);
+    let covered = api.registry.covered_ranges(Kind::Instance.into()).await;
+    if !covered.iter().any(|(first, last)| first.0 <= after.0 + 1 && *last >= after) {
+        return Ok(None);
+    }
+    let kinds = [Kind::Instance].into_iter().collect();
+    let interest = EventFilter { kinds, ..EventFilter::default() };
+    let mut query = HistoryQuery {
+        interest,
+        after,
+        upto: version.revision(),
+        newest_first: false,
+        count: 1_000,
+    };
+    let (begun, mut changed, mut bytes) = (Instant::now(), Changed::new(), 0);
+    while query.after < query.upto {
+        if begun.elapsed() > HISTORY_TIME_MAX || bytes > HISTORY_BYTES_MAX {
+            return Ok(None);
+        }
+        let step = api.registry.query_history(query.clone()).await?;
+        for event in step.changes.iter().flat_map(|change| &change.events) {
+            match event {
+                Event::InstancePut { key, .. } => changed.insert(key.clone(), None),
+                Event::InstanceDeleted { key, last, .. } => {
+                    changed.insert(key.clone(), Some(last.clone()))
+                }
+                _ => None,
+            };
+        }
+        bytes += step.changes.iter().map(|change| change.bytes()).sum::<u64>();
+        query.after = step.reached;
+    }
+    Ok(Some(changed))
+}
+
+fn encode_changes(format: Format, catalog: &Catalog, changed: &Changed) -> Vec<Bytes> {
+    let describe = |(key, gone): &(&InstanceKey, &Option<InstanceState>)| match gone {
+        Some(last) => member(catalog, &key.app, &key.id, &last.instance)
+            .map(|member| instance(&member, 0, "DELETED")),
+        None => catalog
+            .instance(key)
+            .and_then(|live| member(catalog, &key.app, &key.id, live))
+            .map(|member| described(catalog, &member)),
+    };
+    let changed = Vec::from_iter(changed);
+    let of_apps = changed.chunk_by(|(one, _), (next, _)| one.app == next.app);
+    of_apps.map(|app| format.application(&app[0].0.app, app.iter().filter_map(describe))).collect()
+}
+
+/// Lists the instances of an app, in the format of Eureka.
+#[utoipa::path(
+    get,
+    path = "/eureka/apps/{app}",
+    operation_id = "eurekaApp",
+    tag = "eureka",
+    params(App),
+    responses(
+        (status = 200, description = "The app.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP }>,
+    ),
+)]
+pub(crate) async fn app(
+    Eureka(api): Eureka,
+    App(name): App,
+    format: Format,
+    compression: Compression,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    params.end()?;
+    let name = upper(name)?;
+    let version = api.read_even_without_leader(Subject::from(&name)).await?;
+    let text = format!("eureka {format:?} app {name:?}");
+    let question = Question::about(instance_count(&version.catalog, &name), text, compression);
+    let render = move |api: Api, version: Arc<Version>| async move {
+        let cache = api.cache::<EurekaLists>();
+        let found = cached_lists(&cache.encoded(format).apps, &version.catalog, Some(&name)).await;
+        // In Eureka, an app exists only as long as it has instances.
+        let app = found.into_iter().find(|app| !app.is_empty());
+        Ok(format.one_application(app.ok_or(Refusal::UnknownApp(name))?))
+    };
+    api.shared_answer(question, version, render).await
+}
+
+/// Reads an instance, in the format of Eureka.
+#[utoipa::path(
+    get,
+    path = "/eureka/apps/{app}/{id}",
+    operation_id = "eurekaInstance",
+    tag = "eureka",
+    params(Key),
+    responses(
+        (status = 200, description = "The instance.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(crate) async fn read(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    format: Format,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    params.end()?;
+    let key = upper_key(key)?;
+    let version = api.read_even_without_leader(Subject::from(&key)).await?;
+    let live = version.catalog.instance(&key);
+    let live = live.and_then(|live| member(&version.catalog, &key.app, &key.id, live));
+    let live = live.ok_or_else(|| unknown_instance(&key))?;
+    Ok(format.element("instance", described(&version.catalog, &live)))
+}
+
+/// Reads the instance with this id in any app, in the format of Eureka.
+#[utoipa::path(
+    get,
+    path = "/eureka/instances/{id}",
+    operation_id = "eurekaInstanceById",
+    tag = "eureka",
+    params(Id),
+    responses(
+        (status = 200, description = "The instance.", content((Value = "application/json"), (String = "application/xml"))),
+        Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(crate) async fn find(
+    Eureka(api): Eureka,
+    Id(id): Id,
+    format: Format,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    params.end()?;
+    let version = api.read_even_without_leader(Subject::Everything).await?;
+    let catalog = &version.catalog;
+    let found = apps(catalog, None)
+        .find_map(|(name, app)| member(catalog, name, &id, app.instances.get(&id)?));
+    let found = found.ok_or_else(|| ApiError::in_no_app(&id))?;
+    Ok(format.element("instance", described(catalog, &found)))
+}
+
+/// Proposes the command that `decide` derives from the live instance, if any. The command must have
+/// the condition that `decide` is given: if the instance changes meanwhile, `decide` runs again.
+async fn change(
+    api: &Api,
+    key: &InstanceKey,
+    decide: impl Fn(&Catalog, Condition) -> Result<Option<Command>, ApiError>,
+) -> Result<Revision, ApiError> {
+    api.registry.check_grants(|grants| grants.require(Level::Join, key.app.as_str()))?;
+    for _ in 0..ATTEMPTS_MAX {
+        let version = api.registry.read(key, LINEARIZABLE_READ).await?;
+        let live = version.catalog.instance(key);
+        let condition = live.map_or(Condition::Absent, |live| Condition::Unchanged(live.revision));
+        let command = decide(&version.catalog, condition).map_err(|e| e.at(version.revision()))?;
+        let Some(command) = command else { return Ok(version.revision()) };
+        let outcome = api.registry.propose(command).await?;
+        match outcome.result {
+            Err(Refusal::PreconditionFailed { .. } | Refusal::InstanceExists { .. }) => {}
+            _ => return Ok(decided(outcome)?.0),
+        }
+    }
+    Err(ApiError::overloaded("other requests keep changing this instance; try again"))
+}
+
+/// Registers an instance, or updates it, for a client of Eureka.
+///
+/// The body is JSON, or XML if `Content-Type` says so. A record with an older `lastDirtyTimestamp`
+/// than the registered one only renews the instance.
+#[utoipa::path(
+    post,
+    path = "/eureka/apps/{app}",
+    operation_id = "eurekaRegister",
+    tag = "eureka",
+    params(App),
+    request_body = Value,
+    responses(
+        (status = 204, description = "The instance is registered."),
+        Refused::<{ WRITE | BODY | UNKNOWN_ROUTE }>,
+    ),
+)]
+pub(crate) async fn register(
+    Eureka(api): Eureka,
+    App(name): App,
+    params: Params,
+    headers: HeaderMap,
+    content: Content,
+) -> Result<Answer, ApiError> {
+    params.end()?;
+    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let is_xml = media_type.is_some_and(|media_type| media_type.contains("/xml"));
+    content.limit_to(REGISTRATION_BYTES_MAX, "send less metadata")?;
+    let body = if is_xml { read_xml(&content.bytes)? } else { content.json()? };
+    let given = Registration::read(upper(name)?, &body)?;
+    drop(body);
+    let register = |catalog: &Catalog, condition| {
+        let (profile, ttl_ms) = match catalog.instance(&given.key).map(Arc::as_ref) {
+            Some(live) if given.is_older_than(live) => {
+                (live.profile.clone(), catalog.session(live.session).map(|known| known.ttl_ms()))
+            }
+            live => (given.profile(live, unix_ms())?.into(), Some(given.ttl_ms)),
+        };
+        Ok(Some(Command::Register(Register {
+            key: given.key.clone(),
+            profile,
+            session: None,
+            ttl_ms,
+            takeover: false,
+            create_app: Some(0),
+            condition,
+        })))
+    };
+    let revision = change(&api, &given.key, register).await?;
+    // Eureka clients treat any status but 204 as a failure and register again.
+    Ok(Answer::no_content().at(revision))
+}
+
+/// Renews an instance for a client of Eureka, which registers again after a 404.
+#[utoipa::path(
+    put,
+    path = "/eureka/apps/{app}/{id}",
+    operation_id = "eurekaHeartbeat",
+    tag = "eureka",
+    params(Key, EurekaDirty, EurekaHeartbeat),
+    responses(
+        (status = 200, description = "The instance was renewed."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION | STALE_INCARNATION }>,
+    ),
+)]
+pub(crate) async fn heartbeat(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    mut params: Params,
+) -> Result<Answer, ApiError> {
+    let (key, sent_ms) = (upper_key(key)?, params.number("lastDirtyTimestamp")?);
+    // Clients send these two, but Eureka heeds them only in requests from its other servers.
+    let _ = (params.text("status"), params.text("overriddenstatus"));
+    params.end()?;
+    let target = HeartbeatTarget::Instance { key: key.clone(), incarnation: None };
+    let (revision, renewed) = api.registry.heartbeat(Heartbeat::of(target)).await?;
+    renewed.map_err(|why| ApiError::from(why).at(revision))?;
+    let is_outdated = |version: Arc<Version>| {
+        version.catalog.instance(&key).is_some_and(|live| {
+            Standing::of(live).status == "UNKNOWN"
+                || sent_ms.is_some_and(|sent| dirty_ms(live).is_some_and(|known| known < sent))
+        })
+    };
+    // This node may lag behind the leader, so it catches up before it asks for a registration.
+    let caught_up = Reading { consistency: Consistency::Stale, min_revision: Some(revision) };
+    if is_outdated(api.registry.newest()) && is_outdated(api.registry.read(&key, caught_up).await?)
+    {
+        return Err(ApiError::outdated_record(&key).at(revision));
+    }
+    Ok(Answer::empty().at(revision))
+}
+
+/// Deregisters an instance for a client of Eureka.
+#[utoipa::path(
+    delete,
+    path = "/eureka/apps/{app}/{id}",
+    operation_id = "eurekaDeregister",
+    tag = "eureka",
+    params(Key),
+    responses(
+        (status = 200, description = "The instance was deregistered."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(crate) async fn deregister(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    params: Params,
+) -> Result<Answer, ApiError> {
+    params.end()?;
+    let command = Deregister {
+        key: upper_key(key)?,
+        incarnation: None,
+        by_operator: false,
+        reason: SmolStr::default(),
+        condition: Condition::Any,
+    };
+    let (revision, _) = api.propose(Command::Deregister(command)).await?;
+    Ok(Answer::empty().at(revision))
+}
+
+/// Overrides the status of an instance for a client of Eureka.
+///
+/// An override that an operator has set in Roster is not affected.
+#[utoipa::path(
+    put,
+    path = "/eureka/apps/{app}/{id}/status",
+    operation_id = "eurekaOverride",
+    tag = "eureka",
+    params(Key, EurekaStatus, EurekaDirty),
+    responses(
+        (status = 200, description = "The instance has this status."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(crate) async fn override_status(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    mut params: Params,
+) -> Result<Answer, ApiError> {
+    let (value, sent_ms) = (params.text("value"), params.number("lastDirtyTimestamp")?);
+    params.end()?;
+    let status = status_value(&value.unwrap_or_default())?;
+    // As in Eureka, confirming the present status sets no override.
+    let after = Standing { status, overridden: Some(status) };
+    set_standing(&api, key, sent_ms, |before| (before.status != status).then_some(after)).await
+}
+
+/// Ends the override of an instance's status for a client of Eureka.
+///
+/// An override that an operator has set in Roster is not affected.
+#[utoipa::path(
+    delete,
+    path = "/eureka/apps/{app}/{id}/status",
+    operation_id = "eurekaClearOverride",
+    tag = "eureka",
+    params(Key, EurekaStatusAfter, EurekaDirty),
+    responses(
+        (status = 200, description = "The status is not overridden."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(crate) async fn clear_override(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    mut params: Params,
+) -> Result<Answer, ApiError> {
+    let (value, sent_ms) = (params.text("value"), params.number("lastDirtyTimestamp")?);
+    params.end()?;
+    let status = status_value(value.as_deref().unwrap_or("UNKNOWN"))?;
+    let after = Standing { status, overridden: None };
+    set_standing(&api, key, sent_ms, |before| before.overridden.map(|_| after)).await
+}
+
+fn status_value(value: &str) -> Result<&'static str, Invalid> {
+    let unknown = || Invalid::new("value", format!("must be one of {}", STATUSES.join(", ")));
+    status_named(value).ok_or_else(unknown)
+}
+
+/// Changes an instance's standing to what `after` makes of it, unless that is `None`.
+async fn set_standing(
+    api: &Api,
+    key: InstanceKey,
+    sent_ms: Option<u64>,
+    after: impl Fn(Standing) -> Option<Standing>,
+) -> Result<Answer, ApiError> {
+    let key = upper_key(key)?;
+    let patch = |catalog: &Catalog, condition| {
+        let live = catalog.instance(&key).ok_or_else(|| unknown_instance(&key))?;
+        let Some(after) = after(Standing::of(live)) else { return Ok(None) };
+        Ok(Some(Command::Patch(Patch {
+            key: key.clone(),
+            incarnation: None,
+            metadata: after.patch(),
+            weight: None,
+            payload: sent_ms.and_then(|sent| payload_dirtied(live, sent)).map(Into::into),
+            condition,
+        })))
+    };
+    Ok(Answer::empty().at(change(api, &key, patch).await?))
+}
+
+/// Sets entries of an instance's metadata for a client of Eureka.
+///
+/// Each query parameter is an entry.
+#[utoipa::path(
+    put,
+    path = "/eureka/apps/{app}/{id}/metadata",
+    operation_id = "eurekaMetadata",
+    tag = "eureka",
+    params(Key),
+    responses(
+        (status = 200, description = "The entries are set."),
+        Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+    ),
+)]
+pub(crate) async fn put_metadata(
+    Eureka(api): Eureka,
+    Key(key): Key,
+    uri: Uri,
+) -> Result<Answer, ApiError> {
+    let mut metadata = MetadataPatch::default();
+    for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
+        if !is_plain_key(&name) {
+            let why = format!("cannot have the key {name:.64}, which is reserved");
+            return Err(Invalid::new("metadata", why).into());
+        }
+        metadata.entries.entry(name.into()).or_insert_with(|| Some(value.into()));
+    }
+    let patch = Patch {
+        key: upper_key(key)?,
+        incarnation: None,
+        metadata,
+        weight: None,
+        payload: None,
+        condition: Condition::Any,
+    };
+    let (revision, _) = api.propose(Command::Patch(patch)).await?;
+    Ok(Answer::empty().at(revision))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Old changes must expire from Eureka's delta (its list of recent changes) even in an idle
+    /// cluster. Otherwise, after all services had started together, every delta would remain as
+    /// large as the full list.
+    #[test]
+    fn old_changes_leave_a_delta_also_while_nothing_changes() {
+        let (revision, minutes) = (Revision(7), Duration::from_secs(4 * 60));
+        let read_at = Instant::now() - minutes;
+        let last = Delta {
+            read_at,
+            revision,
+            quiet_since: read_at,
+            hash: String::new(),
+            apps: Vec::new(),
+        };
+        assert!(!last.is_recent(revision));
+        assert!(last.quiet(revision) >= minutes);
+        assert_eq!(last.quiet(Revision(8)), Duration::ZERO);
+    }
+}

@@ -1,0 +1,72 @@
+//! Targets in the format of Prometheus' HTTP service discovery.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
+use utoipa::ToSchema;
+
+use crate::compat::discovery::{Endpoint, Member};
+use crate::wire::scalar::Text;
+
+/// An instance as a target for Prometheus. Prometheus refuses the whole list if an item has any
+/// field besides these two.
+#[derive(Serialize, ToSchema)]
+#[schema(examples(json!({
+    "targets": ["10.0.0.1:8080"], "labels": {"__meta_roster_app": "pay", "__meta_roster_id": "a"},
+})))]
+pub(crate) struct TargetGroup<'a> {
+    #[schema(value_type = Vec<String>)]
+    targets: [Text<Endpoint<'a>>; 1],
+    #[schema(value_type = BTreeMap<String, String>)]
+    labels: Labels<'a>,
+}
+
+impl<'a> From<Member<'a>> for TargetGroup<'a> {
+    fn from(member: Member<'a>) -> Self {
+        Self { targets: [Text(member.endpoint)], labels: Labels(member) }
+    }
+}
+
+/// The labels of a target. All values must be strings, or Prometheus refuses the whole target list.
+struct Labels<'a>(Member<'a>);
+
+impl Serialize for Labels<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Member { app, id, instance, state, endpoint } = self.0;
+        let profile = &instance.profile;
+        let mut labels = serializer.serialize_map(None)?;
+        for (name, value) in [
+            ("__meta_roster_app", app.as_str()),
+            ("__meta_roster_id", id.as_str()),
+            ("__meta_roster_ip", endpoint.host),
+            ("__meta_roster_port", itoa::Buffer::new().format(endpoint.port)),
+            ("__meta_roster_hostname", profile.hostname()),
+            ("__meta_roster_version", profile.version()),
+            ("__meta_roster_zone", profile.zone()),
+            ("__meta_roster_state", state.as_str()),
+        ] {
+            labels.serialize_entry(name, value)?;
+        }
+        // Several metadata keys can map to the same label name. Collecting them into a map removes
+        // the duplicates.
+        let metadata: BTreeMap<_, _> =
+            profile.metadata().map(|(key, value)| (label_part(key), value)).collect();
+        for (key, value) in metadata {
+            let name = format_args!("__meta_roster_metadata_{key}");
+            labels.serialize_entry(&name, value)?;
+        }
+        labels.end()
+    }
+}
+
+/// Replaces all characters that Prometheus 2 does not accept in the name of a label. A single such
+/// character would make Prometheus refuse the whole list.
+fn label_part(key: &str) -> Cow<'_, str> {
+    let is_known = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    match key.chars().all(is_known) {
+        true => key.into(),
+        false => key.chars().map(|c| if is_known(c) { c } else { '_' }).collect(),
+    }
+}

@@ -1,0 +1,4 @@
+//! Prometheus' HTTP service discovery.
+
+pub(crate) mod messages;
+pub(crate) mod routes;

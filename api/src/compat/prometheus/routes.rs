@@ -1,0 +1,106 @@
+//! Targets for Prometheus' HTTP service discovery.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use roster_registry::catalog::{App, Catalog};
+use roster_registry::names::AppName;
+use roster_storage::version::Version;
+
+use crate::compat::discovery::{Member, apps, array, cached_lists, instance_count, push_item};
+use crate::compat::prometheus::messages::TargetGroup;
+use crate::error::ApiError;
+use crate::http::access::Subject;
+use crate::http::answer::{Answer, HandlerResult};
+use crate::http::extract::Params;
+use crate::openapi::parameters::WhichTargets;
+use crate::openapi::refusals::{READ, Refused};
+use crate::reads::background::{TimeLimitExceeded, YieldTimer};
+use crate::reads::filter::Wanted;
+use crate::reads::lists::ListCache;
+use crate::reads::shared_answers::{Compression, Question};
+use crate::state::Api;
+
+/// Lists the instances of an app, or of all apps, as targets for Prometheus (`http_sd_configs`).
+///
+/// The list is complete, without pages. An app that does not exist has no targets. Without a
+/// leader, the answer comes from this node's memory.
+#[utoipa::path(
+    get,
+    path = "/v1/prometheus/targets",
+    operation_id = "listPrometheusTargets",
+    tag = "prometheus",
+    params(WhichTargets),
+    responses(
+        (status = 200, description = "The targets.", body = Vec<TargetGroup>),
+        Refused::<{ READ }>,
+    ),
+)]
+pub(crate) async fn targets(
+    api: Api,
+    compression: Compression,
+    mut params: Params,
+) -> HandlerResult {
+    let app = params.name("app", AppName::new)?;
+    let filter = params.text("filter");
+    params.end()?;
+    let wanted = Wanted::parse(&api, filter.as_deref(), None).await?;
+    let subject = app.as_ref().map_or(Subject::Everything, Subject::from);
+    let version = api.read_even_without_leader(subject).await?;
+    let text = format!("prometheus {app:?} {filter:?}");
+    let question = match app.as_ref().filter(|_| wanted.is_all()) {
+        Some(app) => Question::about(instance_count(&version.catalog, app), text, compression),
+        None => Question::long(text, compression),
+    };
+    let answer = move |api: Api, version: Arc<Version>| async move {
+        let lists = if wanted.is_all() {
+            cached_lists(&api.cache::<Targets>().0, &version.catalog, app.as_ref()).await
+        } else {
+            let too_long =
+                |_| ApiError::overloaded("the filter takes too long; ask for one app: ?app=");
+            vec![matching(&version, app.as_ref(), &wanted).await.map_err(too_long)?]
+        };
+        Ok(Answer::json_body(array(lists)))
+    };
+    api.shared_answer(question, version, answer).await
+}
+
+/// A cache of each app's instances, encoded as Prometheus targets.
+struct Targets(ListCache);
+
+impl Default for Targets {
+    fn default() -> Self {
+        Self(ListCache::new(encode))
+    }
+}
+
+/// Encodes an app's instances as Prometheus targets. The result is a fragment of a JSON array,
+/// which `array` joins with those of other apps.
+fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
+    let mut list = Vec::new();
+    for (id, instance) in &app.instances {
+        if let Some(member) = Member::of(catalog, name, id, instance) {
+            push_item(&mut list, &TargetGroup::from(member));
+        }
+    }
+    list.into()
+}
+
+async fn matching(
+    version: &Version,
+    only: Option<&AppName>,
+    wanted: &Wanted,
+) -> Result<Bytes, TimeLimitExceeded> {
+    let (mut timer, mut list) = (YieldTimer::new(), Vec::new());
+    for (name, app) in apps(&version.catalog, only) {
+        for (id, instance) in &app.instances {
+            timer.maybe_yield().await?;
+            let member = Member::of(&version.catalog, name, id, instance);
+            let matches = |m: &Member<'_>| wanted.matches(name, id, instance, m.state.as_str());
+            if let Some(member) = member.filter(matches) {
+                push_item(&mut list, &TargetGroup::from(member));
+            }
+        }
+    }
+    Ok(list.into())
+}

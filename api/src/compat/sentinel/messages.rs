@@ -1,0 +1,182 @@
+//! Answers in the format of Sentinel's dashboard.
+
+use std::fmt::Display;
+
+use roster_registry::catalog::{App, Instance};
+use roster_registry::instance_profile::PackedProfile;
+use serde::Serialize;
+use smol_str::{SmolStr, format_smolstr};
+use utoipa::ToSchema;
+
+use crate::options::SentinelSettings;
+use crate::registry::LastHeartbeat;
+use crate::wire::scalar::{Moment, unix_ms};
+
+/// The metadata key that stores the `app_type` parameter of a Sentinel client's heartbeats.
+pub(crate) const APP_TYPE: &str = "app_type";
+
+/// Returns whether this instance is a Sentinel client, which Sentinel calls a machine. Such an
+/// instance is recognized by the metadata key [`APP_TYPE`], which its heartbeats always set.
+pub(crate) fn is_machine(instance: &Instance) -> bool {
+    instance.profile.metadata().get(APP_TYPE).is_some()
+}
+
+/// The metadata keys that store the process id and start time of a Sentinel client. If the client's
+/// next heartbeat has another value for either, the process was restarted.
+pub(crate) const PROCESS_KEYS: [&str; 2] = ["pid", "start_time"];
+
+/// Describes the process that a machine's record belongs to, using every field by which Sentinel's
+/// heartbeats identify their sender. Comparing this text with the one for a new heartbeat shows
+/// whether the sender has changed.
+pub fn machine_process(profile: &PackedProfile) -> SmolStr {
+    let metadata = profile.metadata();
+    let app_type = metadata.get(APP_TYPE).unwrap_or("0");
+    let of_process = PROCESS_KEYS.map(|key| metadata.get(key));
+    process(profile.hostname(), profile.version(), app_type, of_process)
+}
+
+/// Returns a text that identifies a heartbeat's sender. `of_process` is its pid and start time.
+pub(crate) fn process(
+    hostname: &str,
+    version: &str,
+    app_type: impl Display,
+    of_process: [Option<&str>; 2],
+) -> SmolStr {
+    let [pid, start_time] = of_process.map(|value| value.unwrap_or_default());
+    let [pid_label, start_label] =
+        [(pid, ", pid "), (start_time, ", started at ")].map(|(value, label)| match value {
+            "" => "",
+            _ => label,
+        });
+    format_smolstr!(
+        "{hostname} (Sentinel {version}, app type {app_type}{pid_label}{pid}{start_label}{start_time})"
+    )
+}
+
+/// The outer object of all JSON answers of Sentinel's dashboard. Fields without a value are written
+/// as null, not left out.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Envelope<T> {
+    success: bool,
+    code: i32,
+    msg: String,
+    #[schema(required)]
+    data: Option<T>,
+}
+
+impl<T> Envelope<T> {
+    pub fn success(data: Option<T>) -> Self {
+        Self { success: true, code: 0, msg: "success".into(), data }
+    }
+}
+
+impl Envelope<()> {
+    pub fn fail(code: i32, msg: impl Into<String>) -> Self {
+        Self { success: false, code, msg: msg.into(), data: None }
+    }
+}
+
+/// The body of the 400 response that Sentinel's dashboard sends if a numeric parameter is not a
+/// number.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct BadRequest<'a> {
+    timestamp: Moment,
+    status: u16,
+    error: &'static str,
+    path: &'a str,
+}
+
+impl<'a> BadRequest<'a> {
+    pub fn at(path: &'a str, status: u16) -> Self {
+        Self { timestamp: Moment(unix_ms()), status, error: "Bad Request", path }
+    }
+}
+
+/// An app in `briefinfos.json`.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AppInfo<'a> {
+    app: &'a str,
+    app_type: i32,
+    machines: Vec<MachineInfo<'a>>,
+    shown: bool,
+    dead: bool,
+}
+
+impl<'a> AppInfo<'a> {
+    pub fn new(
+        name: &'a str,
+        app: &'a App,
+        machines: Vec<MachineInfo<'a>>,
+        settings: &SentinelSettings,
+    ) -> Self {
+        let newest = machines.iter().map(|machine| machine.ago_ms).min();
+        Self {
+            app: name,
+            app_type: app.record.policy.kind,
+            machines,
+            shown: settings.app_shown(newest),
+            dead: settings.app_dead(newest),
+        }
+    }
+}
+
+/// A machine (Sentinel's term for an instance), as listed by `machines.json` and `briefinfos.json`.
+/// Only `briefinfos.json` has the fields `appType` and `dead`.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MachineInfo<'a> {
+    app: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    app_type: Option<i32>,
+    #[schema(required)]
+    hostname: Option<&'a str>,
+    ip: &'a str,
+    port: u32,
+    last_heartbeat: u64,
+    heartbeat_version: i64,
+    version: &'a str,
+    healthy: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dead: Option<bool>,
+    #[serde(skip)]
+    ago_ms: u64,
+}
+
+impl<'a> MachineInfo<'a> {
+    /// Creates the view. `heard` is the leader's record of the instance's last heartbeat, or `None`
+    /// if the instance has left in the meantime.
+    pub fn new(
+        app: &'a str,
+        instance: &'a Instance,
+        heard: Option<LastHeartbeat>,
+        settings: &SentinelSettings,
+    ) -> Self {
+        let profile = &instance.profile;
+        let last_heartbeat = heard.map_or(0, |heard| heard.wall_ms);
+        let ago_ms = heard.map_or(u64::MAX, |heard| heard.ago_ms);
+        Self {
+            app,
+            app_type: None,
+            hostname: Some(profile.hostname()).filter(|name| !name.is_empty()),
+            ip: profile.ip(),
+            port: profile.port(),
+            last_heartbeat,
+            heartbeat_version: heard
+                .and_then(|heard| heard.mark)
+                .unwrap_or_else(|| i64::try_from(last_heartbeat).unwrap_or(i64::MAX)),
+            version: profile.version(),
+            healthy: settings.healthy(ago_ms),
+            dead: None,
+            ago_ms,
+        }
+    }
+
+    /// Sets `app_type` and `dead`, which only the answer to `briefinfos.json` includes.
+    pub fn brief(mut self, instance: &Instance, kind: i32, settings: &SentinelSettings) -> Self {
+        let own = instance.profile.metadata().get(APP_TYPE).and_then(|text| text.parse().ok());
+        self.app_type = Some(own.unwrap_or(kind));
+        self.dead = Some(settings.machine_dead(self.ago_ms));
+        self
+    }
+}

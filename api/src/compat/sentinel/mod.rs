@@ -1,0 +1,6 @@
+//! The machine registry of Sentinel's dashboard.
+
+pub(crate) mod machine_refusals;
+pub(crate) mod messages;
+pub(crate) mod rare_heartbeats;
+pub(crate) mod routes;

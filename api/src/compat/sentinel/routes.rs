@@ -1,0 +1,725 @@
+//! The part of the Sentinel dashboard's HTTP API that its web pages and Sentinel's transports use.
+//! A transport is the client inside a service that sends heartbeats to the dashboard. Sentinel
+//! calls an instance a machine.
+//!
+//! A transport sends its heartbeats to a single server and does not follow redirects, so every node
+//! accepts them. Like the dashboard, Roster reports a refusal with status 200 and an error code in
+//! the body. A heartbeat only causes a Raft log entry if the machine is new or has changed. If
+//! several machines report the same address, as behind a NAT, the record keeps describing one of
+//! them. Otherwise they would overwrite it with every heartbeat.
+//!
+//! A new process can get the address of an earlier one. A restarted process gets a new incarnation
+//! if its heartbeats have the process id or start time. If the new process belongs to another app,
+//! the machine that was registered at this address is removed.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::response::{IntoResponse, Response};
+use http::{StatusCode, Uri};
+use roster_registry::catalog::{App as AppEntry, Instance};
+use roster_registry::command::{
+    Batch, BatchItem, Command, Condition, Deregister, Displace, Profile, Refusal, Register, Reply,
+};
+use roster_registry::events::{Event, Kind, Reason};
+use roster_registry::limits::TEXT_BYTES_MAX;
+use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, SessionId};
+use roster_storage::version::Version;
+use smol_str::{SmolStr, format_smolstr};
+
+use crate::compat::sentinel::machine_refusals::MachineRefusal;
+use crate::compat::sentinel::messages::{
+    APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
+    machine_process, process,
+};
+use crate::error::{ApiError, ProblemDocument, decided};
+use crate::http::access::Subject;
+use crate::http::answer::Answer;
+use crate::http::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ, form_pairs};
+use crate::openapi::parameters::{MachineFields, RemovedFields};
+use crate::openapi::refusals::{
+    FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused, STALE_INCARNATION,
+    TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
+};
+use crate::openapi::shapes::{MachineForm, Machines, RemovedForm, SentinelAnswer, SentinelVersion};
+use crate::reads::long_poll::in_app;
+use crate::registry::{
+    Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewed, Sender,
+};
+use crate::state::Api;
+use crate::wire::scalar::{is_wildcard, unix_ms};
+
+/// Length limits of Sentinel's dashboard, in UTF-16 code units.
+const APP_UNITS_MAX: usize = 256;
+const IP_UNITS_MAX: usize = 128;
+const HOSTNAME_UNITS_MAX: usize = 256;
+
+/// Maximum time that a heartbeat request spends searching the event history in [`was_displaced`].
+const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// The failure of a request to the Sentinel API. The variant selects the format of the response:
+/// that of Sentinel's dashboard (`SentinelAnswer`), of its web framework (`NotANumber`), or of
+/// Roster (`Error`).
+enum Declined {
+    /// HTTP 200 with a `code` of -1 and this `msg`.
+    SentinelAnswer(MachineRefusal, String),
+    /// HTTP 400, for a value that should be a number but is not, or for a missing required
+    /// parameter.
+    NotANumber,
+    Error(ApiError),
+}
+
+impl<E: Into<ApiError>> From<E> for Declined {
+    fn from(error: E) -> Self {
+        Self::Error(error.into())
+    }
+}
+
+fn answer(uri: &Uri, result: Result<Answer, Declined>) -> Response {
+    match result {
+        Ok(answer) => answer.into_response(),
+        Err(Declined::SentinelAnswer(_, msg)) => {
+            Answer::json(&Envelope::fail(-1, msg)).into_response()
+        }
+        Err(Declined::NotANumber) => {
+            let status = StatusCode::BAD_REQUEST;
+            let body = BadRequest::at(uri.path(), status.as_u16());
+            (status, Answer::json(&body)).into_response()
+        }
+        Err(Declined::Error(error)) => error.into_response(),
+    }
+}
+
+fn success() -> Answer {
+    Answer::json(&Envelope::<()>::success(None))
+}
+
+/// Number of a request's parameters that are read. A servlet container ignores further ones, too.
+const FIELDS_MAX: usize = 64;
+
+/// The parameters of a request, from its query and its form. The query takes precedence.
+struct Fields(Vec<(String, String)>);
+
+impl Fields {
+    fn of(uri: &Uri, content: &Content) -> Self {
+        let query = uri.query().unwrap_or_default().as_bytes();
+        Self(form_pairs(query).chain(form_pairs(content.form())).take(FIELDS_MAX).collect())
+    }
+
+    fn text(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+    }
+
+    fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Declined> {
+        match self.text(name).map(str::trim) {
+            None | Some("") => Ok(None),
+            Some(text) => text.parse().map(Some).map_err(|_| Declined::NotANumber),
+        }
+    }
+}
+
+/// A heartbeat from a Sentinel client, validated by the same rules as in Sentinel's dashboard.
+struct MachineHeartbeat {
+    key: InstanceKey,
+    ip: SmolStr,
+    port: u32,
+    hostname: SmolStr,
+    version: SmolStr,
+    app_type: i32,
+    /// The sender's process id and start time, if known, in the order of [`PROCESS_KEYS`].
+    of_process: [Option<SmolStr>; 2],
+    heartbeat_version: i64,
+    origin: SmolStr,
+}
+
+/// Validates a heartbeat as Sentinel's dashboard does, in the same order and with the same
+/// messages.
+fn checked(fields: &Fields, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
+    let app_type: i32 = fields.number("app_type")?.unwrap_or(0);
+    let heartbeat_version: Option<i64> = fields.number("version")?;
+    let start_time: Option<u64> = fields.number("start_time")?;
+    // Sentinel's dashboard does not validate `pid`, so an invalid value is ignored, not refused.
+    let pid: Option<i64> = fields.number("pid").ok().flatten();
+    let port: Option<i32> = fields.number("port")?;
+
+    let app = fields.text("app").unwrap_or_default();
+    let name = AppName::new(app).ok().filter(|_| !app.trim().is_empty());
+    let name = name.filter(|_| units(app) <= APP_UNITS_MAX);
+    let name = name.ok_or_else(|| refused(MachineRefusal::InvalidApp, "invalid appName"))?;
+
+    let ip = fields.text("ip");
+    let invalid_ip =
+        || refused(MachineRefusal::InvalidIp, format!("invalid ip: {}", ip.unwrap_or("null")));
+    let ip =
+        ip.filter(|ip| units(ip) <= IP_UNITS_MAX && !is_wildcard(ip)).ok_or_else(invalid_ip)?;
+    let address: IpAddr = ip.parse().map_err(|_| invalid_ip())?;
+
+    let invalid_port = || refused(MachineRefusal::InvalidPort, "invalid port");
+    let port = port.filter(|port| *port >= -1).ok_or_else(invalid_port)?;
+    let hostname = fields.text("hostname").unwrap_or_default();
+    if units(hostname) > HOSTNAME_UNITS_MAX {
+        return Err(refused(MachineRefusal::TooLong, "hostname too long"));
+    }
+    let port = u32::try_from(port)
+        .map_err(|_| refused(MachineRefusal::PortNotSet, "your port not set yet"))?;
+
+    let version = fields.text("v").filter(|v| !v.trim().is_empty()).unwrap_or("unknown");
+    if version.len() > TEXT_BYTES_MAX {
+        return Err(refused(MachineRefusal::TooLong, "version too long"));
+    }
+    let id = match address {
+        IpAddr::V4(_) => format_smolstr!("{ip}:{port}"),
+        IpAddr::V6(_) => format_smolstr!("[{ip}]:{port}"),
+    };
+    let id = InstanceId::new(id).map_err(|_| invalid_ip())?;
+    Ok(MachineHeartbeat {
+        key: InstanceKey::new(name, id),
+        ip: ip.into(),
+        port,
+        hostname: hostname.into(),
+        version: version.into(),
+        app_type,
+        of_process: [
+            pid.map(|pid| format_smolstr!("{pid}")),
+            start_time.map(|start_time| format_smolstr!("{start_time}")),
+        ],
+        heartbeat_version: heartbeat_version
+            .unwrap_or_else(|| i64::try_from(unix_ms()).unwrap_or(i64::MAX)),
+        origin: origin.clone(),
+    })
+}
+
+fn refused(why: MachineRefusal, msg: impl Into<String>) -> Declined {
+    Declined::SentinelAnswer(why, msg.into())
+}
+
+fn units(text: &str) -> usize {
+    text.encode_utf16().count()
+}
+
+/// Handles the heartbeat of a Sentinel client: registers its machine (Sentinel's term for an
+/// instance) or renews the machine's session.
+///
+/// Accepts any method and any path prefix (the dashboard's context path). Parameters in the query
+/// take precedence over those in the form.
+#[utoipa::path(
+    method(get, post),
+    path = "/registry/machine",
+    operation_id = "sentinelHeartbeat",
+    tag = "sentinel",
+    params(MachineFields),
+    request_body(content = MachineForm, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (
+            status = 200,
+            description = "`code` 0 on success; otherwise the reason is in `msg`.",
+            body = SentinelAnswer,
+        ),
+        (status = 400, description = "A value that should be a number is not one.", body = BadRequest),
+        Refused::<{
+            UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE | UNKNOWN_SESSION | STALE_INCARNATION
+        }>,
+    ),
+)]
+pub(crate) async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Response {
+    let fields = Fields::of(&uri, &content);
+    let result = take_heartbeat(&api, &fields, &origin).await;
+    let why = match &result {
+        Err(Declined::SentinelAnswer(why, msg)) => Some((*why, msg.as_str())),
+        Err(Declined::NotANumber) => Some((MachineRefusal::NotANumber, "not a number")),
+        Ok(_) | Err(Declined::Error(_)) => None,
+    };
+    if let Some((why, detail)) = why {
+        let machine = sender_of(&fields, &origin);
+        api.options.traffic.machine_refusals().record(why, machine, detail);
+    }
+    answer(&uri, result)
+}
+
+/// Describes the sender of a refused heartbeat for the log, with the values that it sent.
+fn sender_of(fields: &Fields, Origin(origin): &Origin) -> SmolStr {
+    /// Maximum number of characters that are shown of each value.
+    const SHOWN: usize = 64;
+    let [app, ip, port] = ["app", "ip", "port"].map(|name| {
+        let value = fields.text(name).unwrap_or_default();
+        value.chars().take(SHOWN).collect::<String>()
+    });
+    format_smolstr!("app {app:?} at {ip:?} port {port:?}, sent from {origin}")
+}
+
+async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<Answer, Declined> {
+    let mut machine = checked(fields, origin)?;
+    // A stale read is good enough to detect whether the heartbeat's fields differ from the
+    // registered instance.
+    let known = api.registry.read(&machine.key, STALE_READ).await;
+    let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
+    let has_restarted = live.is_some_and(|live| !machine.continues(live));
+    let (answered_at, answer) = send(api, &machine).await?;
+    let revision = match answer {
+        // Several processes send heartbeats with this address. Do not update the instance's record,
+        // or they would keep overwriting each other's data.
+        Ok(renewed) if renewed.is_shared => answered_at,
+        // The leader renewed the session. Update the instance if the heartbeat's fields differ from
+        // it. A node that is still loading its state cannot compare them, and just reports success.
+        Ok(_) => match (&known, live) {
+            (Ok(version), Some(live)) if has_restarted => {
+                begin(api, &machine, machine.restart(version, live)).await?
+            }
+            (Ok(_), Some(live)) if !machine.is_described_by(live) => {
+                propose(api, Command::Register(machine.update(live))).await?
+            }
+            (Err(why), _) if !why.is_not_ready() => return Err(why.clone().at(answered_at).into()),
+            (Ok(_) | Err(_), _) => answered_at,
+        },
+        Err(HeartbeatError::UnknownApp(_) | HeartbeatError::UnknownInstance) => {
+            let mut register = machine.registration(api);
+            // A machine from a backup keeps its weight and metadata, which heartbeats do not carry.
+            if let (Ok(version), Some(live)) = (&known, live)
+                && version.catalog.is_restored(live)
+            {
+                register.profile = machine.profile(Some(live.profile.unpacked())).into();
+            }
+            begin(api, &machine, register).await?
+        }
+        Err(refused) => return Err(ApiError::from(refused).at(answered_at).into()),
+    };
+    Ok(success().at(revision))
+}
+
+async fn send(
+    api: &Api,
+    machine: &MachineHeartbeat,
+) -> Result<(Revision, Result<Renewed, HeartbeatError>), ApiError> {
+    let target = HeartbeatTarget::Instance { key: machine.key.clone(), incarnation: None };
+    let sender = Sender { process: machine.process(), address: machine.origin.clone() };
+    let sender = Some(Box::new(sender));
+    let heartbeat = Heartbeat {
+        heartbeat_version: Some(machine.heartbeat_version),
+        sender,
+        ..Heartbeat::of(target)
+    };
+    api.registry.heartbeat(heartbeat).await
+}
+
+/// Proposes the registration of a new incarnation of a machine, and returns its revision. The same
+/// command removes machines of other apps at this address.
+async fn begin(
+    api: &Api,
+    machine: &MachineHeartbeat,
+    register: Register,
+) -> Result<Revision, ApiError> {
+    let mut items = displaced_by(api, machine).await;
+    let command = if items.is_empty() {
+        Command::Register(register)
+    } else {
+        items.push(BatchItem::Register(register));
+        Command::Batch(Batch { items, request: None })
+    };
+    let revision = propose(api, command).await?;
+    // The registration already renewed the session. This heartbeat only makes the leader store
+    // `machine.heartbeat_version`, which the dashboard shows as `heartbeatVersion`.
+    let _ = send(api, machine).await;
+    Ok(revision)
+}
+
+/// Proposes a registration, alone or as the last item of a batch. If the record was changed
+/// concurrently, the registration has no effect but counts as a success, because the next heartbeat
+/// repeats the update if it is still needed.
+async fn propose(api: &Api, command: Command) -> Result<Revision, ApiError> {
+    let mut outcome = api.registry.propose(command).await?;
+    if let Ok(Reply::Batch(results)) = &mut outcome.result
+        && let Some(registered) = results.pop()
+    {
+        outcome.result = registered;
+    }
+    match outcome.result {
+        Err(Refusal::PreconditionFailed { .. }) => Ok(outcome.revision),
+        Ok(_) | Err(_) => decided(outcome).map(|(revision, _)| revision),
+    }
+}
+
+/// Returns batch items that remove other apps' machines (Sentinel instances) at the address of the
+/// new `machine`, which has presumably replaced them. Returns no items if `machine` was itself
+/// recently removed in this way. Both machines are then alive, as can happen behind a NAT, and
+/// would otherwise keep removing each other.
+async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
+    api.registry.budget.take_turn().await;
+    let version = api.registry.newest();
+    let others = version.catalog.apps_after(None).filter(|(name, _)| **name != machine.key.app);
+    let others = others.filter_map(|(name, app)| {
+        let live = app.instances.get(&machine.key.id).filter(|live| is_machine(live))?;
+        let key = InstanceKey::new(name.clone(), machine.key.id.clone());
+        let by = machine.key.clone();
+        let displace = BatchItem::Displace(Displace { key, incarnation: live.incarnation, by });
+        // The caller needs the grant `join` for the app of the machine that it would remove.
+        api.registry.check_grants(|grants| displace.authorize(grants)).ok().map(|()| displace)
+    });
+    let others: Vec<_> = others.collect();
+    if !others.is_empty() && was_displaced(api, &version, &machine.key).await {
+        return Vec::new();
+    }
+    others
+}
+
+/// Returns whether the machine `key` was removed within the last TTL because a machine of another
+/// app took its address. Returns false if this node's event history cannot answer that.
+async fn was_displaced(api: &Api, version: &Version, key: &InstanceKey) -> bool {
+    let now_ms = version.catalog.clock().wall_ms;
+    let since_ms = now_ms.saturating_sub(api.options.sentinel.ttl_ms());
+    let upto = version.revision();
+    let after = api.registry.start_revision_for_time(Kind::Instance.into(), since_ms).await;
+    let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
+    let mut query = HistoryQuery { interest, after, upto, newest_first: true, count: 1 };
+    let begun = Instant::now();
+    while query.after < query.upto && begun.elapsed() < HISTORY_TIME_MAX {
+        let Ok(step) = api.registry.query_history(query.clone()).await else { return false };
+        if let Some(last) = step.changes.first() {
+            return last.events.iter().any(|event| {
+                matches!(event, Event::InstanceDeleted { key: ended, reason: Reason::Displaced { .. }, .. }
+                    if ended == key)
+            });
+        }
+        query.upto = step.reached;
+    }
+    false
+}
+
+impl MachineHeartbeat {
+    fn process(&self) -> SmolStr {
+        let of_process = self.of_process.each_ref().map(|value| value.as_deref());
+        process(&self.hostname, &self.version, self.app_type, of_process)
+    }
+
+    fn is_described_by(&self, live: &Instance) -> bool {
+        machine_process(&live.profile) == self.process()
+    }
+
+    /// Returns whether the heartbeat comes from the same process as the registered instance `live`.
+    /// Compares process id and start time, where both sides have them. If the process is the same,
+    /// also copies the values that the heartbeat lacks from `live`.
+    fn continues(&mut self, live: &Instance) -> bool {
+        let recorded = PROCESS_KEYS.map(|key| live.profile.metadata().get(key));
+        let mut pairs = self.of_process.iter().zip(recorded);
+        if pairs.any(|(own, known)| own.is_some() && known.is_some() && own.as_deref() != known) {
+            return false;
+        }
+        for (own, known) in self.of_process.iter_mut().zip(recorded) {
+            *own = own.take().or_else(|| known.map(SmolStr::from));
+        }
+        true
+    }
+
+    /// Returns the registration of a new machine, or of one that was evicted.
+    fn registration(&self, api: &Api) -> Register {
+        let ttl_ms = api.options.sentinel.ttl_ms();
+        let longer_ms = self.longer_ttl_ms(api, ttl_ms);
+        Register {
+            key: self.key.clone(),
+            profile: self.profile(None).into(),
+            session: None,
+            // If the app's policy forbids this TTL, pass `None` to get the app's default.
+            ttl_ms: longer_ms
+                .or(Some(ttl_ms))
+                .filter(|ttl_ms| self.may_have_ttl(&api.registry.newest(), *ttl_ms)),
+            takeover: false,
+            create_app: Some(self.app_type),
+            condition: Condition::Any,
+        }
+    }
+
+    /// Returns a TTL longer than `ttl_ms` for a machine whose heartbeats are at least `ttl_ms`
+    /// apart, so that it is not evicted between them. Returns `None` for other machines, or if the
+    /// app's policy forbids the longer TTL.
+    fn longer_ttl_ms(&self, api: &Api, ttl_ms: u64) -> Option<u64> {
+        let rare = api.rare_heartbeats.registered(&self.key, Instant::now());
+        let rare = rare.filter(|rare| rare.interval >= Duration::from_millis(ttl_ms))?;
+        let version = api.registry.newest();
+        let longer_ms = rare.ttl.map(|ttl| ttl.as_millis() as u64);
+        let longer_ms = longer_ms.filter(|longer_ms| self.may_have_ttl(&version, *longer_ms));
+        tracing::warn!(
+            app = self.key.app.as_str(),
+            id = self.key.id.as_str(),
+            interval = ?rare.interval,
+            ttl_ms = longer_ms.unwrap_or(ttl_ms),
+            "Sentinel machine evicted between its heartbeats; set its csp.sentinel.heartbeat.interval.ms \
+             to a third of --sentinel-ttl or less"
+        );
+        longer_ms
+    }
+
+    /// Returns whether the policy of the machine's app allows this TTL.
+    fn may_have_ttl(&self, version: &Version, ttl_ms: u64) -> bool {
+        let policy = version.catalog.app(&self.key.app).map(|app| &app.record.policy);
+        policy.is_none_or(|policy| {
+            policy.ttl_min_ms.is_none_or(|min_ms| ttl_ms >= min_ms)
+                && policy.ttl_max_ms.is_none_or(|max_ms| ttl_ms <= max_ms)
+        })
+    }
+
+    /// Returns the command that updates a live machine. The machine keeps its TTL, which may differ
+    /// from `--sentinel-ttl`, for example if it was registered through Roster's own API.
+    fn update(&self, live: &Instance) -> Register {
+        Register {
+            key: self.key.clone(),
+            profile: self.profile(Some(live.profile.unpacked())).into(),
+            session: None,
+            ttl_ms: None,
+            takeover: false,
+            create_app: Some(self.app_type),
+            condition: Condition::Unchanged(live.revision),
+        }
+    }
+
+    /// Returns the command that registers a restarted machine as a new incarnation. If the machine
+    /// shares a session with other instances, it stays on that session. If it has a session of its
+    /// own, it gets a new one, with the same TTL if its app still allows that.
+    fn restart(&self, version: &Version, live: &Instance) -> Register {
+        let session = version.catalog.session(live.session);
+        let private = session.filter(|session| session.is_private());
+        Register {
+            session: private.is_none().then_some(live.session),
+            ttl_ms: private
+                .map(|session| session.ttl_ms())
+                .filter(|ttl_ms| self.may_have_ttl(version, *ttl_ms)),
+            takeover: true,
+            ..self.update(live)
+        }
+    }
+
+    /// Returns the instance's profile: the heartbeat's fields merged into the existing profile
+    /// `known`, or into a default one.
+    fn profile(&self, known: Option<Profile>) -> Profile {
+        let mut profile = known.unwrap_or(Profile { weight: 1, ..Profile::default() });
+        profile.ip = self.ip.clone();
+        profile.port = self.port;
+        profile.hostname = self.hostname.clone();
+        profile.version = self.version.clone();
+        let app_type = format_smolstr!("{}", self.app_type);
+        let metadata = Arc::make_mut(&mut profile.metadata);
+        metadata.insert(APP_TYPE.into(), app_type);
+        for (key, value) in PROCESS_KEYS.into_iter().zip(&self.of_process) {
+            match value {
+                Some(value) => metadata.insert(key.into(), value.clone()),
+                None => metadata.remove(key),
+            };
+        }
+        profile
+    }
+}
+
+/// Returns the apps that the Sentinel API lists: those with an instance that a Sentinel client
+/// registered, and those without any instance.
+fn apps(version: &Version) -> impl Iterator<Item = (&AppName, &AppEntry)> {
+    let apps = version.catalog.apps_after(None).map(|(name, app)| (name, &**app));
+    apps.filter(|(_, app)| app.instances.is_empty() || machines_of(app).next().is_some())
+}
+
+fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instance>)> {
+    app.instances.iter().filter(|(_, instance)| is_machine(instance))
+}
+
+/// Lists the names of the apps. Apps whose instances are all registered by other means than
+/// Sentinel are left out.
+#[utoipa::path(
+    get,
+    path = "/app/names.json",
+    operation_id = "sentinelNames",
+    tag = "sentinel",
+    responses(
+        (status = 200, description = "The names.", body = Envelope<Vec<String>>),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
+    ),
+)]
+pub(crate) async fn names(api: Api) -> Result<Answer, ApiError> {
+    let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
+    let render = async move {
+        let names: Vec<_> = apps(&version).map(|(name, _)| name.as_str()).collect();
+        Answer::json(&Envelope::success(Some(names)))
+    };
+    api.run_in_background(render).await
+}
+
+/// Lists the apps with their Sentinel machines. Apps whose instances are all registered by other
+/// means are left out.
+#[utoipa::path(
+    get,
+    path = "/app/briefinfos.json",
+    operation_id = "sentinelBriefInfos",
+    tag = "sentinel",
+    responses(
+        (status = 200, description = "The apps.", body = Envelope<Vec<AppInfo>>),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
+    ),
+)]
+pub(crate) async fn briefs(api: Api) -> Result<Answer, ApiError> {
+    let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
+    let there = version.clone();
+    let sessions = api.run_in_background(async move { sessions_of_all(&there) }).await?;
+    let heard = fetch_last_heartbeats(&api, sessions).await?;
+    let here = api.clone();
+    api.run_in_background(async move { render_briefs(&here, &version, heard) }).await
+}
+
+fn sessions_of_all(version: &Version) -> Vec<SessionId> {
+    let machines = apps(version).flat_map(|(_, app)| machines_of(app));
+    machines.map(|(_, machine)| machine.session).collect()
+}
+
+/// Renders `briefinfos.json`. `heard` has the last heartbeat of each session from
+/// [`sessions_of_all`], in the same order.
+fn render_briefs(api: &Api, version: &Version, heard: Vec<Option<LastHeartbeat>>) -> Answer {
+    let settings = &api.options.sentinel;
+    let mut heard = heard.into_iter();
+    let mut infos = Vec::new();
+    for (name, app) in apps(version) {
+        let kind = app.record.policy.kind;
+        let machines = machines_of(app).map(|(_, instance)| {
+            let heard = heard.next().flatten();
+            let info = MachineInfo::new(name.as_str(), instance, heard, settings);
+            info.brief(instance, kind, settings)
+        });
+        let machines = machines.collect();
+        infos.push(AppInfo::new(name.as_str(), app, machines, settings));
+    }
+    Answer::json(&Envelope::success(Some(infos)))
+}
+
+/// Asks the leader for the last heartbeat of each session. Do not call this inside
+/// `run_in_background`: waiting for the leader there would block the queued work.
+async fn fetch_last_heartbeats(
+    api: &Api,
+    sessions: Vec<SessionId>,
+) -> Result<Vec<Option<LastHeartbeat>>, ApiError> {
+    api.registry.last_heard(sessions).await.map_err(ApiError::of_read)
+}
+
+/// Lists the machines of an app.
+#[utoipa::path(
+    get,
+    path = "/app/{app}/machines.json",
+    operation_id = "sentinelMachines",
+    tag = "sentinel",
+    params(App),
+    responses(
+        (
+            status = 200,
+            description = "The machines; `data` is null if the app does not exist.",
+            body = Machines,
+        ),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
+    ),
+)]
+pub(crate) async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
+    let version = api.read(&name, LINEARIZABLE_READ).await?;
+    if version.catalog.app(&name).is_none() {
+        return Ok(success());
+    }
+    let of_app = name.clone();
+    let instances = api.run_in_background(async move { by_address(&version, &of_app) }).await?;
+    let sessions = instances.iter().map(|instance| instance.session).collect();
+    let heard = fetch_last_heartbeats(&api, sessions).await?;
+    let here = api.clone();
+    let render = async move {
+        let settings = &here.options.sentinel;
+        let machines = instances.iter().zip(heard);
+        let machines: Vec<_> = machines
+            .map(|(instance, heard)| MachineInfo::new(name.as_str(), instance, heard, settings))
+            .collect();
+        Answer::json(&Envelope::success(Some(machines)))
+    };
+    api.run_in_background(render).await
+}
+
+fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
+    let instances = version.catalog.app(app).into_iter().flat_map(|app| machines_of(app));
+    let mut instances: Vec<_> = instances.map(|(_, instance)| instance.clone()).collect();
+    instances.sort_by(|one, other| {
+        let (one, other) = (&one.profile, &other.profile);
+        (one.ip(), one.port()).cmp(&(other.ip(), other.port()))
+    });
+    instances
+}
+
+/// Removes a machine.
+///
+/// Accepts any method. Parameters in the query take precedence over those in the form.
+#[utoipa::path(
+    method(get, post),
+    path = "/app/{app}/machine/remove.json",
+    operation_id = "sentinelRemove",
+    tag = "sentinel",
+    params(App, RemovedFields),
+    request_body(content = RemovedForm, content_type = "application/x-www-form-urlencoded"),
+    responses(
+        (
+            status = 200,
+            description = "`code` 0 on success; otherwise the reason is in `msg`.",
+            body = SentinelAnswer,
+        ),
+        (
+            status = 400,
+            description = "A number or the app's name is missing or invalid.",
+            content((BadRequest = "application/json"), (ProblemDocument = "application/problem+json")),
+        ),
+        Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE }>,
+    ),
+)]
+pub(crate) async fn remove(api: Api, App(name): App, uri: Uri, content: Content) -> Response {
+    answer(&uri, take_removal(&api, name, &Fields::of(&uri, &content)).await)
+}
+
+async fn take_removal(api: &Api, name: AppName, fields: &Fields) -> Result<Answer, Declined> {
+    let ip = fields.text("ip").ok_or(Declined::NotANumber)?;
+    let port: i64 = fields.number("port")?.ok_or(Declined::NotANumber)?;
+    let version: Arc<Version> = api.read(&name, LINEARIZABLE_READ).await?;
+    let failed = || Answer::json(&Envelope::fail(1, "remove failed"));
+    let Some(app) = version.catalog.app(&name) else { return Ok(success()) };
+    let Some((id, live)) = machine_at(app, ip, port) else { return Ok(failed()) };
+    let command = Deregister {
+        key: InstanceKey::new(name, id.clone()),
+        incarnation: Some(live.incarnation),
+        by_operator: true,
+        reason: SmolStr::default(),
+        condition: Condition::Any,
+    };
+    let outcome = api.registry.propose(Command::Deregister(command)).await?;
+    let revision = outcome.revision;
+    let answer = match outcome.result {
+        // The machine has left or was replaced in the meantime.
+        Err(Refusal::UnknownInstance { .. } | Refusal::StaleIncarnation { .. }) => failed(),
+        Err(Refusal::UnknownApp(_)) => success(),
+        Ok(_) | Err(_) => decided(outcome).map(|_| success())?,
+    };
+    Ok(answer.at(revision))
+}
+
+/// Finds a machine by its address, because Sentinel's dashboard sends the address and not the
+/// instance id.
+fn machine_at<'a>(
+    app: &'a AppEntry,
+    ip: &str,
+    port: i64,
+) -> Option<(&'a InstanceId, &'a Arc<Instance>)> {
+    machines_of(app).find(|(_, instance)| {
+        instance.profile.ip() == ip && i64::from(instance.profile.port()) == port
+    })
+}
+
+/// Returns Roster's version, in the format of Sentinel's dashboard.
+#[utoipa::path(
+    get,
+    path = "/version",
+    operation_id = "sentinelVersion",
+    tag = "sentinel",
+    responses(
+        (status = 200, description = "The version.", body = SentinelVersion),
+        Refused::<{ UNAUTHENTICATED | OVERLOADED }>,
+    ),
+)]
+pub(crate) async fn version(api: Api) -> Answer {
+    match api.options.version.split('-').next() {
+        Some(version) if !version.is_empty() => Answer::json(&Envelope::success(Some(version))),
+        Some(_) | None => Answer::json(&Envelope::fail(1, "version is empty")),
+    }
+}

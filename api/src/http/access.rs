@@ -1,0 +1,778 @@
+//! Authentication and authorization of requests.
+//!
+//! Handlers reach the state only through a [`GuardedRegistry`], which checks the caller's grants
+//! for every command and read that it passes to the node. So no route can forget the check.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::str::FromStr;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use axum::extract::MatchedPath;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
+use http::{Extensions, HeaderMap, HeaderValue};
+use roster_registry::access::{
+    Access, Author, Digest, Grants, LOCAL, Level, Missing, Secret, SessionKey, Token,
+};
+use roster_registry::command::{Command, LeaveQueue, Outcome, Refusal};
+use roster_registry::events::{EventFilter, Kinds};
+use roster_registry::names::{
+    AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
+};
+use roster_storage::version::Version;
+use sha2::{Digest as _, Sha256};
+use smol_str::{SmolStr, ToSmolStr};
+
+use crate::compat::foreign_paths::{
+    MACHINE, is_changed_by_get, is_consul_request, is_eureka_route,
+};
+use crate::error::{ApiError, Invalid};
+use crate::http::budget::{Accounts, Budget};
+use crate::http::conventions::AUDIT;
+use crate::http::extract::{ClientConnection, ConnectionKind, DocumentKey, Reading};
+use crate::http::in_flight::WatchClaims;
+use crate::http::traffic::AccessIssue;
+use crate::options::{ApiOptions, Authentication};
+use crate::registry::{
+    BodyAnswer, Consistency, Feed, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget,
+    HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewed, SubscribeError,
+};
+use crate::wire::scalar::unix_ms;
+
+/// The header in which a browser says whether the page that sent a request belongs to this server
+/// (`same-origin`) or to another site.
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+/// The header in which Consul's clients send a token.
+const CONSUL_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
+
+/// The prefix of every token's text. Secret scanners recognize leaked tokens by this prefix.
+pub(crate) const PREFIX: &str = "rst_";
+
+/// The sender of a request. `access` holds the cluster's tokens as of the last check of the
+/// sender's grants. A running watch repeats that check only when the tokens have changed.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    identity: Identity,
+    address: Option<IpAddr>,
+    access: Arc<Access>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Identity {
+    /// A caller who may do everything, because the node does not require tokens.
+    Anybody,
+    /// A process that connected through the admin socket.
+    Local,
+    /// A caller without a token, on a node that requires one. Has the grants of the token
+    /// `anonymous`.
+    Anonymous,
+    Token {
+        name: TokenName,
+        digest: Digest,
+    },
+}
+
+impl Identity {
+    /// Returns the identity that a request claims.
+    fn of(
+        headers: &HeaderMap,
+        extensions: &Extensions,
+        options: &ApiOptions,
+    ) -> Result<Self, ApiError> {
+        if connection_kind(extensions) == Some(ConnectionKind::AdminSocket) {
+            return Ok(Self::Local);
+        }
+        if options.authentication != Authentication::Off
+            && let Some(text) = token_text(headers, extensions)
+        {
+            return Self::of_text(&text).ok_or_else(wrong_token);
+        }
+        let needs_token = options.authentication == Authentication::Required;
+        // With TLS, the browser checks the name itself.
+        let is_tls = connection_kind(extensions) == Some(ConnectionKind::Tls);
+        let host_names = options.host_names.as_deref().filter(|_| !(needs_token && is_tls));
+        refuse_foreign_pages(headers, extensions, host_names)?;
+        Ok(if needs_token { Self::Anonymous } else { Self::Anybody })
+    }
+
+    /// Returns the identity that a token's text, `rst_<name>_<secret>`, claims.
+    fn of_text(text: &str) -> Option<Self> {
+        let (name, _) = text.strip_prefix(PREFIX)?.split_once('_')?;
+        Some(Self::Token { name: name.parse().ok()?, digest: digest(text) })
+    }
+
+    /// Looks up this identity's token in `access`, and fails if it is unknown or its secret is
+    /// wrong or has expired. Returns `None` if the identity may do everything without a token.
+    fn token<'a>(&self, access: &'a Access) -> Result<Option<&'a Token>, ApiError> {
+        match self {
+            Self::Anybody | Self::Local => Ok(None),
+            Self::Anonymous => {
+                let (_, token) = access.tokens.iter().find(|(name, _)| name.is_anonymous()).ok_or_else(|| {
+                    ApiError::unauthenticated(
+                        "this cluster needs a token: send Authorization: Bearer rst_…, or see `roster \
+                         token create` on how to get one",
+                    )
+                })?;
+                Ok(Some(token))
+            }
+            // The comparison need not take constant time. Its duration may tell an attacker how
+            // many bytes of the two digests agree, but nothing about the secret.
+            Self::Token { name, digest } => {
+                let is_valid = |secret: &Secret| {
+                    secret.digest == *digest
+                        && secret.expires_wall_ms.is_none_or(|expiry| unix_ms() < expiry)
+                };
+                let token: &Token = access.tokens.get(name).ok_or_else(wrong_token)?;
+                if token.secrets.iter().any(is_valid) {
+                    return Ok(Some(token));
+                }
+                let mut known = token.secrets.iter().chain(&token.expired);
+                if !known.any(|secret| secret.digest == *digest) {
+                    return Err(wrong_token());
+                }
+                Err(ApiError::unauthenticated(format!(
+                    "this secret of token \"{name}\" has expired; use its newer one, or make one \
+                     with `roster token rotate {name}`"
+                )))
+            }
+        }
+    }
+}
+
+fn connection_kind(extensions: &Extensions) -> Option<ConnectionKind> {
+    extensions.get::<ClientConnection>().map(|connection| connection.kind)
+}
+
+/// Returns the text of a request's token, or `None` if the request has no token. If the
+/// `Authorization` header cannot be parsed, the text is empty, so that the request is refused like
+/// one with a wrong token.
+fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
+    let text = |header: &'a HeaderValue| header.to_str().unwrap_or_default();
+    let Some(header) = headers.get(AUTHORIZATION) else {
+        return headers
+            .get(CONSUL_TOKEN)
+            .filter(|_| is_consul_request(extensions))
+            .map(|header| text(header).into());
+    };
+    let (scheme, token) = text(header).split_once(' ').unwrap_or_default();
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(token.trim().into());
+    }
+    // Eureka's clients cannot send bearer tokens. They only support basic authentication, with a
+    // name and password from their URL, so the password carries the token.
+    let is_of_eureka = || extensions.get::<MatchedPath>().is_some_and(is_eureka_route);
+    let is_basic = scheme.eq_ignore_ascii_case("basic") && is_of_eureka();
+    Some(is_basic.then(|| password(token.trim())).flatten().unwrap_or_default().into())
+}
+
+/// Returns the password of basic authentication.
+fn password(credentials: &str) -> Option<String> {
+    let decoded = String::from_utf8(STANDARD.decode(credentials).ok()?).ok()?;
+    decoded.split_once(':').map(|(_, password)| password.to_owned())
+}
+
+/// Returns whether a request is a health check, which needs no token.
+fn is_health_check(extensions: &Extensions) -> bool {
+    let route = extensions.get::<MatchedPath>();
+    route.is_some_and(|route| ["/livez", "/readyz"].contains(&route.as_str()))
+}
+
+/// Refuses a request without a token if a browser sent it for a page of another site (cross-site
+/// request forgery). Browsers reveal the page's site in `Sec-Fetch-Site`, `Origin` or `Referer`,
+/// which other clients do not send. If the node knows its `host_names`, `Host` must also be one of
+/// them, `localhost` or an IP address, to prevent DNS rebinding.
+fn refuse_foreign_pages(
+    headers: &HeaderMap,
+    extensions: &Extensions,
+    host_names: Option<&[String]>,
+) -> Result<(), ApiError> {
+    // Most requests have so few headers that a linear search is faster than a hash lookup.
+    let text =
+        |name: HeaderName| headers.iter().find(|(known, _)| **known == name)?.1.to_str().ok();
+    let host = text(HOST).unwrap_or_default();
+    let is_other = |page: &str| {
+        let rest = page.split_once("//").map(|(_, rest)| rest);
+        rest.and_then(|rest| rest.split('/').next()) != Some(host)
+    };
+    let route = || extensions.get::<MatchedPath>().map(MatchedPath::as_str);
+    let is_browser = || text(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
+    let is_foreign = match text(SEC_FETCH_SITE) {
+        // Browsers say this of a page that the user asked for, but also of one that they prefetch.
+        Some("none") => route().is_some_and(is_changed_by_get),
+        Some(site) => ["cross-site", "same-site"].contains(&site),
+        // Over plain HTTP, browsers omit `Sec-Fetch-Site`, so check the other headers.
+        None => match [ORIGIN, REFERER].map(text) {
+            // A page can have both left out of a `GET`, whose answer it cannot read. That does harm
+            // only where a `GET` changes something.
+            [None, None] => is_browser() && route().is_some_and(is_changed_by_get),
+            pages => pages.into_iter().flatten().any(is_other),
+        },
+    };
+    if is_foreign {
+        let why = "cross-site requests need a token. If this one came through a proxy, let the proxy \
+                   preserve the Host header";
+        return Err(ApiError::forbidden(why));
+    }
+    // Sentinel's clients are exempt from the `Host` check below: even when given an IP address,
+    // they send its name from a reverse DNS lookup as `Host`. Unlike browsers, they send no
+    // `Accept`.
+    let is_of_sentinel =
+        || route() == Some(MACHINE) && !headers.contains_key(ACCEPT) && !is_browser();
+    if host_names.is_some_and(|names| !is_of_this_node(host, names)) && !is_of_sentinel() {
+        let why = format!(
+            "this node does not serve clients under the name {host:?}; use localhost or an IP \
+             address, or add the name to --host-names. If a proxy sent this request, let the proxy \
+             set the Host header to one of these"
+        );
+        return Err(ApiError::forbidden(why));
+    }
+    Ok(())
+}
+
+/// Returns whether a `Host` header is one of `names`, `localhost` or an IP address. Any other name
+/// may belong to an attacker, who makes it resolve to this machine (DNS rebinding).
+fn is_of_this_node(host: &str, names: &[String]) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let address = name.trim_start_matches('[').trim_end_matches(']');
+    name.is_empty()
+        || name == "localhost"
+        || name.ends_with(".localhost")
+        || address.parse::<IpAddr>().is_ok()
+        || names.iter().any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// Creates the error for an unknown token name or a wrong secret. Both cases get the same error, so
+/// that attackers cannot find out which names exist.
+fn wrong_token() -> ApiError {
+    ApiError::unauthenticated("this token is not valid: it was revoked, has expired or is misspelt")
+}
+
+/// Returns the SHA-256 of a token's text.
+fn digest(text: &str) -> Digest {
+    Digest(Sha256::digest(text.as_bytes()).into())
+}
+
+impl Caller {
+    /// Authenticates a request by its headers, or by the socket on which it arrived.
+    pub fn of(
+        headers: &HeaderMap,
+        extensions: &Extensions,
+        options: &ApiOptions,
+        access: Option<Arc<Access>>,
+    ) -> Result<Self, ApiError> {
+        let connection = extensions.get::<ClientConnection>();
+        let address = connection.map(|connection| connection.address.to_canonical());
+        let caller = Self::authenticate(headers, extensions, options, access);
+        match caller {
+            Ok((identity, access)) => Ok(Self { identity, address, access }),
+            Err(error) => Err(error.with_client(address)),
+        }
+    }
+
+    fn authenticate(
+        headers: &HeaderMap,
+        extensions: &Extensions,
+        options: &ApiOptions,
+        access: Option<Arc<Access>>,
+    ) -> Result<(Identity, Arc<Access>), ApiError> {
+        let identity = Identity::of(headers, extensions, options)?;
+        let is_known = access.is_some() || matches!(identity, Identity::Anybody | Identity::Local);
+        if !is_known {
+            let why = "this node has no state yet and cannot check tokens; use another one";
+            return Err(ApiError::not_ready(why));
+        }
+        let access = access.unwrap_or_default();
+        identity.token(&access)?;
+        if options.authentication == Authentication::Optional {
+            if connection_kind(extensions) == Some(ConnectionKind::PlaintextOnTlsPort) {
+                options.traffic.count_access(AccessIssue::Plain);
+            }
+            if identity == Identity::Anybody && !is_health_check(extensions) {
+                options.traffic.count_access(AccessIssue::NoToken);
+            }
+        }
+        Ok((identity, access))
+    }
+
+    /// Returns the name under which this caller's changes are recorded in the history; `None` for
+    /// [`Identity::Anybody`].
+    pub fn name(&self) -> Option<TokenName> {
+        match &self.identity {
+            Identity::Anybody => None,
+            Identity::Local => LOCAL.parse().ok(),
+            Identity::Anonymous => "anonymous".parse().ok(),
+            Identity::Token { name, .. } => Some(name.clone()),
+        }
+    }
+
+    /// Runs `check` on the grants that the caller's token has in `access`.
+    /// Fails if the token was revoked or `check` reports a missing grant.
+    fn check_grants<T>(
+        &self,
+        access: &Access,
+        check: impl FnOnce(&Grants) -> Result<T, Missing>,
+    ) -> Result<T, ApiError> {
+        static EVERYTHING: LazyLock<Grants> = LazyLock::new(Grants::of_everything);
+        let token = self.identity.token(access).map_err(|e| e.with_client(self.address))?;
+        check(token.map_or(&EVERYTHING, |token| &token.grants))
+            .map_err(|missing| self.forbidden(&missing))
+    }
+
+    fn forbidden(&self, missing: &dyn fmt::Display) -> ApiError {
+        let name = self.name().map(|name| format!("token \"{name}\" may not do this: "));
+        let detail = format!("{}{missing}", name.unwrap_or_default());
+        ApiError::forbidden(detail).with_client(self.address)
+    }
+}
+
+/// The objects that a read request accesses. They determine the grant that the caller needs: by
+/// default a `read` grant that covers the name of each app, shard set or lock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Subject<'a> {
+    Name(&'a str),
+    /// All apps, shard sets and locks. Reading them needs the grant `read *`.
+    Everything,
+    /// The status of the node or of the cluster, which every caller may read.
+    Node,
+    /// The events that match a filter.
+    Events(&'a EventFilter),
+    /// The cluster's tokens. Reading them needs the grant `admin *`.
+    Tokens,
+    /// The whole state. It includes the tokens, so reading it needs the grant `admin *`.
+    Backup,
+}
+
+impl<'a> From<&'a EventFilter> for Subject<'a> {
+    fn from(filter: &'a EventFilter) -> Self {
+        Self::Events(filter)
+    }
+}
+
+macro_rules! subjects {
+    ($($type:ty: $name:ident => $text:expr;)*) => {$(
+        impl<'a> From<&'a $type> for Subject<'a> {
+            fn from($name: &'a $type) -> Self {
+                Self::Name($text.as_str())
+            }
+        }
+    )*};
+}
+
+subjects! {
+    AppName: app => app;
+    InstanceKey: key => key.app;
+    DocumentKey: key => key.app;
+    ShardSetName: set => set;
+    LockKey: lock => lock.name;
+}
+
+impl Subject<'_> {
+    fn authorize(&self, grants: &Grants) -> Result<(), Missing> {
+        match self {
+            Self::Name(name) => grants.require(Level::Read, name),
+            Self::Everything => grants.require_for_all(Level::Read),
+            Self::Node => Ok(()),
+            Self::Events(filter) => authorize_events(filter, grants),
+            Self::Tokens | Self::Backup => grants.require_for_all(Level::Admin),
+        }
+    }
+}
+
+/// Checks that a caller with these grants may see all events that match the filter. A filter by
+/// session needs no grant, since [`SessionIds`] has already checked that the caller may use the
+/// session.
+fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing> {
+    if filter.session.is_some() {
+        return Ok(());
+    }
+    if filter.kinds.intersects(Kinds::administrative()) {
+        grants.require_for_all(Level::Admin)?;
+    }
+    let read = |name| grants.require(Level::Read, name);
+    if filter.kinds.has_app_scoped() {
+        match &filter.apps {
+            Some(apps) => apps.iter().try_for_each(|app| read(app.as_str()))?,
+            None => return grants.require_for_all(Level::Read),
+        }
+    }
+    if filter.kinds.intersects(Kinds::locks()) {
+        match &filter.locks {
+            Some(locks) => locks.iter().try_for_each(|lock| read(lock.name.as_str()))?,
+            None => return grants.require_for_all(Level::Read),
+        }
+    }
+    Ok(())
+}
+
+/// A wrapper around the registry that checks one caller's grants on every call. The methods of the
+/// trait [`Node`], such as those for the node's status, need no grants and are available through
+/// `Deref`.
+#[derive(Clone)]
+pub(crate) struct GuardedRegistry {
+    registry: Arc<dyn Registry>,
+    caller: Caller,
+    pub budget: Budget,
+}
+
+impl Deref for GuardedRegistry {
+    type Target = dyn Node;
+
+    fn deref(&self) -> &(dyn Node + 'static) {
+        &*self.registry
+    }
+}
+
+impl GuardedRegistry {
+    pub fn new(registry: Arc<dyn Registry>, caller: Caller, accounts: &Accounts) -> Self {
+        let budget = match caller.name() {
+            None => accounts.of_anybody(),
+            Some(name) => match caller.access.tokens.get(&name) {
+                Some(token) => accounts.of_token(&name, token),
+                None => accounts.of_socket(),
+            },
+        };
+        Self { registry, caller, budget }
+    }
+
+    /// Returns whether both were made for the same token and secret.
+    pub fn has_same_caller(&self, other: &Self) -> bool {
+        self.caller.identity == other.caller.identity
+    }
+
+    /// Returns the name under which the caller's changes are recorded in the history; `None` if the
+    /// node asks for no token.
+    pub fn caller_name(&self) -> Option<TokenName> {
+        self.caller.name()
+    }
+
+    /// Returns the newest tokens that this node knows.
+    fn access(&self) -> Arc<Access> {
+        self.registry.access().unwrap_or_else(|| self.caller.access.clone())
+    }
+
+    /// Runs `check` on the caller's current grants.
+    pub fn check_grants<T>(
+        &self,
+        check: impl FnOnce(&Grants) -> Result<T, Missing>,
+    ) -> Result<T, ApiError> {
+        self.caller.check_grants(&self.access(), check)
+    }
+
+    /// Creates the error for a grant that the leader has found missing.
+    pub fn forbidden(&self, missing: &dyn fmt::Display) -> ApiError {
+        self.caller.forbidden(missing)
+    }
+
+    /// Returns whether the caller's token still permits a running watch with this filter. The
+    /// grants are checked again only if a token of the cluster has changed, so the call is usually
+    /// cheap.
+    pub fn may_still_follow(&mut self, filter: &EventFilter) -> bool {
+        let access = self.access();
+        if !Arc::ptr_eq(&access, &self.caller.access) {
+            let checked =
+                self.caller.check_grants(&access, |grants| authorize_events(filter, grants));
+            if checked.is_err() {
+                return false;
+            }
+            self.caller.access = access;
+        }
+        // Check the token even if no token has changed, because its secret may have expired.
+        self.caller.identity.token(&self.caller.access).is_ok()
+    }
+
+    /// Returns the validator of session ids for requests that renew or close a session, or add
+    /// something to a session.
+    pub fn session_ids(&self) -> SessionIds {
+        self.session_ids_from(Level::Operate)
+    }
+
+    /// Returns the validator of session ids. A caller who has at least the access `level` on all
+    /// names (a grant such as `operate *`) may identify a session by its number alone. Any other
+    /// caller needs the full id, which includes a secret code.
+    pub fn session_ids_from(&self, level: Level) -> SessionIds {
+        let access = self.access();
+        let is_trusted = self.caller.identity.token(&access).is_ok_and(|token| {
+            token.is_none_or(|token| token.grants.require_for_all(level).is_ok())
+        });
+        SessionIds { key: access.session_key, is_trusted }
+    }
+
+    /// Writes an audit log line for an action of the caller that the event history does not record.
+    pub fn log_audit(&self, what: &str) {
+        let by = self.caller.name();
+        tracing::info!(target: AUDIT, by = by.as_ref().map(TokenName::as_str), "{what}");
+    }
+
+    /// See [`Registry::propose`].
+    pub async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
+        let author = self.author(|grants| command.authorize(grants))?;
+        self.budget.check_state(&self.registry.newest().catalog, &command)?;
+        let Some(author) = author else {
+            return Ok(self.registry.propose(command, None).await?);
+        };
+        let outcome = self.registry.propose(command.clone(), Some(author)).await?;
+        if !matches!(outcome.result, Err(Refusal::TokenRestricted(_))) {
+            return Ok(outcome);
+        }
+        // The command was refused because the token was restricted after this node checked it. The
+        // remaining grants may still permit the command, so wait until this node has applied the
+        // restriction, check again and retry.
+        let newest = self.registry.read(Consistency::Stale, Some(outcome.revision)).await;
+        newest.map_err(ApiError::of_read)?;
+        let author = self.author(|grants| command.authorize(grants))?;
+        Ok(self.registry.propose(command, author).await?)
+    }
+
+    /// Checks the caller's grants with `check`, and returns the author of the command for the log
+    /// entry.
+    fn author(
+        &self,
+        check: impl FnOnce(&Grants) -> Result<(), Missing>,
+    ) -> Result<Option<Author>, ApiError> {
+        let access = self.access();
+        self.caller.check_grants(&access, check)?;
+        Ok(self.caller.name().map(|name| {
+            let known_at = access.tokens.get(&name).map(|token| token.revision);
+            Author { name, known_at: known_at.unwrap_or_default() }
+        }))
+    }
+
+    /// See [`Registry::raise_level`].
+    pub async fn raise_level(&self, level: u32) -> Result<Outcome, ApiError> {
+        let author = self.author(|grants| grants.require_for_all(Level::Admin))?;
+        Ok(self.registry.raise_level(level, author).await?)
+    }
+
+    /// See [`Registry::change_node`]. The audit line comes first, because the change goes on if the
+    /// client closes its connection.
+    pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ApiError> {
+        self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
+        self.log_audit(&match change {
+            NodeChange::Lead => format!("asked to make node {node} the leader"),
+            NodeChange::Remove { .. } => format!("asked to remove node {node}"),
+        });
+        Ok(self.registry.change_node(node, change).await??)
+    }
+
+    /// See [`Registry::drain`]. The audit line comes first, as in [`Self::change_node`].
+    pub async fn drain(&self, node: NodeId, is_drained: bool) -> Result<(), ApiError> {
+        self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
+        let verb = if is_drained { "drain" } else { "resume" };
+        self.log_audit(&format!("asked to {verb} node {node}"));
+        Ok(self.registry.drain(node, is_drained).await??)
+    }
+
+    /// Removes a waiter that an earlier request of the caller put into the queue of a lock, even if
+    /// the caller's token was revoked since.
+    pub async fn clean_up(&self, leave: LeaveQueue) -> Result<Outcome, ApiError> {
+        Ok(self.registry.propose(Command::LeaveQueue(leave), None).await?)
+    }
+
+    /// Checks that the caller may read a subject.
+    pub fn authorize(&self, subject: Subject<'_>) -> Result<(), ApiError> {
+        self.check_grants(|grants| subject.authorize(grants))
+    }
+
+    /// See [`Registry::read`].
+    pub async fn read(
+        &self,
+        subject: impl Into<Subject<'_>>,
+        reading: Reading,
+    ) -> Result<Arc<Version>, ApiError> {
+        let (subject, access) = (subject.into(), self.access());
+        self.caller.check_grants(&access, |grants| subject.authorize(grants))?;
+        let Reading { consistency, min_revision } = reading;
+        let version = self.registry.read(consistency, min_revision).await;
+        let version = version.map_err(ApiError::of_read)?;
+        // The read may have caught up on entries that revoke the token, for example after a network
+        // partition. So check the grants again if any token has changed.
+        let newest = version.catalog.access();
+        if !Arc::ptr_eq(&access, newest) {
+            self.caller.check_grants(newest, |grants| subject.authorize(grants))?;
+        }
+        if subject == Subject::Backup {
+            self.log_audit("read the whole state, for a backup");
+        }
+        Ok(version)
+    }
+
+    /// Returns this node's newest version of the state without any check. Use it only for objects
+    /// for which an earlier command or read has checked the caller's grants.
+    pub fn newest(&self) -> Arc<Version> {
+        self.registry.newest()
+    }
+
+    /// See [`Registry::follow`].
+    pub async fn follow(
+        &self,
+        filter: EventFilter,
+        after: Revision,
+        max_wait: Duration,
+    ) -> Result<Result<Box<dyn Feed>, SubscribeError>, ApiError> {
+        self.check_grants(|grants| authorize_events(&filter, grants))?;
+        let claims = WatchClaims::new(&self.budget, &filter)?;
+        let feed = self.registry.follow(filter.clone(), after, max_wait).await;
+        // Check again: the token may have changed while `follow` waited, and the feed does not
+        // report a token change from before the subscription.
+        self.check_grants(|grants| authorize_events(&filter, grants))?;
+        Ok(feed.map(|feed| claims.attach(feed)))
+    }
+
+    /// See [`Registry::query_history`].
+    pub async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, ApiError> {
+        self.check_grants(|grants| authorize_events(&query.interest, grants))?;
+        self.registry.query_history(query).await.map_err(ApiError::of_read)
+    }
+
+    /// See [`Registry::heartbeat`]. A session id in the heartbeat must have passed
+    /// [`SessionIds::check`].
+    pub async fn heartbeat(
+        &self,
+        heartbeat: Heartbeat,
+    ) -> Result<(Revision, Result<Renewed, HeartbeatError>), ApiError> {
+        let app = match &heartbeat.target {
+            HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {
+                Some(&key.app)
+            }
+            HeartbeatTarget::Session(_) => None,
+        };
+        let apps = heartbeat.acked_epochs.iter().map(|(app, _)| app).chain(app);
+        self.check_grants(|grants| {
+            apps.into_iter().try_for_each(|app| grants.require(Level::Join, app.as_str()))
+        })?;
+        Ok(self.registry.heartbeat(heartbeat).await?)
+    }
+
+    /// See [`Registry::heartbeats`]. Only the leader parses the body, so the leader, not this
+    /// function, checks the grants for each heartbeat.
+    pub async fn heartbeats(
+        &self,
+        body: HeartbeatBatchBody,
+    ) -> Result<(Revision, BodyAnswer), ApiError> {
+        // Check the token again, because its secret may have been replaced while the body was
+        // arriving. The leader could not detect that, since it gets only the token's name.
+        self.check_grants(|_| Ok(()))?;
+        let caller = match &self.caller.identity {
+            Identity::Anybody | Identity::Local => None,
+            Identity::Anonymous | Identity::Token { .. } => self.caller.name(),
+        };
+        Ok(self.registry.heartbeats(HeartbeatBatchBody { caller, ..body }).await?)
+    }
+}
+
+/// Validates and formats session ids for one caller. The client that opens a session gets the full
+/// id: the session's number and a secret code. Other clients see only the number, which is not
+/// enough to use the session unless they have a grant such as `operate *`, which covers all names.
+#[derive(Clone, Copy, Debug)]
+pub struct SessionIds {
+    /// The key from which the secret part of each session id is computed. `None` while the
+    /// cluster's level (the version of its commands and records) is 0: at that level, session ids
+    /// have no secret part.
+    key: Option<SessionKey>,
+    /// True if the caller may use any session by its number alone, without the secret part of its
+    /// id.
+    is_trusted: bool,
+}
+
+/// A session id as a client sent it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GivenSession {
+    pub id: SessionId,
+    code: Option<u64>,
+}
+
+impl fmt::Display for GivenSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.code {
+            Some(code) => write!(f, "{}.{code:016x}", self.id),
+            None => self.id.fmt(f),
+        }
+    }
+}
+
+impl FromStr for GivenSession {
+    type Err = roster_registry::names::InvalidName;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (id, code) = match text.split_once('.') {
+            Some((id, code)) => (id, Some(code)),
+            None => (text, None),
+        };
+        let is_code = |code: &str| {
+            code.len() == 16 && code.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        };
+        let code = match code {
+            Some(code) if is_code(code) => u64::from_str_radix(code, 16).ok(),
+            Some(_) => return Err(Self::Err::NotANumber),
+            None => None,
+        };
+        Ok(Self { id: id.parse()?, code })
+    }
+}
+
+impl SessionIds {
+    /// Creates the validator for a caller with these grants; `None` stands for a caller who may do
+    /// everything.
+    pub fn of(access: &Access, caller: Option<&Grants>) -> Self {
+        let is_trusted = caller.is_none_or(|grants| grants.require_for_all(Level::Operate).is_ok());
+        Self { key: access.session_key, is_trusted }
+    }
+
+    /// Returns the session's number if the caller may use the session.
+    pub fn check(&self, given: GivenSession) -> Option<SessionId> {
+        let is_right = match given.code {
+            // `code` is the secret part of the id. A node without a key, such as one that has no
+            // state yet, cannot verify it. It accepts only callers who may use any session.
+            Some(code) => self.key.map_or(self.is_trusted, |key| key.sign(given.id) == code),
+            None => self.is_trusted,
+        };
+        is_right.then_some(given.id)
+    }
+
+    /// Parses a session id and checks that the caller may use the session. An id with a wrong
+    /// secret code gets the error `unknown-session`, since it may come from an earlier cluster,
+    /// which computed its codes with another key.
+    pub(crate) fn read(&self, text: &str) -> Result<SessionId, ApiError> {
+        let given = text.parse().map_err(Invalid::name("session"))?;
+        self.check(given).ok_or_else(|| ApiError::not_your_session(given.id))
+    }
+
+    /// Returns the session's id including its secret code. Only the session's owner may see it.
+    pub(crate) fn full(&self, session: SessionId) -> SmolStr {
+        let code = self.key.map(|key| key.sign(session));
+        GivenSession { id: session, code }.to_smolstr()
+    }
+}
+
+impl fmt::Debug for GuardedRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GuardedRegistry").field("caller", &self.caller.name()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_state_leaves_the_code_of_a_session_to_the_leader_if_it_is_open() {
+        let given: GivenSession = "7.00000000000000ff".parse().expect("an id");
+        for (key, is_trusted, is_accepted) in [
+            (None, true, true),
+            (None, false, false),
+            (Some(SessionKey::new([1; 16])), true, false),
+        ] {
+            let checked = SessionIds { key, is_trusted }.check(given);
+            assert_eq!(checked.is_some(), is_accepted, "{key:?} {is_trusted}");
+        }
+    }
+}

@@ -1,0 +1,770 @@
+//! Extractors for the parts of a request: names in the path, query parameters, conditions and
+//! bodies. Invalid values become an error with status 4xx that names the field.
+
+use std::borrow::Cow;
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::extract::path::ErrorKind;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{FromRef, FromRequest, FromRequestParts, Path, Request};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use http::HeaderMap;
+use http::header::{ACCEPT, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, ORIGIN};
+use http::request::Parts;
+use http_body::Body as _;
+use http_body_util::BodyExt;
+use percent_encoding::{percent_decode, percent_decode_str};
+use roster_registry::command::{Condition, Request as Once};
+use roster_registry::limits::DOCUMENT_BYTES_MAX;
+use roster_registry::names::{
+    AppName, DocumentName, IdempotencyKey, InstanceId, InstanceKey, InvalidName, LockName, NodeId,
+    Revision, ShardSetName, TokenName,
+};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
+use smol_str::{SmolStr, ToSmolStr, format_smolstr};
+use tokio::time::timeout;
+use twox_hash::XxHash64;
+
+use crate::error::{ApiError, Invalid};
+use crate::http::in_flight::InFlight;
+use crate::registry::{Consistency, Encoding};
+use crate::wire::document::DocumentBody;
+use crate::wire::scalar::short_text;
+
+/// `{app}` of the path.
+pub(crate) struct App(pub AppName);
+
+/// `{app}` and `{id}` of the path.
+pub(crate) struct Key(pub InstanceKey);
+
+/// `{id}` of the path: an instance of any app.
+pub(crate) struct Id(pub InstanceId);
+
+/// `{app}` and `{name}` of the path.
+#[derive(Clone)]
+pub(crate) struct DocumentKey {
+    pub app: AppName,
+    pub name: DocumentName,
+}
+
+/// `{session}` of the path, not parsed yet; `SessionIds` parses and checks it.
+pub(crate) struct Session(pub SmolStr);
+
+/// `{set}` of the path.
+pub(crate) struct Set(pub ShardSetName);
+
+/// `{name}` of the path: the name of a lock or an election.
+pub(crate) struct Lock(pub LockName);
+
+/// `{name}` of the path: the name of a token.
+pub(crate) struct Token(pub TokenName);
+
+/// `{node}` of the path: the id of a node.
+pub(crate) struct NodeNumber(pub NodeId);
+
+/// `{set}` and `{id}` of the path: a worker of a shard set.
+pub(crate) struct SetWorker {
+    pub set: ShardSetName,
+    pub worker: InstanceId,
+}
+
+macro_rules! from_path {
+    ($($extractor:ident($($name:ident),+) = $made:expr;)*) => {$(
+        impl<S: Send + Sync> FromRequestParts<S> for $extractor {
+            type Rejection = ApiError;
+
+            async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+                let names = Path::from_request_parts(parts, state).await;
+                let Path([$($name),+]): Path<[SmolStr; _]> = names.map_err(bad_path)?;
+                Ok($made)
+            }
+        }
+    )*};
+}
+
+from_path! {
+    App(app) = Self(AppName::new(app).map_err(Invalid::name("app"))?);
+    Key(app, id) = Self(InstanceKey {
+        app: AppName::new(app).map_err(Invalid::name("app"))?,
+        id: InstanceId::new(id).map_err(Invalid::name("id"))?,
+    });
+    Id(id) = Self(InstanceId::new(id).map_err(Invalid::name("id"))?);
+    DocumentKey(app, name) = Self {
+        app: AppName::new(app).map_err(Invalid::name("app"))?,
+        name: DocumentName::new(name).map_err(Invalid::name("name"))?,
+    };
+    Session(session) = Self(session);
+    Set(set) = Self(ShardSetName::new(set).map_err(Invalid::name("set"))?);
+    Lock(name) = Self(LockName::new(name).map_err(Invalid::name("name"))?);
+    Token(name) = Self(TokenName::new(name).map_err(Invalid::name("name"))?);
+    NodeNumber(node) = Self(node.parse().map_err(|_| Invalid::new("node", "is not a node id, a number"))?);
+    SetWorker(set, worker) = Self {
+        set: ShardSetName::new(set).map_err(Invalid::name("set"))?,
+        worker: InstanceId::new(worker).map_err(Invalid::name("id"))?,
+    };
+}
+
+fn bad_path(rejection: PathRejection) -> ApiError {
+    if let PathRejection::FailedToDeserializePathParams(failed) = &rejection
+        && let ErrorKind::InvalidUtf8InPathParam { key } = failed.kind()
+    {
+        return Invalid::new(key.clone(), "is not UTF-8").into();
+    }
+    Invalid::new("path", rejection.body_text()).into()
+}
+
+/// Maximum number of times that a request may repeat a parameter, such as `?app=`. A client that
+/// needs the events of more apps or locks can subscribe to all of them instead.
+pub(crate) const VALUES_MAX: usize = 1_000;
+
+/// Length in bytes from which a query counts as in flight, and the memory of each of its parameters.
+const LONG_QUERY_BYTES: usize = 256;
+const PARAMETER_BYTES: usize = 128;
+
+/// The query parameters. A handler takes the parameters that it knows and then calls
+/// [`Params::end`], which rejects all others, such as misspelt ones.
+pub(crate) struct Params {
+    /// Parameters not taken yet.
+    left: Vec<(String, String)>,
+    /// Parameters not taken yet whose value need not be UTF-8, see [`BINARY_PARAMETERS`].
+    left_bytes: Vec<(String, Vec<u8>)>,
+    taken: Vec<String>,
+}
+
+/// Returns true if a parameter's name is safe to use in the error code `invalid-<name>`: only
+/// lower-case letters and underscores, like the names of all known parameters.
+fn is_safe_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
+}
+
+/// Parameters whose value need not be UTF-8: the keys of a ring.
+const BINARY_PARAMETERS: [&str; 1] = ["key"];
+
+impl<S: Send + Sync> FromRequestParts<S> for Params {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Self::parse(counted_query(parts)?)
+    }
+}
+
+/// Returns a request's query, after counting the memory that it takes once it is parsed.
+pub(crate) fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
+    let query = parts.uri.query().unwrap_or_default();
+    if query.len() >= LONG_QUERY_BYTES
+        && let Some(in_flight) = parts.extensions.get::<InFlight>()
+    {
+        in_flight.grow(query.len() + PARAMETER_BYTES * query.split('&').count())?;
+    }
+    Ok(query)
+}
+
+impl Params {
+    fn parse(query: &str) -> Result<Self, ApiError> {
+        let mut left: Vec<(String, String)> = Vec::new();
+        let mut left_bytes: Vec<(String, Vec<u8>)> = Vec::new();
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = form_text(name).ok_or_else(|| Invalid::new("query", "is not UTF-8"))?;
+            if BINARY_PARAMETERS.contains(&&*name) {
+                left_bytes.push((name.into_owned(), form_bytes(value.as_bytes())));
+                continue;
+            }
+            let Some(value) = form_text(value) else {
+                let field =
+                    if is_safe_name(&name) { name.into_owned() } else { "query".to_owned() };
+                return Err(Invalid::new(field, "is not UTF-8").into());
+            };
+            left.push((name.into_owned(), value.into_owned()));
+        }
+        Ok(Self { left, left_bytes, taken: Vec::new() })
+    }
+
+    /// Takes a parameter whose value need not be UTF-8.
+    pub fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
+        let at = self.left_bytes.iter().position(|(known, _)| known == name)?;
+        let (name, value) = self.left_bytes.remove(at);
+        self.taken.push(name);
+        Some(value)
+    }
+
+    pub fn text(&mut self, name: &str) -> Option<String> {
+        let at = self.left.iter().position(|(known, _)| known == name)?;
+        let (name, value) = self.left.remove(at);
+        self.taken.push(name);
+        Some(value)
+    }
+
+    /// Takes all values of a parameter that may be repeated, at most [`VALUES_MAX`] times.
+    pub fn all(&mut self, name: &'static str) -> Result<Vec<String>, Invalid> {
+        let taken = self.left.extract_if(.., |(known, _)| known == name);
+        let values: Vec<_> = taken.map(|(_, value)| value).collect();
+        if values.len() > VALUES_MAX {
+            let why = format!("is given {} times; the limit is {VALUES_MAX}", values.len());
+            return Err(Invalid::new(name, why));
+        }
+        Ok(values)
+    }
+
+    pub fn number(&mut self, name: &'static str) -> Result<Option<u64>, Invalid> {
+        let not_a_number = |_| Invalid::new(name, "is not a number");
+        self.text(name).map(|text| text.parse().map_err(not_a_number)).transpose()
+    }
+
+    pub fn flag(&mut self, name: &'static str) -> Result<Option<bool>, Invalid> {
+        match self.text(name).as_deref() {
+            None => Ok(None),
+            Some("true" | "1") => Ok(Some(true)),
+            Some("false" | "0") => Ok(Some(false)),
+            Some(_) => Err(Invalid::new(name, "must be true or false")),
+        }
+    }
+
+    /// Takes the read options: `?consistency=` and `?min_revision=`.
+    pub fn reading(&mut self) -> Result<Reading, Invalid> {
+        let consistency = match self.text("consistency").as_deref() {
+            None | Some("linearizable") => Consistency::Linearizable,
+            Some("stale") => Consistency::Stale,
+            Some(_) => {
+                return Err(Invalid::new("consistency", "must be linearizable or stale"));
+            }
+        };
+        let min_revision = self.number("min_revision")?.map(Revision);
+        Ok(Reading { consistency, min_revision })
+    }
+
+    /// Takes a parameter and parses its value as a validated name, such as an [`AppName`].
+    pub fn name<N>(
+        &mut self,
+        field: &'static str,
+        name: impl Fn(String) -> Result<N, InvalidName>,
+    ) -> Result<Option<N>, Invalid> {
+        self.text(field).map(name).transpose().map_err(Invalid::name(field))
+    }
+
+    /// Returns the author of a change for the history: the name of the caller's token, followed by
+    /// the value of `?by=`. Without a token, the author is the value of `?by=` or, if that is
+    /// missing too, the caller's address.
+    pub fn by(&mut self, token: Option<TokenName>, origin: Origin) -> Result<SmolStr, Invalid> {
+        let by = match self.text("by") {
+            Some(by) if by.is_empty() => return Err(Invalid::new("by", "must not be empty")),
+            by => by.map(|by| short_text("by", by.into())).transpose()?,
+        };
+        Ok(match (token, by) {
+            (Some(token), Some(by)) => format_smolstr!("{token}: {by}"),
+            (Some(token), None) => token.to_smolstr(),
+            (None, by) => by.unwrap_or(origin.0),
+        })
+    }
+
+    /// Rejects the request if it has query parameters that the handler has not taken, which means
+    /// that they are unknown or repeated.
+    pub fn end(self) -> Result<(), ApiError> {
+        let names = self.left.into_iter().map(|(name, _)| name);
+        let mut names = names.chain(self.left_bytes.into_iter().map(|(name, _)| name));
+        match names.next() {
+            None => Ok(()),
+            Some(name) if self.taken.contains(&name) => {
+                Err(Invalid::new(name, "is given more than once").into())
+            }
+            Some(name) => Err(ApiError::unknown_parameter(name)),
+        }
+    }
+}
+
+/// The connection by which a request reached the node. See
+/// [`ApiService::for_connection`](crate::ApiService::for_connection).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientConnection {
+    /// The client's address.
+    pub address: IpAddr,
+    pub kind: ConnectionKind,
+}
+
+/// The kind of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionKind {
+    /// Over TCP without TLS, on a port that also accepts TLS.
+    PlaintextOnTlsPort,
+    /// Over TCP, on a port without TLS.
+    Plaintext,
+    Tls,
+    /// Over the Unix socket in the node's data folder, which only the user that runs the node can
+    /// open.
+    AdminSocket,
+}
+
+/// The client's IP address, or `unknown`. The event history records it as the author of a change if
+/// the request has neither a token nor `?by=`.
+pub(crate) struct Origin(pub SmolStr);
+
+impl<S: Send + Sync> FromRequestParts<S> for Origin {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self(match parts.extensions.get::<ClientConnection>() {
+            Some(connection) => connection.address.to_canonical().to_smolstr(),
+            None => SmolStr::new_static("unknown"),
+        }))
+    }
+}
+
+/// The read options: consistency and minimum revision.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading {
+    pub consistency: Consistency,
+    pub min_revision: Option<Revision>,
+}
+
+/// Options for a linearizable read.
+pub(crate) const LINEARIZABLE_READ: Reading =
+    Reading { consistency: Consistency::Linearizable, min_revision: None };
+
+/// Options for a stale read, which answers from this node's memory without asking the leader.
+pub(crate) const STALE_READ: Reading =
+    Reading { consistency: Consistency::Stale, min_revision: None };
+
+/// Decodes text from a form or a query, where `+` is a space. `None` if it is not UTF-8.
+pub(crate) fn form_text(raw: &str) -> Option<Cow<'_, str>> {
+    if !raw.contains(['+', '%']) {
+        return Some(Cow::Borrowed(raw));
+    }
+    let spaced = raw.replace('+', " ");
+    percent_decode_str(&spaced).decode_utf8().ok().map(|text| Cow::Owned(text.into_owned()))
+}
+
+/// Decodes bytes from a form or a query, where `+` is a space.
+fn form_bytes(raw: &[u8]) -> Vec<u8> {
+    let spaced: Vec<u8> = raw.iter().map(|b| if *b == b'+' { b' ' } else { *b }).collect();
+    percent_decode(&spaced).collect()
+}
+
+/// Decodes the pairs of a form or a query as leniently as a servlet container: invalid UTF-8 is
+/// replaced.
+pub(crate) fn form_pairs(raw: &[u8]) -> impl Iterator<Item = (String, String)> + '_ {
+    let text = |part: &[u8]| String::from_utf8_lossy(&form_bytes(part)).into_owned();
+    raw.split(|b| *b == b'&').filter(|pair| !pair.is_empty()).map(move |pair| {
+        let end = pair.iter().position(|b| *b == b'=').unwrap_or(pair.len());
+        (text(&pair[..end]), text(pair.get(end + 1..).unwrap_or_default()))
+    })
+}
+
+/// The condition of a write: `If-None-Match: *` or `If-Match: "r<revision>"`.
+pub(crate) struct When(pub Condition);
+
+impl<S: Send + Sync> FromRequestParts<S> for When {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        condition(&parts.headers).map(Self).map_err(ApiError::from)
+    }
+}
+
+fn condition(headers: &HeaderMap) -> Result<Condition, Invalid> {
+    match (headers.get(IF_NONE_MATCH), headers.get(IF_MATCH)) {
+        (None, None) => Ok(Condition::Any),
+        (Some(_), Some(_)) => Err(Invalid::new("if-match", "and If-None-Match exclude each other")),
+        (Some(star), None) if star == "*" => Ok(Condition::Absent),
+        (Some(_), None) => Err(Invalid::new("if-none-match", "can only be *")),
+        (None, Some(tag)) => tag
+            .to_str()
+            .ok()
+            .and_then(|tag| tag.strip_prefix("\"r")?.strip_suffix('"')?.parse().ok())
+            .map(Condition::Unchanged)
+            .ok_or_else(|| {
+                Invalid::new("if-match", "must be an ETag returned by Roster: \"r<revision>\"")
+            }),
+    }
+}
+
+/// Rejects conditional headers on writes that do not support them, rather than ignoring them.
+pub(crate) struct Unconditional;
+
+impl<S: Send + Sync> FromRequestParts<S> for Unconditional {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        for name in [IF_MATCH, IF_NONE_MATCH] {
+            if parts.headers.contains_key(&name) {
+                return Err(Invalid::new(name.as_str().to_owned(), "is not supported here").into());
+            }
+        }
+        Ok(Self)
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Encoding {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(encoding(&parts.headers))
+    }
+}
+
+/// Chooses the encoding of the response: the one that `Accept` names, or else the encoding of the
+/// request's body.
+fn encoding(headers: &HeaderMap) -> Encoding {
+    let accepts = |wanted: fn(&str) -> bool| {
+        let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).any(|value| wanted(media_type(value)))
+    };
+    match (accepts(is_msgpack), accepts(is_json), kind_of(headers)) {
+        (true, ..) | (false, false, Kind::Msgpack) => Encoding::Msgpack,
+        (false, true, _) | (false, false, Kind::Json | Kind::Form | Kind::Other) => Encoding::Json,
+    }
+}
+
+/// A request body within the size limit, with the headers needed to parse it.
+pub(crate) struct Content {
+    pub bytes: Bytes,
+    kind: Kind,
+    path: String,
+    idempotency_key: Option<Vec<u8>>,
+    in_flight: Option<InFlight>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Json,
+    Msgpack,
+    /// `application/x-www-form-urlencoded`. `curl -d` also sends JSON with this content type, so
+    /// operations that do not expect a form parse such a body as JSON.
+    Form,
+    Other,
+}
+
+/// Maximum size of a request body in bytes.
+pub(crate) struct BodyLimit(pub usize);
+
+impl<S: Send + Sync> FromRequest<S> for Content
+where
+    BodyLimit: FromRef<S>,
+{
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let kind = kind_of(request.headers());
+        let key = request.headers().get("idempotency-key").map(|key| key.as_bytes().to_vec());
+        // The path is only needed with an idempotency key, for the digest of the request.
+        let path = key.as_ref().map(|_| request.uri().to_string()).unwrap_or_default();
+        let (mut parts, body) = request.into_parts();
+        let in_flight = parts.extensions.remove::<InFlight>();
+        let bytes = read(body, BodyLimit::from_ref(state), in_flight.as_ref()).await?;
+        Ok(Self { bytes, kind, path, idempotency_key: key, in_flight })
+    }
+}
+
+/// Time limit for receiving a request body, since unfinished bodies take memory.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Size in bytes from which parsing a body takes long enough to delay heartbeats.
+const COSTLY_BODY_BYTES: usize = 16 * 1024;
+
+async fn read(
+    mut body: axum::body::Body,
+    BodyLimit(limit): BodyLimit,
+    in_flight: Option<&InFlight>,
+) -> Result<Bytes, ApiError> {
+    if body.is_end_stream() {
+        return Ok(Bytes::new());
+    }
+    let make_room = |bytes: &mut Vec<u8>, more: usize| {
+        let needed = bytes.len().saturating_add(more);
+        if needed > limit {
+            return Err(ApiError::too_large(format!(
+                "the body is over the limit of {limit} bytes"
+            )));
+        }
+        if needed > bytes.capacity() {
+            let capacity = needed.max(2 * bytes.capacity()).min(limit);
+            in_flight.map_or(Ok(()), |counted| counted.grow(capacity - bytes.capacity()))?;
+            bytes.reserve_exact(capacity - bytes.len());
+        }
+        Ok(())
+    };
+    let mut bytes = Vec::new();
+    make_room(&mut bytes, body.size_hint().lower().try_into().unwrap_or(usize::MAX))?;
+    let receive = async {
+        while let Some(frame) = body.frame().await {
+            let cut = |e| ApiError::malformed(format!("the body did not arrive completely: {e}"));
+            let data = frame.map_err(cut)?.into_data().unwrap_or_default();
+            make_room(&mut bytes, data.len())?;
+            bytes.extend_from_slice(&data);
+        }
+        Ok(())
+    };
+    timeout(BODY_TIMEOUT, receive).await.unwrap_or_else(|_| {
+        let seconds = BODY_TIMEOUT.as_secs();
+        Err(ApiError::malformed(format!("the body did not arrive within {seconds} s")))
+    })?;
+    if let Some(in_flight) = in_flight.filter(|_| bytes.len() >= COSTLY_BODY_BYTES) {
+        in_flight.take_turn().await;
+    }
+    Ok(bytes.into())
+}
+
+fn kind_of(headers: &HeaderMap) -> Kind {
+    let Some(value) = headers.get(CONTENT_TYPE) else { return Kind::Json };
+    let media_type = media_type(value.to_str().unwrap_or("?"));
+    if is_json(media_type) {
+        Kind::Json
+    } else if is_msgpack(media_type) {
+        Kind::Msgpack
+    } else if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
+        Kind::Form
+    } else if media_type.eq_ignore_ascii_case("text/plain") && !headers.contains_key(ORIGIN) {
+        // JavaScript's `fetch` gives this type to every string. A page of any site may send it
+        // without asking the server first, but its browser then adds `Origin`.
+        Kind::Json
+    } else {
+        Kind::Other
+    }
+}
+
+/// Returns whether a msgpack value is an array.
+pub(crate) fn is_msgpack_array(bytes: &[u8]) -> bool {
+    matches!(bytes.first(), Some(0x90..=0x9f | 0xdc | 0xdd))
+}
+
+/// A media type without its parameters.
+fn media_type(value: &str) -> &str {
+    value.split(';').next().unwrap_or_default().trim()
+}
+
+fn is_json(media_type: &str) -> bool {
+    media_type.eq_ignore_ascii_case("application/json")
+        || media_type.to_ascii_lowercase().ends_with("+json")
+}
+
+fn is_msgpack(media_type: &str) -> bool {
+    ["application/msgpack", "application/x-msgpack", "application/vnd.msgpack"]
+        .iter()
+        .any(|known| media_type.eq_ignore_ascii_case(known))
+}
+
+impl Content {
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// Fails if the body is over a limit that is lower than that for all bodies.
+    pub fn limit_to(&self, limit: usize, advice: &str) -> Result<(), ApiError> {
+        match self.bytes.len() {
+            length if length <= limit => Ok(()),
+            length => Err(ApiError::too_large(format!(
+                "the body has {length} bytes, over the limit of {limit}; {advice}"
+            ))),
+        }
+    }
+
+    /// Counts the answer to a write as in flight before the write is made, since it cannot be
+    /// refused afterwards.
+    pub fn reserve_answer(&self, bytes: usize) -> Result<(), ApiError> {
+        self.in_flight.as_ref().map_or(Ok(()), |in_flight| in_flight.grow(bytes))
+    }
+
+    /// Returns the encoding of the body, for operations that accept both JSON and MessagePack.
+    pub fn encoding(&self) -> Result<Encoding, ApiError> {
+        match self.kind {
+            Kind::Json | Kind::Form => Ok(Encoding::Json),
+            Kind::Msgpack => Ok(Encoding::Msgpack),
+            Kind::Other => Err(ApiError::content_type("application/json or application/msgpack")),
+        }
+    }
+
+    /// Returns the undecoded pairs of a form, or nothing for other content types.
+    pub fn form(&self) -> &[u8] {
+        if self.kind == Kind::Form { &self.bytes } else { b"" }
+    }
+
+    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, ApiError> {
+        self.expect_json()?;
+        from_json(&self.bytes)
+    }
+
+    fn expect_json(&self) -> Result<(), ApiError> {
+        match self.kind {
+            Kind::Json | Kind::Form => Ok(()),
+            Kind::Msgpack | Kind::Other => Err(ApiError::content_type("application/json")),
+        }
+    }
+
+    /// Parses the body as JSON; `None` on any error.
+    pub fn json_if_valid<'a, T: Deserialize<'a>>(&'a self) -> Option<T> {
+        self.expect_json().ok().and_then(|()| serde_json::from_slice(&self.bytes).ok())
+    }
+
+    /// Parses a body that is an app's document: any JSON value.
+    pub fn document(&self) -> Result<DocumentBody, ApiError> {
+        self.expect_json()?;
+        if self.bytes.len() > DOCUMENT_BYTES_MAX {
+            return Err(ApiError::too_large(format!(
+                "the document is {} bytes; the limit is {DOCUMENT_BYTES_MAX}",
+                self.bytes.len()
+            )));
+        }
+        DocumentBody::read(&self.bytes)
+    }
+
+    /// Same as [`Content::json`], with the default for an empty body.
+    pub fn json_or_default<'a, T: Deserialize<'a> + Default>(&'a self) -> Result<T, ApiError> {
+        if self.is_empty() { Ok(T::default()) } else { self.json() }
+    }
+
+    pub fn json_or_msgpack<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+        match self.encoding()? {
+            Encoding::Json => from_json(&self.bytes),
+            Encoding::Msgpack => from_msgpack(&self.bytes),
+        }
+    }
+
+    /// Same as [`Content::json_or_msgpack`], with the default for an empty body.
+    pub fn json_or_msgpack_or_default<T: DeserializeOwned + Default>(&self) -> Result<T, ApiError> {
+        if self.is_empty() { Ok(T::default()) } else { self.json_or_msgpack() }
+    }
+
+    /// Returns the request's idempotency key, if there is one, with a digest that detects reuse of
+    /// the key for a different request. The key is hashed together with the caller's name, so that
+    /// one caller cannot replay another's response, which may contain a secret session id.
+    pub fn idempotency_key(&self, caller: Option<TokenName>) -> Result<Option<Once>, Invalid> {
+        let Some(key) = &self.idempotency_key else { return Ok(None) };
+        let invalid = |why: String| Invalid::new("idempotency-key", why);
+        let text = str::from_utf8(key).map_err(|_| invalid("is not UTF-8".into()))?;
+        let key = IdempotencyKey::new(text).map_err(|e| invalid(e.to_string()))?;
+        let key = match caller {
+            Some(caller) => {
+                let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(format!("{caller} {key}")));
+                IdempotencyKey::new(hash).map_err(|e| invalid(e.to_string()))?
+            }
+            None => key,
+        };
+        Ok(Some(Once { key, digest: (self.digest(1), self.digest(2)), part: 0 }))
+    }
+
+    /// Rejects an idempotency key where it would have no effect; `why` is the explanation.
+    pub fn reject_idempotency_key(&self, why: &str) -> Result<(), Invalid> {
+        match &self.idempotency_key {
+            Some(_) => Err(Invalid::new("idempotency-key", why)),
+            None => Ok(()),
+        }
+    }
+
+    fn digest(&self, seed: u64) -> u64 {
+        let mut hasher = XxHash64::with_seed(seed);
+        std::hash::Hasher::write(&mut hasher, self.path.as_bytes());
+        std::hash::Hasher::write(&mut hasher, &[0]);
+        std::hash::Hasher::write(&mut hasher, &self.bytes);
+        std::hash::Hasher::finish(&hasher)
+    }
+}
+
+fn from_json<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ApiError> {
+    // Reject arrays, which serde would accept for a struct by assigning the items to the fields in
+    // order.
+    if bytes.trim_ascii_start().starts_with(b"[") {
+        return Err(Invalid::new("body", "must be a JSON object").into());
+    }
+    serde_json::from_slice(bytes).map_err(|_| explain_json::<T>(bytes))
+}
+
+/// Parses an invalid body again, with a slower parser that reports where the error is.
+fn explain_json<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> ApiError {
+    let mut reader = serde_json::Deserializer::from_slice(bytes);
+    match serde_path_to_error::deserialize::<_, T>(&mut reader) {
+        Ok(_) => ApiError::malformed("there is extra data after the JSON document"),
+        Err(e) if e.inner().is_data() => data_error(e.path(), &e.inner().to_string()),
+        Err(e) => ApiError::malformed(format!("the body is not valid JSON: {}", e.inner())),
+    }
+}
+
+fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    if is_msgpack_array(bytes) {
+        return Err(Invalid::new("body", "must be a map").into());
+    }
+    let mut rest = bytes;
+    match rmp_serde::from_read(&mut rest) {
+        Ok(value) if rest.is_empty() => Ok(value),
+        Ok(_) => Err(ApiError::malformed("there is extra data after the msgpack document")),
+        Err(_) => Err(explain_msgpack::<T>(bytes)),
+    }
+}
+
+/// Parses an invalid body again, with a slower parser that reports where the error is.
+fn explain_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> ApiError {
+    let mut reader = rmp_serde::Deserializer::new(bytes);
+    match serde_path_to_error::deserialize::<_, T>(&mut reader) {
+        Ok(_) => ApiError::malformed("the body is not a valid msgpack document"),
+        Err(e) => match e.inner() {
+            rmp_serde::decode::Error::Syntax(why) => data_error(e.path(), why),
+            why => ApiError::malformed(format!("the body is not a valid msgpack document: {why}")),
+        },
+    }
+}
+
+/// Creates the error for well-formed data of the wrong type. The error names the field.
+pub(crate) fn data_error(path: &serde_path_to_error::Path, why: &str) -> ApiError {
+    match classify_mismatch(path, why) {
+        FieldMismatch::Unknown(field) => ApiError::unknown_field(field, why.to_owned()),
+        FieldMismatch::Invalid(invalid) => invalid.into(),
+    }
+}
+
+enum FieldMismatch {
+    Unknown(String),
+    Invalid(Invalid),
+}
+
+fn classify_mismatch(path: &serde_path_to_error::Path, why: &str) -> FieldMismatch {
+    if let Some(field) = quoted_after(why, "unknown field ") {
+        return FieldMismatch::Unknown(field);
+    }
+    let named =
+        quoted_after(why, "missing field ").or_else(|| quoted_after(why, "duplicate field "));
+    let field = named.or_else(|| last_name(path)).unwrap_or_else(|| "body".to_owned());
+    FieldMismatch::Invalid(Invalid::new(field, format!("is not valid: {why}")))
+}
+
+fn quoted_after(text: &str, before: &str) -> Option<String> {
+    let rest = text.strip_prefix(before)?.strip_prefix('`')?;
+    rest.split_once('`').map(|(name, _)| name.to_owned())
+}
+
+/// Returns the name of the innermost field on the path to a parse error. Stops at fields such as
+/// `metadata`, so that the keys inside them are not reported as field names.
+fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
+    let mut name = None;
+    for segment in path.iter() {
+        if let serde_path_to_error::Segment::Map { key } = segment {
+            name = Some(key.clone());
+            if ["metadata", "acked_epochs", "scaling"].contains(&key.as_str()) {
+                break;
+            }
+        }
+    }
+    name
+}
+
+/// Parses one item of a batch. On failure, returns the error's code and detail; the other items of
+/// the batch are not affected.
+pub(crate) fn item_from_json<'a, T: Deserialize<'a>>(raw: &'a str) -> Result<T, (String, String)> {
+    if raw.starts_with('[') {
+        let invalid = Invalid::new("item", "must be a JSON object");
+        return Err((invalid.code(), invalid.detail()));
+    }
+    serde_json::from_str(raw).or_else(|_| {
+        // Parse the item again, with a slower parser that reports where the error is.
+        let mut reader = serde_json::Deserializer::from_str(raw);
+        serde_path_to_error::deserialize(&mut reader).map_err(|e| {
+            match classify_mismatch(e.path(), &e.inner().to_string()) {
+                FieldMismatch::Unknown(_) => ("unknown-field".to_owned(), e.inner().to_string()),
+                FieldMismatch::Invalid(invalid) => (invalid.code(), invalid.detail()),
+            }
+        })
+    })
+}

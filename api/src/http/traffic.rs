@@ -1,0 +1,397 @@
+//! Counters and latencies of HTTP requests, by route, method and class of status. The labels of
+//! metrics never contain text from clients: a route is a template, such as `/v1/apps/{app}`.
+//!
+//! Counting a request costs four relaxed atomic additions and two clock reads. Each route looks up
+//! its counters once, at its first request.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use http::{Method, StatusCode};
+use parking_lot::RwLock;
+use roster_registry::histogram::{Distribution, Histogram};
+
+use crate::compat::sentinel::machine_refusals::{MachineRefusal, MachineRefusals};
+use crate::http::conventions::FailureLog;
+use crate::wire::scalar::unix_ms;
+
+const MS: u64 = 1_000_000;
+
+/// Upper bounds of the latency histogram's buckets in nanoseconds. Latency is measured until the
+/// response headers are ready, so for long polls and lock requests it includes the wait that the
+/// client asked for.
+const BOUNDS: &[u64] = &[
+    MS / 4,
+    MS / 2,
+    MS,
+    5 * MS / 2,
+    5 * MS,
+    10 * MS,
+    25 * MS,
+    50 * MS,
+    100 * MS,
+    250 * MS,
+    500 * MS,
+    1_000 * MS,
+    2_500 * MS,
+    10_000 * MS,
+    60_000 * MS,
+];
+
+/// The route label in metrics for requests that match no route.
+const UNMATCHED: &str = "unmatched";
+
+/// HTTP methods that have their own label in metrics. All other methods count as [`OTHER_METHOD`].
+const METHODS: [Method; 7] = [
+    Method::GET,
+    Method::PUT,
+    Method::POST,
+    Method::PATCH,
+    Method::DELETE,
+    Method::HEAD,
+    Method::OPTIONS,
+];
+const OTHER_METHOD: &str = "other";
+
+/// All outcomes, in the order of [`RequestOutcome`].
+const ANSWERS: [RequestOutcome; 6] = [
+    RequestOutcome::Informational,
+    RequestOutcome::Success,
+    RequestOutcome::Redirection,
+    RequestOutcome::ClientError,
+    RequestOutcome::ServerError,
+    RequestOutcome::ClientClosed,
+];
+
+/// The way in which a request ended: the class of its HTTP status, or a closed connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestOutcome {
+    Informational,
+    Success,
+    Redirection,
+    ClientError,
+    ServerError,
+    /// The client closed the connection before the answer.
+    ClientClosed,
+}
+
+impl RequestOutcome {
+    /// The label for metrics: the class of the status, or `client_closed`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Informational => "1xx",
+            Self::Success => "2xx",
+            Self::Redirection => "3xx",
+            Self::ClientError => "4xx",
+            Self::ServerError => "5xx",
+            Self::ClientClosed => "client_closed",
+        }
+    }
+
+    pub(crate) fn of(status: StatusCode) -> Self {
+        match status.as_u16() {
+            0..200 => Self::Informational,
+            200..300 => Self::Success,
+            300..400 => Self::Redirection,
+            400..500 => Self::ClientError,
+            500.. => Self::ServerError,
+        }
+    }
+}
+
+/// The counters of all requests to this node since its start. Clones share them.
+#[derive(Clone, Default)]
+pub struct Traffic(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    begun: AtomicU64,
+    /// One entry per route of the router, created by its first request.
+    routes: RwLock<BTreeMap<String, Arc<Route>>>,
+    machine_refusals: MachineRefusals,
+    access: [AtomicU64; AccessIssue::ALL.len()],
+    denials: FailureLog,
+    /// Time at which the last complete backup was sent, in milliseconds since 1970; 0 if none was.
+    backup_served_at_ms: AtomicU64,
+}
+
+/// A security issue of a request, counted for metrics: the request was refused for a missing token
+/// or grant, or would be refused if the node required TLS and tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccessIssue {
+    /// Served although the connection did not use TLS.
+    Plain,
+    /// Served although it had no token.
+    NoToken,
+    /// Refused because it had no valid token.
+    Unauthenticated,
+    /// Refused because its token lacks a grant.
+    Forbidden,
+}
+
+impl AccessIssue {
+    const ALL: [Self; 4] = [Self::Plain, Self::NoToken, Self::Unauthenticated, Self::Forbidden];
+
+    /// The label for metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::NoToken => "no-token",
+            Self::Unauthenticated => "unauthenticated",
+            Self::Forbidden => "forbidden",
+        }
+    }
+
+    /// Returns true if the node still serves a request that has this security issue, and false if
+    /// it refuses the request.
+    pub fn is_served(self) -> bool {
+        matches!(self, Self::Plain | Self::NoToken)
+    }
+}
+
+/// The counters of one route and method.
+#[derive(Clone, Debug)]
+pub struct Requests {
+    /// The template of the route, such as `/v1/apps/{app}`, or `unmatched`.
+    pub route: String,
+    /// The HTTP method, such as `GET`, or `other` for a method that is not in `METHODS`.
+    pub method: &'static str,
+    /// Number of requests per outcome; outcomes that did not occur are left out.
+    pub answered: Vec<(RequestOutcome, u64)>,
+    /// Latencies in nanoseconds, measured until the response headers were ready.
+    pub times: Distribution,
+}
+
+impl Traffic {
+    /// Returns the number of requests being served.
+    pub fn in_flight(&self) -> u64 {
+        let ended: u64 =
+            self.routes().iter().flat_map(|route| route.methods()).map(MethodCounters::count).sum();
+        self.0.begun.load(Ordering::Relaxed).saturating_sub(ended)
+    }
+
+    /// Returns all counters, ordered by route and method.
+    pub fn requests(&self) -> Vec<Requests> {
+        let routes = self.routes();
+        routes
+            .iter()
+            .flat_map(|route| route.methods().map(|counters| counters.read(route)))
+            .collect()
+    }
+
+    /// Returns the number of refused heartbeats from Sentinel's clients for each reason.
+    pub fn refused_machines(&self) -> impl Iterator<Item = (MachineRefusal, u64)> + '_ {
+        self.0.machine_refusals.counts()
+    }
+
+    /// Returns the number of requests with each [`AccessIssue`], such as a missing token.
+    pub fn access_issues(&self) -> impl Iterator<Item = (AccessIssue, u64)> + '_ {
+        AccessIssue::ALL.into_iter().zip(self.0.access.iter().map(|n| n.load(Ordering::Relaxed)))
+    }
+
+    pub(crate) fn count_access(&self, issue: AccessIssue) {
+        self.0.access[issue as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the time at which the last complete backup was sent, in milliseconds since 1970.
+    pub fn backup_served_at_ms(&self) -> Option<u64> {
+        Some(self.0.backup_served_at_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0)
+    }
+
+    pub(crate) fn served_backup(&self) {
+        self.0.backup_served_at_ms.store(unix_ms(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn denials(&self) -> &FailureLog {
+        &self.0.denials
+    }
+
+    pub(crate) fn machine_refusals(&self) -> &MachineRefusals {
+        &self.0.machine_refusals
+    }
+
+    fn routes(&self) -> Vec<Arc<Route>> {
+        self.0.routes.read().values().cloned().collect()
+    }
+
+    fn route(&self, template: &str) -> Arc<Route> {
+        let mut routes = self.0.routes.write();
+        let new = || Arc::new(Route::new(template));
+        routes.entry(template.to_owned()).or_insert_with(new).clone()
+    }
+
+    /// Creates a request counter for one HTTP route. The counter learns its route from the first
+    /// request that it counts.
+    pub(crate) fn route_counter(&self) -> RouteCounter {
+        RouteCounter { traffic: self.clone(), route: OnceLock::new() }
+    }
+}
+
+impl fmt::Debug for Traffic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Traffic").field("routes", &self.0.routes.read().len()).finish()
+    }
+}
+
+/// Counts the requests to one route.
+pub(crate) struct RouteCounter {
+    traffic: Traffic,
+    route: OnceLock<Arc<Route>>,
+}
+
+/// The method and start time of a request in flight. Pass it to [`RouteCounter::end`] exactly once.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Begun {
+    method: usize,
+    since: Instant,
+}
+
+impl Begun {
+    pub fn method(&self) -> &'static str {
+        method_name(self.method)
+    }
+}
+
+impl RouteCounter {
+    /// Starts to count a request. `template` is the path of the matched route, `None` if no route
+    /// matches.
+    pub fn begin(&self, method: &Method, template: Option<&str>) -> Begun {
+        self.route.get_or_init(|| self.traffic.route(template.unwrap_or(UNMATCHED)));
+        self.traffic.0.begun.fetch_add(1, Ordering::Relaxed);
+        let known = METHODS.iter().position(|known| known == method);
+        Begun { method: known.unwrap_or(METHODS.len()), since: Instant::now() }
+    }
+
+    /// Ends a request and returns how long it took.
+    pub fn end(&self, begun: Begun, answered: RequestOutcome) -> Duration {
+        let took = begun.since.elapsed();
+        if let Some(route) = self.route.get() {
+            route.count(begun.method, answered, took);
+        }
+        took
+    }
+
+    /// Returns the route's path template, such as `/v1/apps/{app}`, or `unmatched` before the
+    /// route's first request.
+    pub fn route(&self) -> &str {
+        self.route.get().map_or(UNMATCHED, |route| &route.template)
+    }
+
+    /// Returns true for the routes of heartbeats and all routes below `/v1/apps/`, which get far
+    /// more requests than all others.
+    pub fn is_frequent(&self) -> bool {
+        self.route.get().is_some_and(|route| route.is_frequent)
+    }
+}
+
+fn method_name(method: usize) -> &'static str {
+    const WORDS: [&str; METHODS.len()] =
+        ["GET", "PUT", "POST", "PATCH", "DELETE", "HEAD", "OPTIONS"];
+    WORDS.get(method).copied().unwrap_or(OTHER_METHOD)
+}
+
+struct Route {
+    template: String,
+    is_frequent: bool,
+    methods: [OnceLock<Box<MethodCounters>>; METHODS.len() + 1],
+}
+
+impl Route {
+    fn new(template: &str) -> Self {
+        let is_frequent = template.starts_with("/v1/apps/")
+            || template.ends_with("/heartbeat")
+            || ["/v1/heartbeats", "/registry/machine"].contains(&template);
+        Self { template: template.to_owned(), is_frequent, methods: Default::default() }
+    }
+
+    fn count(&self, method: usize, answered: RequestOutcome, took: Duration) {
+        let counters = self.methods[method].get_or_init(|| Box::new(MethodCounters::new(method)));
+        counters.answers[answered as usize].fetch_add(1, Ordering::Relaxed);
+        counters.times.add_time(took);
+    }
+
+    fn methods(&self) -> impl Iterator<Item = &MethodCounters> {
+        self.methods.iter().filter_map(OnceLock::get).map(Box::as_ref)
+    }
+}
+
+/// The counters of one method of a route.
+struct MethodCounters {
+    method: usize,
+    answers: [AtomicU64; ANSWERS.len()],
+    times: Histogram,
+}
+
+impl MethodCounters {
+    fn new(method: usize) -> Self {
+        Self { method, answers: Default::default(), times: Histogram::new(BOUNDS) }
+    }
+
+    fn count(&self) -> u64 {
+        self.answers.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+
+    fn read(&self, route: &Route) -> Requests {
+        let counts = self.answers.iter().map(|count| count.load(Ordering::Relaxed));
+        Requests {
+            route: route.template.clone(),
+            method: method_name(self.method),
+            answered: ANSWERS.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect(),
+            times: self.times.read(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_counted_by_the_routers_templates_and_known_methods_only() {
+        let traffic = Traffic::default();
+        let counter = traffic.route_counter();
+        for method in ["GET", "GET", "BREW", "PROPFIND"] {
+            let method = method.parse().expect("a method");
+            let begun = counter.begin(&method, Some("/v1/apps/{app}"));
+            counter.end(begun, RequestOutcome::of(StatusCode::OK));
+        }
+        let nowhere = traffic.route_counter();
+        nowhere.end(nowhere.begin(&Method::GET, None), RequestOutcome::of(StatusCode::NOT_FOUND));
+        let seen: Vec<_> =
+            traffic.requests().into_iter().map(|r| (r.route, r.method, r.answered)).collect();
+        let apps = "/v1/apps/{app}".to_owned();
+        assert_eq!(
+            seen,
+            [
+                (apps.clone(), "GET", vec![(RequestOutcome::Success, 2)]),
+                (apps, OTHER_METHOD, vec![(RequestOutcome::Success, 2)]),
+                (UNMATCHED.into(), "GET", vec![(RequestOutcome::ClientError, 1)]),
+            ]
+        );
+    }
+
+    #[test]
+    fn labels_of_methods_are_their_names() {
+        for (index, method) in METHODS.iter().enumerate() {
+            assert_eq!(method_name(index), method.as_str());
+        }
+    }
+
+    #[test]
+    fn a_request_is_in_flight_until_it_has_ended() {
+        let traffic = Traffic::default();
+        let counter = traffic.route_counter();
+        let begun =
+            [counter.begin(&Method::GET, Some("/")), counter.begin(&Method::GET, Some("/"))];
+        assert_eq!(traffic.in_flight(), 2);
+        counter.end(begun[0], RequestOutcome::Success);
+        assert_eq!(traffic.in_flight(), 1);
+        counter.end(begun[1], RequestOutcome::ClientClosed);
+        assert_eq!(traffic.in_flight(), 0);
+        let counts = vec![(RequestOutcome::Success, 1), (RequestOutcome::ClientClosed, 1)];
+        assert_eq!(traffic.requests()[0].answered, counts);
+    }
+}

@@ -1,0 +1,622 @@
+//! Pagination of lists, and the cache of encoded instance lists. A cursor pins a version of the
+//! state in memory, so that all pages of a list show the same revision.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use parking_lot::{Mutex, RwLock};
+use roster_registry::catalog::{App, Catalog, Instance};
+use roster_registry::names::{
+    AppName, InstanceId, InstanceKey, InvalidName, NodeId, Revision, ShardId, ShardSetName,
+    TokenName,
+};
+use roster_storage::version::Version;
+use serde::Serialize;
+
+use crate::error::{ApiError, Invalid};
+use crate::http::access::Subject;
+use crate::http::answer::Answer;
+use crate::http::extract::Params;
+use crate::reads::background::YieldTimer;
+use crate::reads::filter::Wanted;
+use crate::reads::kept_versions::{KeptVersion, KeptVersions};
+use crate::registry::Consistency;
+use crate::wire::instance::InstanceView;
+use crate::wire::scalar::unix_ms;
+
+/// Default page size.
+pub(crate) const LIMIT_DEFAULT: usize = 500;
+
+/// Maximum page size. A larger `?limit=` is refused with `invalid-limit`.
+pub(crate) const LIMIT_MAX: usize = 10_000;
+
+/// Maximum number of old versions of the state that are kept in memory for pagination cursors. At
+/// the limit, the token with the most of them loses its least recently used one, and requests with
+/// its cursor get 410 `compacted`.
+const PINS_MAX: usize = 256;
+
+/// Lifetime of a cursor after it was returned or last used.
+const PIN_IDLE: Duration = Duration::from_secs(60);
+
+/// Maximum total size in bytes of the cached instance lists. A full cache is emptied, and the next
+/// request for each list encodes that list again.
+const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Approximate overhead of a cache entry in bytes, excluding the app's name and the encoded list.
+const ENTRY_BYTES: usize = 128;
+
+/// Limits of one step of a search: the number of instances examined, and the time taken. Between
+/// steps, the search checks its total time and may yield to other tasks.
+const SEARCH_STEP: usize = 500;
+const SEARCH_STEP_TIME: Duration = Duration::from_millis(5);
+
+/// Maximum time spent on one page of a search. After this time, the search returns a partial page
+/// with a cursor, so that the client does not time out and queued searches can run.
+const SEARCH_TIME: Duration = Duration::from_secs(1);
+
+/// The kind and the query parameters of a list request. A cursor is valid only for a request with
+/// the same `ListId` as the request that returned the cursor.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ListId {
+    pub kind: &'static str,
+    /// The token that asks for the list.
+    pub caller: Option<TokenName>,
+    pub app: Option<AppName>,
+    pub filter: Option<String>,
+    pub search: Option<String>,
+    pub state: Option<String>,
+    pub set: Option<ShardSetName>,
+    pub worker: Option<InstanceId>,
+    /// Restricts the list to this shard.
+    pub shard: Option<ShardId>,
+    /// Includes deleted shards.
+    pub deleted: bool,
+}
+
+impl ListId {
+    pub fn new(kind: &'static str, app: Option<AppName>) -> Self {
+        Self { kind, app, ..Self::default() }
+    }
+
+    /// Returns the app or shard set that the list is about, for which the caller needs a grant.
+    pub fn subject(&self) -> Subject<'_> {
+        match (&self.set, &self.app) {
+            (Some(set), _) => set.into(),
+            (None, Some(app)) => app.into(),
+            (None, None) => Subject::Everything,
+        }
+    }
+}
+
+/// The parameters `?limit=`, `?cursor=` and `?after=`.
+pub(crate) struct Paging {
+    pub limit: usize,
+    cursor: Option<String>,
+    after: Option<String>,
+}
+
+impl Paging {
+    pub fn cursor(&self) -> Option<&str> {
+        self.cursor.as_deref()
+    }
+
+    /// Applies `?after=`: the page starts after the item whose key is `line`, encoded as in this
+    /// list's cursors. Unlike a cursor, `?after=` reads the newest state.
+    pub fn start_after(&mut self, line: Option<String>) -> Result<(), Invalid> {
+        if line.is_some() && self.cursor.is_some() {
+            return Err(Invalid::new("after", "and cursor exclude each other"));
+        }
+        self.after = line;
+        Ok(())
+    }
+
+    /// Fails unless the request is for the first page of a list. Used for long polls, which wait
+    /// for a change: a page behind a cursor shows a fixed revision and never changes.
+    pub fn require_first_page(&self) -> Result<(), Invalid> {
+        match self.cursor.as_ref().or(self.after.as_ref()) {
+            None => Ok(()),
+            Some(_) => Err(Invalid::new("index", "is only possible for the first page of a list")),
+        }
+    }
+}
+
+impl Params {
+    pub fn paging(&mut self) -> Result<Paging, Invalid> {
+        self.paging_by(LIMIT_DEFAULT)
+    }
+
+    /// Same as [`Params::paging`], with pages of [`LIMIT_MAX`] items by default, for lists that
+    /// clients usually read completely.
+    pub fn long_paging(&mut self) -> Result<Paging, Invalid> {
+        self.paging_by(LIMIT_MAX)
+    }
+
+    fn paging_by(&mut self, default: usize) -> Result<Paging, Invalid> {
+        let limit = match self.number("limit")? {
+            None => default,
+            Some(limit) => usize::try_from(limit)
+                .ok()
+                .filter(|limit| (1..=LIMIT_MAX).contains(limit))
+                .ok_or_else(|| Invalid::new("limit", format!("must be 1 to {LIMIT_MAX}")))?,
+        };
+        Ok(Paging { limit, cursor: self.text("cursor"), after: None })
+    }
+}
+
+/// A request for one page of a list: the version of the state to read, and the item after which the
+/// page starts.
+pub(crate) struct Page {
+    pub listed: ListId,
+    pub version: Arc<Version>,
+    pub consistency: Consistency,
+    pub limit: usize,
+    /// The last item of the previous page.
+    pub after: Option<String>,
+    pins: Arc<Pins>,
+    pin: Option<u64>,
+}
+
+impl Page {
+    /// Opens the first page of a list, to be read from `version` of the state.
+    pub fn new(
+        listed: ListId,
+        version: Arc<Version>,
+        consistency: Consistency,
+        paging: Paging,
+        pins: Arc<Pins>,
+    ) -> Self {
+        let Paging { limit, after, .. } = paging;
+        Self { listed, version, consistency, limit, after, pins, pin: None }
+    }
+
+    pub fn catalog(&self) -> &Catalog {
+        &self.version.catalog
+    }
+
+    /// Parses the key of the item after which this page starts; `None` for the first page.
+    pub fn after<N>(
+        &self,
+        name: impl Fn(String) -> Result<N, InvalidName>,
+    ) -> Result<Option<N>, Invalid> {
+        self.after.clone().map(name).transpose().map_err(Invalid::name("cursor"))
+    }
+
+    /// Returns the cursor for the page after `last`.
+    pub fn cursor(&self, last: &str) -> String {
+        let number = self.pin.unwrap_or_else(|| self.pins.pin(self));
+        self.pins.text(number, last)
+    }
+
+    /// Returns the cursor for the next page of a search, or `None` if the search reached the end of
+    /// the list.
+    pub fn cursor_after(&self, matches: &Matches) -> Option<String> {
+        matches.continue_after.as_ref().map(|key| self.cursor(&cursor_of_key(key)))
+    }
+
+    /// Takes as many items as fit on the page; returns them with the cursor for the next page, if
+    /// there are more. The cursor contains the `name` of the last item taken.
+    pub fn take<T>(
+        &self,
+        mut items: impl Iterator<Item = T>,
+        name: impl Fn(&T) -> &str,
+    ) -> (Vec<T>, Option<String>) {
+        let taken: Vec<_> = items.by_ref().take(self.limit).collect();
+        let last = items.next().and(taken.last());
+        let next_cursor = last.map(|last| self.cursor(name(last)));
+        (taken, next_cursor)
+    }
+
+    /// Builds the JSON response. `list` creates the body from the items, the cursor for the next
+    /// page and the revision.
+    pub fn answer<V, L: Serialize>(
+        &self,
+        list: impl FnOnce(Vec<V>, Option<String>, Revision) -> L,
+        items: impl IntoIterator<Item = V>,
+        next_cursor: Option<String>,
+    ) -> Answer {
+        Answer::json(&list(items.into_iter().collect(), next_cursor, self.version.revision()))
+    }
+}
+
+/// The versions of the state that this node keeps in memory, so that all pages of a list show the
+/// same revision. They are lost when the node restarts.
+pub(crate) struct Pins {
+    /// The node's id and start time. Each cursor contains this text, so that the node can reject
+    /// cursors that another node issued or that date from before a restart.
+    run: String,
+    pins: Mutex<PinTable>,
+    versions: Arc<KeptVersions>,
+}
+
+#[derive(Default)]
+struct PinTable {
+    last: u64,
+    pins: HashMap<u64, Pinned>,
+}
+
+impl PinTable {
+    /// Returns the least recently used pin of the token that has the most.
+    fn least_needed(&self) -> Option<u64> {
+        let mut counts: HashMap<_, usize> = HashMap::new();
+        self.pins.values().for_each(|pin| *counts.entry(&pin.listed.caller).or_default() += 1);
+        let rank = |pin: &&Pinned| (Reverse(counts[&pin.listed.caller]), pin.used);
+        self.pins.values().min_by_key(rank).map(|pin| pin.number)
+    }
+}
+
+#[derive(Clone)]
+struct Pinned {
+    number: u64,
+    listed: ListId,
+    version: Arc<KeptVersion>,
+    consistency: Consistency,
+    used: Instant,
+}
+
+impl Pins {
+    pub fn new(node: NodeId, versions: Arc<KeptVersions>) -> Self {
+        Self { run: format!("{node:x}-{:x}", unix_ms()), pins: Mutex::default(), versions }
+    }
+
+    /// Opens the page that a cursor points to, in the version that is kept for the cursor.
+    pub fn page(
+        self: &Arc<Self>,
+        listed: ListId,
+        cursor: &str,
+        limit: usize,
+        restart_from: Revision,
+    ) -> Result<Page, ApiError> {
+        let (pin, after) = self.find(cursor, restart_from)?;
+        if pin.listed != listed {
+            return Err(Invalid::new("cursor", "belongs to another list").into());
+        }
+        let Pinned { number, version, consistency, .. } = pin;
+        let version = version.get().ok_or_else(|| ApiError::compacted(restart_from))?;
+        let (after, pins, pin) = (Some(after), self.clone(), Some(number));
+        Ok(Page { listed, version, consistency, limit, after, pins, pin })
+    }
+
+    fn pin(&self, page: &Page) -> u64 {
+        let mut table = self.pins.lock();
+        let used = Instant::now();
+        table.pins.retain(|_, pin| used.duration_since(pin.used) < PIN_IDLE);
+        if table.pins.len() >= PINS_MAX
+            && let Some(number) = table.least_needed()
+        {
+            table.pins.remove(&number);
+        }
+        table.last += 1;
+        let number = table.last;
+        let (listed, version) = (page.listed.clone(), self.versions.keep(&page.version));
+        let consistency = page.consistency;
+        table.pins.insert(number, Pinned { number, listed, version, consistency, used });
+        number
+    }
+
+    fn text(&self, number: u64, last: &str) -> String {
+        URL_SAFE_NO_PAD.encode(format!("{}/{number:x}/{last}", self.run))
+    }
+
+    fn find(&self, cursor: &str, restart_from: Revision) -> Result<(Pinned, String), ApiError> {
+        let (run, number, after) = read_cursor(cursor)
+            .ok_or_else(|| Invalid::new("cursor", "is not a cursor returned by Roster"))?;
+        let deleted = || ApiError::compacted(restart_from);
+        if run != self.run {
+            return Err(deleted());
+        }
+        let mut table = self.pins.lock();
+        let pin = table.pins.get_mut(&number).ok_or_else(deleted)?;
+        let now = Instant::now();
+        if now.duration_since(pin.used) >= PIN_IDLE {
+            table.pins.remove(&number);
+            return Err(deleted());
+        }
+        pin.used = now;
+        Ok((pin.clone(), after))
+    }
+}
+
+fn read_cursor(cursor: &str) -> Option<(String, u64, String)> {
+    let text = String::from_utf8(URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()?;
+    let mut parts = text.splitn(3, '/');
+    let (run, number, after) = (parts.next()?, parts.next()?, parts.next()?);
+    Some((run.to_owned(), u64::from_str_radix(number, 16).ok()?, after.to_owned()))
+}
+
+/// An instance with its key, as an item of a list of instances or shards.
+type Line<'a> = (&'a AppName, &'a InstanceId, &'a Arc<Instance>);
+
+/// One page of search results. `continue_after` is the instance after which the next page starts,
+/// or `None` at the end of the list.
+pub(crate) struct Matches {
+    pub keys: Vec<InstanceKey>,
+    pub continue_after: Option<InstanceKey>,
+}
+
+impl Page {
+    /// Collects one page of a search, yielding to other tasks regularly. The page has fewer items
+    /// than the limit if the time runs out.
+    pub async fn matches(&self, wanted: &Wanted) -> Result<Matches, ApiError> {
+        self.matches_within(SEARCH_TIME, wanted).await
+    }
+
+    async fn matches_within(&self, time: Duration, wanted: &Wanted) -> Result<Matches, ApiError> {
+        let mut timer = YieldTimer::within(time);
+        let mut after = self.after.as_deref().map(key_of_cursor).transpose()?;
+        let mut keys = Vec::new();
+        loop {
+            let step = self.step(wanted, after.as_ref(), &mut keys);
+            if keys.len() > self.limit {
+                keys.truncate(self.limit);
+                return Ok(Matches { continue_after: keys.last().cloned(), keys });
+            }
+            if step.is_none() || timer.maybe_yield().await.is_err() {
+                return Ok(Matches { keys, continue_after: step });
+            }
+            after = step;
+        }
+    }
+
+    /// Examines a limited number of instances after `after`, and adds those that match to `keys`.
+    /// Returns the last instance examined, or `None` at the end of the list.
+    fn step(
+        &self,
+        wanted: &Wanted,
+        after: Option<&InstanceKey>,
+        keys: &mut Vec<InstanceKey>,
+    ) -> Option<InstanceKey> {
+        let mut last = None;
+        let mut seen = 0;
+        let started = Instant::now();
+        for (app, id, instance) in lines(self.catalog(), self.listed.app.as_ref(), after) {
+            let key = InstanceKey::new(app.clone(), id.clone());
+            seen += 1;
+            let state = self.catalog().state_of(&key).as_str();
+            if wanted.is_all() || wanted.matches(app, id, instance, state) {
+                keys.push(key.clone());
+            }
+            last = Some(key);
+            let tired =
+                seen == SEARCH_STEP || (!wanted.is_all() && started.elapsed() > SEARCH_STEP_TIME);
+            if tired || keys.len() > self.limit {
+                return last;
+            }
+        }
+        drop(last);
+        None
+    }
+}
+
+/// Returns the instances of `app`, or of all apps if it is `None`, in key order and starting after
+/// the key `after`.
+fn lines<'a>(
+    catalog: &'a Catalog,
+    app: Option<&'a AppName>,
+    after: Option<&'a InstanceKey>,
+) -> impl Iterator<Item = Line<'a>> {
+    let first_app = app.or(after.map(|key| &key.app));
+    let first = first_app.and_then(|name| catalog.app(name).map(|app| (name, app)));
+    let rest = match (app, after) {
+        (Some(_), _) => None,
+        (None, after) => Some(catalog.apps_after(after.map(|key| &key.app))),
+    };
+    let after_id = after.map(|key| &key.id);
+    first
+        .into_iter()
+        .flat_map(move |(name, app)| of_app(name, app, after_id))
+        .chain(rest.into_iter().flatten().flat_map(|(name, app)| of_app(name, app, None)))
+}
+
+fn of_app<'a>(
+    name: &'a AppName,
+    app: &'a App,
+    after: Option<&InstanceId>,
+) -> impl Iterator<Item = Line<'a>> + use<'a> {
+    use std::ops::Bound::{Excluded, Unbounded};
+    let instances = app.instances.range_from(after.map_or(Unbounded, Excluded));
+    instances.map(move |(id, instance)| (name, id, instance))
+}
+
+/// Encodes an instance's key for a cursor. The app's name is prefixed with its length, because any
+/// separator character could also occur in a name.
+pub(crate) fn cursor_of_key(key: &InstanceKey) -> String {
+    format!("{}/{}{}", key.app.as_str().len(), key.app, key.id)
+}
+
+fn key_of_cursor(text: &str) -> Result<InstanceKey, Invalid> {
+    let parsed = || {
+        let (length, rest) = text.split_once('/')?;
+        let (app, id) = rest.split_at_checked(length.parse().ok()?)?;
+        Some(InstanceKey::new(app.parse().ok()?, id.parse().ok()?))
+    };
+    parsed().ok_or_else(|| Invalid::new("cursor", "is not a cursor returned by Roster"))
+}
+
+/// Encodes the instances of an app.
+type Encode = fn(&Catalog, &AppName, &App) -> Bytes;
+
+/// A cache of encoded instance lists of whole apps, valid until an instance of the app changes.
+pub(crate) struct ListCache {
+    encode: Encode,
+    cached: RwLock<CachedLists>,
+}
+
+#[derive(Default)]
+struct CachedLists {
+    bytes: usize,
+    lists: HashMap<AppName, CachedList>,
+}
+
+struct CachedList {
+    /// The revision at which an instance of the app last changed. A cached list is valid until this
+    /// revision changes.
+    members_changed: Revision,
+    encoded: Bytes,
+}
+
+impl ListCache {
+    pub fn new(encode: Encode) -> Self {
+        Self { encode, cached: RwLock::default() }
+    }
+
+    /// Returns the app's encoded instance list if it is cached and up to date.
+    pub fn known(&self, name: &AppName, app: &App) -> Option<Bytes> {
+        let cached = self.cached.read();
+        let cached = cached.lists.get(name)?;
+        (cached.members_changed == app.record.members_changed).then(|| cached.encoded.clone())
+    }
+
+    /// Returns the encoded list from the cache, or encodes it.
+    pub fn encoded(&self, catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
+        if let Some(known) = self.known(name, app) {
+            return known;
+        }
+        let changed = app.record.members_changed;
+        let encoded = (self.encode)(catalog, name, app);
+        self.keep(name, changed, encoded.clone());
+        encoded
+    }
+
+    fn keep(&self, name: &AppName, members_changed: Revision, encoded: Bytes) {
+        let mut cached = self.cached.write();
+        // Another request may have stored a newer list in the meantime.
+        if cached.lists.get(name).is_some_and(|kept| kept.members_changed >= members_changed) {
+            return;
+        }
+        let size = |list: &CachedList| ENTRY_BYTES + name.as_str().len() + list.encoded.len();
+        let list = CachedList { members_changed, encoded };
+        if size(&list) > CACHE_BYTES_MAX {
+            return;
+        }
+        if cached.bytes + size(&list) > CACHE_BYTES_MAX {
+            *cached = CachedLists::default();
+        }
+        cached.bytes += size(&list);
+        if let Some(old) = cached.lists.insert(name.clone(), list) {
+            cached.bytes -= size(&old);
+        }
+    }
+}
+
+/// Encodes the instances of an app as the start of a response, `{"instances":[...`. [`list_body`]
+/// appends the rest, which contains the revision and so cannot be cached.
+pub(crate) fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
+    let mut bytes = b"{\"instances\":[".to_vec();
+    for (at, (id, instance)) in app.instances.iter().enumerate() {
+        if at > 0 {
+            bytes.push(b',');
+        }
+        // Encoding cannot fail: the writer is a vector, and all keys are strings.
+        let _ = serde_json::to_writer(&mut bytes, &InstanceView::new(catalog, name, id, instance));
+    }
+    // The cache counts the length of a list, so it must keep no unused capacity.
+    Bytes::copy_from_slice(&bytes)
+}
+
+/// Completes a cached instance list from [`encode`] to a response body, by appending the closing
+/// bracket, a null cursor and the revision.
+pub(crate) fn list_body(encoded: Bytes, revision: Revision) -> Body {
+    let tail = format!("],\"next_cursor\":null,\"revision\":{revision}}}");
+    Body::new(Frames::new(vec![encoded, tail.into()]))
+}
+
+/// A response body of known length, made of several buffers so that cached lists can be sent
+/// without copying.
+pub(crate) struct Frames {
+    left: std::vec::IntoIter<Bytes>,
+    bytes: u64,
+}
+
+impl Frames {
+    /// Creates a body from `frames`, none of which may be empty.
+    pub fn new(frames: Vec<Bytes>) -> Self {
+        let bytes = frames.iter().map(|frame| frame.len() as u64).sum();
+        Self { left: frames.into_iter(), bytes }
+    }
+}
+
+impl http_body::Body for Frames {
+    type Data = Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let next = self.left.next();
+        self.bytes -= next.as_ref().map_or(0, |frame| frame.len() as u64);
+        Poll::Ready(next.map(|frame| Ok(Frame::data(frame))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.left.len() == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use roster_registry::catalog::At;
+    use roster_registry::command::{Command, Condition, Profile, Register, Stamp};
+
+    use super::*;
+
+    /// Creates the first page of a list, in a state with one app that has `instances` instances.
+    fn page(instances: usize, limit: usize) -> Page {
+        let mut version = Version::default();
+        for n in 0..instances {
+            let register = Register {
+                key: InstanceKey::new(app(), format!("i{n:04}").parse().expect("an id")),
+                profile: Profile { weight: 1, ..Profile::default() }.into(),
+                session: None,
+                ttl_ms: None,
+                takeover: false,
+                create_app: Some(0),
+                condition: Condition::Any,
+            };
+            let revision = Revision(n as u64 + 1);
+            let at = At { revision, term: 1, stamp: Stamp::default() };
+            version.catalog.apply(at, Command::Register(register));
+        }
+        let paging = Paging { limit, cursor: None, after: None };
+        let listed = ListId::new("instances", None);
+        let pins = Arc::new(Pins::new(1, Arc::new(KeptVersions::new(u64::MAX))));
+        Page::new(listed, Arc::new(version), Consistency::Stale, paging, pins)
+    }
+
+    fn app() -> AppName {
+        "pay".parse().expect("a name")
+    }
+
+    #[tokio::test]
+    async fn a_search_out_of_time_returns_a_short_page_and_continues_with_the_next() {
+        const INSTANCES: usize = 3 * SEARCH_STEP + 7;
+        let wanted = Wanted::new(Some("id.endsWith('7')"), None).expect("it is understood");
+        let mut page = page(INSTANCES, INSTANCES);
+        let whole = page.matches(&wanted).await.unwrap_or_else(|_| panic!("it is found"));
+        assert_eq!(whole.continue_after, None);
+        let (mut found, mut pages) = (Vec::new(), 0);
+        loop {
+            let searched = page.matches_within(Duration::ZERO, &wanted).await;
+            let matches = searched.unwrap_or_else(|_| panic!("it is found"));
+            found.extend(matches.keys);
+            pages += 1;
+            let Some(last) = matches.continue_after else { break };
+            page.after = Some(cursor_of_key(&last));
+        }
+        assert_eq!(found, whole.keys);
+        assert!(pages > 2, "{pages} pages were enough");
+    }
+}

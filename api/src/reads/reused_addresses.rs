@@ -1,0 +1,105 @@
+//! Finds addresses that instances of several apps share. A client that has just reached an instance
+//! at its address may send a heartbeat on its behalf (`observed=true`). At a shared address the
+//! client cannot tell which instance answered, so such heartbeats are refused there.
+//!
+//! The search scans all instances in the background, and only runs when heartbeats with
+//! `observed=true` arrive. An index by address would instead cost memory and time on every
+//! registration.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use roster_registry::events::Address;
+use roster_registry::names::{InstanceKey, Revision};
+use roster_storage::version::Version;
+use tokio::sync::Mutex;
+
+use crate::error::ApiError;
+use crate::reads::background::{self, TimeLimitExceeded, YieldTimer};
+use crate::registry::IfBusy;
+use crate::state::Api;
+
+/// Minimum pause between two searches for shared addresses, as a multiple of the last search's
+/// duration. This limits the searches to about 5 % of one thread.
+const PAUSE_FACTOR: u32 = 20;
+
+/// The cached result of the last search for addresses that several apps share.
+#[derive(Default)]
+struct ReusedAddresses(Mutex<Option<Search>>);
+
+struct Search {
+    revision: Revision,
+    ended: Instant,
+    took: Duration,
+    /// Each address that several apps share, with two of its instances from different apps. Two are
+    /// enough: for any app, at least one of them belongs to another app.
+    found: HashMap<Address, [InstanceKey; 2]>,
+}
+
+impl Search {
+    fn is_recent(&self, revision: Revision) -> bool {
+        self.revision == revision || self.ended.elapsed() < self.took * PAUSE_FACTOR
+    }
+}
+
+impl Api {
+    /// Returns an instance of another app at the same address, if there is one. The result may come
+    /// from a cached search, which misses instances that registered since.
+    pub async fn at_same_address(
+        &self,
+        key: &InstanceKey,
+        address: &Address,
+    ) -> Result<Option<InstanceKey>, ApiError> {
+        if address.ip.is_empty() || address.port == 0 {
+            return Ok(None);
+        }
+        let cache = self.cache::<ReusedAddresses>();
+        let mut last = cache.0.lock().await;
+        let version = self.registry.newest();
+        if !last.as_ref().is_some_and(|last| last.is_recent(version.revision())) {
+            match background::run(&*self.registry, search(version), IfBusy::Refuse).await {
+                Ok(Ok(search)) => *last = Some(search),
+                // If the search fails, use the last result. An error would refuse the heartbeat,
+                // and a live instance could expire.
+                Ok(Err(_)) | Err(_) if last.is_some() => {}
+                Ok(Err(TimeLimitExceeded)) => {
+                    let detail = "comparing the addresses of all instances takes too long";
+                    return Err(ApiError::overloaded(detail));
+                }
+                Err(why) => return Err(why),
+            }
+        }
+        let found = last.as_ref().and_then(|last| last.found.get(address));
+        Ok(found.into_iter().flatten().find(|other| other.app != key.app).cloned())
+    }
+}
+
+async fn search(version: Arc<Version>) -> Result<Search, TimeLimitExceeded> {
+    let (begun, mut timer) = (Instant::now(), YieldTimer::new());
+    let (mut first, mut found) = (HashMap::new(), HashMap::new());
+    for (app, known) in version.catalog.apps_after(None) {
+        for (id, instance) in &known.instances {
+            timer.maybe_yield().await?;
+            let (ip, port) = (instance.profile.ip(), instance.profile.port());
+            if ip.is_empty() || port == 0 {
+                continue;
+            }
+            match first.entry((ip, port)) {
+                Entry::Vacant(free) => {
+                    free.insert((app, id));
+                }
+                Entry::Occupied(taken) if taken.get().0 != app => {
+                    let (other_app, other_id) = *taken.get();
+                    let keys = [(other_app, other_id), (app, id)];
+                    let keys = keys.map(|(app, id)| InstanceKey::new(app.clone(), id.clone()));
+                    found.entry(Address { ip: ip.into(), port }).or_insert(keys);
+                }
+                Entry::Occupied(_) => {}
+            }
+        }
+    }
+    let revision = version.revision();
+    Ok(Search { revision, ended: Instant::now(), took: begun.elapsed(), found })
+}

@@ -1,0 +1,684 @@
+//! A watch: the initial state if requested, then the changes, produced as chunks of a response
+//! body.
+//!
+//! A chunk is produced only when the connection can take it, so nothing piles up for slow readers.
+
+use std::collections::VecDeque;
+use std::mem::{replace, take};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use roster_registry::catalog::{App, Catalog};
+use roster_registry::events::{Address, Change, Event, EventFilter, InstanceState, Kind, Kinds};
+use roster_registry::eviction::Scope;
+use roster_registry::names::{
+    AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
+    TokenName,
+};
+use smol_str::SmolStr;
+
+use crate::error::ApiError;
+use crate::http::budget::{Budget, Claim, Resource};
+use crate::http::extract::Reading;
+use crate::http::in_flight::holding;
+use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
+use crate::reads::filter::Wanted;
+use crate::reads::kept_versions::KeptVersion;
+use crate::registry::{Feed, FeedItem, SubscribeError};
+use crate::state::Api;
+use crate::wire::event::{Format, Frames, Mark, MatchedEvent, filter_event, unclosed_event_json};
+
+/// Maximum time between bookmarks. A bookmark is a line with the revision up to which the watcher
+/// has all changes.
+const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
+
+/// Jitter for bookmarks: each watch shortens [`BOOKMARK_EVERY`] by a multiple of this step. With
+/// equal intervals, thousands of watchers that reconnected together would all get their bookmarks
+/// at the same time.
+const BOOKMARK_STEP: Duration = Duration::from_millis(50);
+const BOOKMARK_STEPS: u32 = 32;
+
+/// Number of watches started so far; may wrap around. Each new watch derives its jitter from it,
+/// see [`BOOKMARK_STEP`].
+static WATCHES_BEGUN: AtomicU32 = AtomicU32::new(0);
+
+/// Size in bytes at which buffered events are sent as one chunk of the response body.
+const CHUNK_BYTES: usize = 32 * 1024;
+
+/// Time after which a chunk of the initial state ends, however small it is.
+const CHUNK_TIME: Duration = Duration::from_millis(50);
+
+/// Size in bytes from which writing a chunk takes long enough to delay heartbeats.
+const COSTLY_CHUNK_BYTES: usize = 8 * 1024;
+
+/// The parameters of a watch.
+pub(crate) struct WatchOptions {
+    pub interest: EventFilter,
+    pub wanted: Wanted,
+    /// Sends only events about the assignments of shards to workers in this shard set.
+    pub set: Option<ShardSetName>,
+    pub format: Format,
+    /// Sends all changes after this revision; `None` sends the initial state first.
+    pub from: Option<Revision>,
+    /// Sends the initial state if the changes after `from` are no longer kept.
+    pub restart: bool,
+    /// The consistency of the initial state.
+    pub reading: Reading,
+    /// Maximum time to wait until this node has caught up to the revision `from`.
+    pub max_wait: Duration,
+}
+
+impl WatchOptions {
+    /// Returns whether an event is an assignment in the shard set that the watch is for. Returns
+    /// true for all events if the watch is not restricted to a set.
+    fn is_of_set(&self, event: &Event) -> bool {
+        let Some(wanted) = &self.set else { return true };
+        matches!(
+            event,
+            Event::AssignmentPut { set, .. } | Event::AssignmentEnded { set, .. } if set == wanted
+        )
+    }
+}
+
+pub(crate) struct WatchStream {
+    api: Api,
+    options: Arc<WatchOptions>,
+    frames: Frames,
+    phase: Phase,
+    bookmark_every: Duration,
+    bookmark_due: Instant,
+}
+
+enum Phase {
+    Snapshot {
+        version: Arc<KeptVersion>,
+        revision: Revision,
+        position: Box<Position>,
+        feed: Box<dyn Feed>,
+    },
+    Changes(ChangeStream),
+    Ended,
+}
+
+struct ChangeStream {
+    feed: Box<dyn Feed>,
+    /// Changes received from the feed that have not been filtered and sent yet.
+    changes: VecDeque<Arc<Change>>,
+    /// The change whose events are being sent.
+    current: Option<FilteredChange>,
+    /// Number of events of `current` that are already written.
+    sent: usize,
+}
+
+impl ChangeStream {
+    fn new(feed: Box<dyn Feed>) -> Self {
+        Self { feed, changes: VecDeque::new(), current: None, sent: 0 }
+    }
+}
+
+/// A change with the events selected for one watcher.
+struct FilteredChange {
+    change: Arc<Change>,
+    events: Vec<MatchedEvent>,
+}
+
+/// A watch's progress in sending the initial state: the current app, and the last instance and
+/// document of that app that were sent.
+#[derive(Default)]
+struct Position {
+    app: Option<AppName>,
+    ring: bool,
+    id: Option<InstanceId>,
+    document: Option<DocumentName>,
+    work: Work,
+    /// The lock or election that is being sent; `lock_request` is its last request that was sent.
+    /// Locks and elections are sent after all apps.
+    lock: Option<LockKey>,
+    lock_request: Option<Revision>,
+    /// The last self-preservation alarm that was sent, identified by the group that it covers: all
+    /// instances, an app or a node. Alarms are sent after locks, and tokens are sent last.
+    alarm: Option<Scope>,
+    token: Option<TokenName>,
+}
+
+/// A watch's progress in sending the shard assignments of an app's workers, as part of the initial
+/// state: the current shard set and worker, and those still to be sent.
+#[derive(Default)]
+struct Work {
+    set: Option<ShardSetName>,
+    /// Workers of `set` whose assignments are still to be sent, excluding the current `worker`.
+    workers: VecDeque<InstanceId>,
+    worker: Option<InstanceId>,
+    /// Shards assigned to `worker` and not sent yet.
+    shards: VecDeque<ShardId>,
+    /// Counts both queues while the watch waits for its reader.
+    claim: Option<Claim>,
+}
+
+impl WatchStream {
+    /// Starts a watch and returns the revision after which its changes begin. Errors that are found
+    /// here, before the stream begins, become ordinary error answers.
+    pub async fn begin(api: Api, options: WatchOptions) -> Result<(Self, Revision), ApiError> {
+        let mut frames = Frames::new(options.format);
+        let (phase, revision) = match options.from {
+            None => begin_initial_state(&api, &options, &mut frames).await?,
+            Some(from) => {
+                match api.registry.follow(options.interest.clone(), from, options.max_wait).await? {
+                    Ok(feed) => (Phase::Changes(ChangeStream::new(feed)), from),
+                    Err(SubscribeError::Compacted { restart_from }) if options.restart => {
+                        frames.mark(&Mark::Compacted { restart_from });
+                        begin_initial_state(&api, &options, &mut frames).await?
+                    }
+                    Err(why) => return Err(ApiError::not_followed(why, from)),
+                }
+            }
+        };
+        let step = WATCHES_BEGUN.fetch_add(1, Ordering::Relaxed) % BOOKMARK_STEPS;
+        let bookmark_every = BOOKMARK_EVERY - BOOKMARK_STEP * step;
+        let bookmark_due = Instant::now() + bookmark_every;
+        let options = Arc::new(options);
+        Ok((Self { api, options, frames, phase, bookmark_every, bookmark_due }, revision))
+    }
+
+    /// Returns the next chunk; `None` at the end.
+    pub async fn next_chunk(&mut self) -> Option<Bytes> {
+        if matches!(self.phase, Phase::Ended) {
+            return None;
+        }
+        // Check the watcher's permissions after each wait, so that it gets no change made after its
+        // token was revoked.
+        while self.api.registry.may_still_follow(&self.options.interest) {
+            match &mut self.phase {
+                _ if !self.frames.is_empty() => return self.take_chunk().await,
+                Phase::Ended => return None,
+                Phase::Snapshot { .. } => self.continue_initial_state().await,
+                Phase::Changes(_) => self.follow().await,
+            }
+        }
+        self.frames = Frames::new(self.options.format);
+        self.end(&Mark::Forbidden);
+        Some(self.frames.take())
+    }
+
+    /// Returns what is written; `None` if the caller has too much in flight for a large event.
+    async fn take_chunk(&mut self) -> Option<Bytes> {
+        if self.frames.len() < COSTLY_CHUNK_BYTES {
+            return Some(self.frames.take());
+        }
+        let budget = &self.api.registry.budget;
+        let mut chunk = replace(&mut self.frames, Frames::new(self.options.format)).take();
+        if chunk.len() > 2 * CHUNK_BYTES {
+            let claim = budget.claim(Resource::Traffic, chunk.len()).ok()?;
+            chunk = holding(chunk, claim);
+        }
+        budget.take_turn().await;
+        Some(chunk)
+    }
+
+    /// Writes the next chunk of the initial state. This runs on the low-priority threads, since
+    /// thousands of watchers may request the initial state at the same time.
+    async fn continue_initial_state(&mut self) {
+        let Phase::Snapshot { version, position, .. } = &mut self.phase else { return };
+        let (options, version, position) = (self.options.clone(), version.clone(), take(position));
+        let budget = self.api.registry.budget.clone();
+        let write = async move {
+            let version = version.get()?;
+            let (catalog, frames) = (&version.catalog, Frames::new(options.format));
+            let mut state = InitialState { options: &options, catalog, position, frames };
+            let done = state.write_chunk().await;
+            state.position.work.claim(&budget).ok()?;
+            Some((done, state.position, state.frames))
+        };
+        match self.api.run_when_free(write).await {
+            Ok(Some((true, _, frames))) => {
+                self.frames = frames;
+                self.end_initial_state();
+            }
+            Ok(Some((false, now, frames))) => {
+                self.frames = frames;
+                if let Phase::Snapshot { position, .. } = &mut self.phase {
+                    *position = now;
+                }
+            }
+            // The node is overloaded, or the state has changed too much to keep this version. The
+            // stream ends without the marker `initial-state-end`, so the client knows that the state
+            // is incomplete.
+            Ok(None) | Err(_) => self.phase = Phase::Ended,
+        }
+    }
+
+    fn end_initial_state(&mut self) {
+        if let Phase::Snapshot { revision, feed, .. } = replace(&mut self.phase, Phase::Ended) {
+            self.frames.mark(&Mark::InitialStateEnd(revision));
+            self.phase = Phase::Changes(ChangeStream::new(feed));
+        }
+    }
+
+    /// Writes the next changes, or waits for them.
+    async fn follow(&mut self) {
+        let Phase::Changes(following) = &mut self.phase else { return };
+        if following.send(&self.api, &self.options, &mut self.frames).await.is_err() {
+            self.phase = Phase::Ended;
+            return;
+        }
+        if !self.frames.is_empty() {
+            return;
+        }
+        let max_wait = self.bookmark_due.saturating_duration_since(Instant::now());
+        match following.feed.next(max_wait).await {
+            FeedItem::Changes(changes) => {
+                let last = changes.last().map(|change| change.at.revision);
+                following.changes.extend(changes);
+                if following.send(&self.api, &self.options, &mut self.frames).await.is_err() {
+                    self.phase = Phase::Ended;
+                    return;
+                }
+                // Send a bookmark (the revision up to which the watcher has all changes) if one is
+                // due. The `UpTo` arm below does so only while no changes arrive.
+                if let Some(last) = last.filter(|_| following.all_sent())
+                    && self.bookmark_due <= Instant::now()
+                {
+                    self.bookmark(last);
+                }
+            }
+            FeedItem::UpTo(revision) => self.bookmark(revision),
+            // Nothing to do: `next_chunk` checks the watcher's permissions after each wait.
+            FeedItem::TokensChanged => {}
+            FeedItem::Lagging(revision) => self.end(&Mark::Lagging(revision)),
+            FeedItem::Stopping(revision) => self.end(&Mark::Bye(revision)),
+            FeedItem::Compacted { restart_from } => {
+                self.frames.mark(&Mark::Compacted { restart_from });
+                self.phase = Phase::Ended;
+                if self.options.restart
+                    && let Ok((phase, _)) =
+                        begin_initial_state(&self.api, &self.options, &mut self.frames).await
+                {
+                    self.phase = phase;
+                }
+            }
+        }
+    }
+
+    fn bookmark(&mut self, revision: Revision) {
+        self.frames.mark(&Mark::Bookmark(revision));
+        self.bookmark_due = Instant::now() + self.bookmark_every;
+    }
+
+    fn end(&mut self, mark: &Mark) {
+        self.frames.mark(mark);
+        self.phase = Phase::Ended;
+    }
+}
+
+async fn begin_initial_state(
+    api: &Api,
+    options: &WatchOptions,
+    frames: &mut Frames,
+) -> Result<(Phase, Revision), ApiError> {
+    let version = api.read(&options.interest, options.reading).await?;
+    let revision = version.revision();
+    // The subscription begins before the initial state is sent, so no change is lost, however long
+    // the sending takes.
+    let feed = api.registry.follow(options.interest.clone(), revision, options.max_wait).await?;
+    let feed = feed.map_err(|why| ApiError::not_followed(why, revision))?;
+    frames.mark(&Mark::InitialStateBegin(revision));
+    let version = api.kept_versions.keep(&version);
+    Ok((Phase::Snapshot { version, revision, position: Box::default(), feed }, revision))
+}
+
+/// A writer for the initial state of a watch, which continues at `position`.
+struct InitialState<'a> {
+    options: &'a WatchOptions,
+    catalog: &'a Catalog,
+    position: Box<Position>,
+    frames: Frames,
+}
+
+impl<'a> InitialState<'a> {
+    /// Writes about [`CHUNK_BYTES`] of the initial state; returns true if nothing is left to write.
+    async fn write_chunk(&mut self) -> bool {
+        let (began, mut timer) = (Instant::now(), YieldTimer::within(Duration::MAX));
+        // A filter may match little. Then the token's other work gets its turn in between.
+        while self.frames.len() < CHUNK_BYTES && began.elapsed() < CHUNK_TIME {
+            let _ = timer.maybe_yield().await;
+            let written = self.write_next_ring()
+                || self.write_next_instance()
+                || self.write_next_document()
+                || self.write_next_assignment()
+                || self.write_next_app()
+                || self.write_next_lock_request()
+                || self.write_next_alarm()
+                || self.write_next_token();
+            if !written {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn wants(&self, kind: Kind) -> bool {
+        self.options.interest.kinds.has(kind)
+    }
+
+    /// Returns the app that is being written.
+    fn app(&self) -> Option<(&'a AppName, &'a Arc<App>)> {
+        self.catalog.app_entry(self.position.app.as_ref()?)
+    }
+
+    fn next_app(&self) -> Option<(&'a AppName, &'a Arc<App>)> {
+        let after = self.position.app.as_ref();
+        let Some(apps) = &self.options.interest.apps else {
+            return self.catalog.apps_after(after).next();
+        };
+        let from = after.map_or(Unbounded, Excluded);
+        // Apps of the filter that do not exist are skipped.
+        apps.range::<AppName, _>((from, Unbounded)).find_map(|name| self.catalog.app_entry(name))
+    }
+
+    /// Moves to the next app and writes its `AppPut` event if the watch includes app events;
+    /// returns false if there is no next app.
+    fn write_next_app(&mut self) -> bool {
+        if !self.options.interest.kinds.has_app_scoped() {
+            return false;
+        }
+        let Some((name, app)) = self.next_app() else { return false };
+        if self.wants(Kind::App) {
+            let (policy, created) = (app.record.policy.clone(), false);
+            let put = Event::AppPut { app: name.clone(), policy, created };
+            self.frames.initial_event(app.record.revision, Kind::App, &put);
+        }
+        *self.position = Position { app: Some(name.clone()), ..Position::default() };
+        true
+    }
+
+    /// Writes the app's ring; returns false if there is none or it is already written.
+    fn write_next_ring(&mut self) -> bool {
+        if self.position.ring || !self.wants(Kind::Ring) {
+            return false;
+        }
+        let Some((name, app)) = self.app() else { return false };
+        let Some(ring) = &app.ring else { return false };
+        let put = Event::RingPut { app: name.clone(), ring: ring.clone() };
+        self.frames.initial_event(ring.epoch(), Kind::Ring, &put);
+        self.position.ring = true;
+        true
+    }
+
+    /// Writes the app's next instance and its shard; returns false if there is none.
+    fn write_next_instance(&mut self) -> bool {
+        if !self.wants(Kind::Instance) && !self.wants(Kind::Shard) {
+            return false;
+        }
+        let Some((name, app)) = self.app() else { return false };
+        let after = self.position.id.as_ref();
+        let next = match &self.options.interest.id {
+            None => app.instances.range_from(after.map_or(Unbounded, Excluded)).next(),
+            Some(id) => app.instances.get_key_value(id.as_str()).filter(|_| after.is_none()),
+        };
+        let Some((id, instance)) = next else { return false };
+        let (revision, incarnation) = (instance.revision, Revision(instance.incarnation.0));
+        let key = InstanceKey::new(name.clone(), id.clone());
+        let state = self.catalog.state_of(&key);
+        let wanted = &self.options.wanted;
+        let matches = wanted.is_all() || wanted.matches(name, id, instance, state.as_str());
+        let ttl_ms = self.catalog.session(instance.session).map_or(0, |session| session.ttl_ms());
+        let now = InstanceState { instance: instance.clone(), state };
+        let put = Event::InstancePut {
+            key,
+            now,
+            ttl_ms,
+            before: None,
+            override_reason: SmolStr::default(),
+        };
+        if self.wants(Kind::Instance) && matches {
+            self.frames.initial_event(revision, Kind::Instance, &put);
+        }
+        if self.wants(Kind::Shard) {
+            self.frames.initial_event(incarnation, Kind::Shard, &put);
+        }
+        self.position.id = Some(id.clone());
+        true
+    }
+
+    /// Writes the app's next document; returns false if there is none.
+    fn write_next_document(&mut self) -> bool {
+        if !self.wants(Kind::Document) {
+            return false;
+        }
+        let Some((app_name, app)) = self.app() else { return false };
+        let after = self.position.document.as_ref();
+        let next = match &self.options.interest.id {
+            None => app.documents_after(after).next(),
+            Some(id) => app.documents.get_key_value(id.as_str()).filter(|_| after.is_none()),
+        };
+        let Some((name, document)) = next else { return false };
+        let (app, name, document) = (app_name.clone(), name.clone(), document.clone());
+        self.position.document = Some(name.clone());
+        let revision = document.revision;
+        let put = Event::DocumentPut { app, name, document };
+        self.frames.initial_event(revision, Kind::Document, &put);
+        true
+    }
+
+    /// Writes the next holder or waiter of a lock or election; returns false if there is none. In
+    /// the initial state, locks and elections follow all apps.
+    fn write_next_lock_request(&mut self) -> bool {
+        if !self.options.interest.kinds.intersects(Kinds::locks()) {
+            return false;
+        }
+        loop {
+            let next = self.position.lock.as_ref().and_then(|key| {
+                let mut rest =
+                    self.catalog.lock(key)?.lock_requests_after(self.position.lock_request);
+                Some((key.clone(), rest.next()?.clone()))
+            });
+            self.position.lock_request = next.as_ref().map(|(_, next)| next.since);
+            if let Some((lock, lock_request)) = next {
+                // The event's revision is the request's last change: when its owner acquired the
+                // lock or, for a waiter, when it joined the queue.
+                let revision = lock_request.fencing_token.unwrap_or(lock_request.since);
+                let kind = lock.kind.into();
+                let put = Event::LockRequestPut { lock, lock_request };
+                self.frames.initial_event(revision, kind, &put);
+                return true;
+            }
+            let Some(key) = self.next_lock() else {
+                // Nothing joins a queue after the last revision, so this lock is not sent again.
+                self.position.lock_request = Some(Revision(u64::MAX));
+                return false;
+            };
+            self.position.lock = Some(key);
+        }
+    }
+
+    fn next_lock(&self) -> Option<LockKey> {
+        let (interest, after) = (&self.options.interest, self.position.lock.as_ref());
+        let found = |key: &LockKey| {
+            let wanted = interest.kinds.has(key.kind.into())
+                && interest.id.as_ref().is_none_or(|id| *id == key.name.as_str());
+            (wanted && self.catalog.lock(key).is_some()).then(|| key.clone())
+        };
+        match &interest.locks {
+            Some(locks) => {
+                let from = after.map_or(Unbounded, Excluded);
+                locks.range::<LockKey, _>((from, Unbounded)).find_map(found)
+            }
+            None => self.catalog.all_locks_after(after).find_map(found),
+        }
+    }
+
+    /// Writes the next access token; returns false if there is none. Tokens are the last part of
+    /// the initial state.
+    fn write_next_token(&mut self) -> bool {
+        if !self.wants(Kind::Token) {
+            return false;
+        }
+        let from = self.position.token.as_ref().map_or(Unbounded, Excluded);
+        let tokens = self.catalog.access().tokens.range::<TokenName, _>((from, Unbounded));
+        let mut tokens = tokens.map(|(name, token)| {
+            (name, token, Event::TokenPut { name: name.clone(), grants: token.grants.clone() })
+        });
+        let interest = &self.options.interest;
+        let Some((name, token, put)) = tokens.find(|(.., put)| interest.matches_event(put)) else {
+            return false;
+        };
+        self.frames.initial_event(token.revision, Kind::Token, &put);
+        self.position.token = Some(name.clone());
+        true
+    }
+
+    /// Writes the next self-preservation alarm; returns false if there is none. In the initial
+    /// state, alarms follow locks and elections.
+    fn write_next_alarm(&mut self) -> bool {
+        let scopes = self.catalog.preserved_scopes_after(self.position.alarm.as_ref());
+        let mut alarms = scopes.map(|(scope, self_preservation)| {
+            let (scope, self_preservation) = (scope.clone(), self_preservation.clone());
+            (scope.clone(), self_preservation.since, Event::AlarmPut { scope, self_preservation })
+        });
+        let next = alarms.find(|(.., put)| self.options.interest.matches_event(put));
+        let Some((scope, since, put)) = next else { return false };
+        self.frames.initial_event(since, Kind::Alarm, &put);
+        self.position.alarm = Some(scope);
+        true
+    }
+
+    /// Writes the next shard assigned to one of the app's workers; returns false if there is none.
+    fn write_next_assignment(&mut self) -> bool {
+        if !self.wants(Kind::Worker) {
+            return false;
+        }
+        let Some(app) = &self.position.app else { return false };
+        let work = &mut self.position.work;
+        loop {
+            let set =
+                work.set.as_ref().and_then(|name| Some((name, self.catalog.shard_set(name)?)));
+            if let (Some((name, set)), Some(worker), Some(shard)) =
+                (set, &work.worker, work.shards.pop_front())
+            {
+                let Some(value) = set.table.shard(&shard) else { continue };
+                let fencing_token = value.fencing_token;
+                let live = shard.key().filter(|_| !value.deleted);
+                let live = live.and_then(|key| self.catalog.instance(&key));
+                let address = live.map(|live| Arc::new(Address::of(&live.profile)));
+                let put = Event::AssignmentPut {
+                    set: name.clone(),
+                    app: app.clone(),
+                    worker: worker.clone(),
+                    shard,
+                    fencing_token,
+                    revoking: value.next.is_some() || value.deleted,
+                    address,
+                };
+                self.frames.initial_event(fencing_token, Kind::Worker, &put);
+                return true;
+            }
+            if !work.advance(self.options, self.catalog, app) {
+                return false;
+            }
+        }
+    }
+}
+
+impl Work {
+    /// Counts the ids that are still to be sent, which may outlast the state that they are from.
+    fn claim(&mut self, budget: &Budget) -> Result<(), ApiError> {
+        if self.claim.is_none() && self.workers.len() + self.shards.len() > INLINE_ITEMS_MAX {
+            let workers = self.workers.iter().map(InstanceId::as_str);
+            let ids = workers.chain(self.shards.iter().map(ShardId::as_str));
+            let bytes = ids.map(|id| size_of::<ShardId>() + id.len()).sum();
+            self.claim = Some(budget.claim(Resource::Traffic, bytes)?);
+        }
+        Ok(())
+    }
+
+    /// Moves to the next worker, or else to the next shard set; returns false if there is none.
+    fn advance(&mut self, options: &WatchOptions, catalog: &Catalog, app: &AppName) -> bool {
+        self.claim = None;
+        let set = self.set.as_ref().and_then(|name| catalog.shard_set(name));
+        if let (Some(set), Some(worker)) = (set, self.workers.pop_front()) {
+            self.shards = set.table.of_worker(&worker).into_iter().cloned().collect();
+            self.worker = Some(worker);
+            return true;
+        }
+        let wanted = |name: &ShardSetName| {
+            options.set.as_ref().is_none_or(|set| set == name)
+                && self.set.as_ref().is_none_or(|last| name > last)
+        };
+        let mut sets = catalog.shard_sets();
+        let next = sets.find(|(name, set)| set.record.config.workers == *app && wanted(name));
+        let Some((name, set)) = next else { return false };
+        let asked_for = |worker: &&InstanceId| {
+            options.interest.id.as_ref().is_none_or(|id| *id == worker.as_str())
+        };
+        let workers = set.table.workers().map(|(worker, _)| worker);
+        self.workers = workers.filter(asked_for).cloned().collect();
+        self.set = Some(name.clone());
+        true
+    }
+}
+
+impl ChangeStream {
+    fn all_sent(&self) -> bool {
+        self.changes.is_empty() && self.current.is_none()
+    }
+
+    /// Writes the changes already received to `frames`, until none is left or `frames` holds
+    /// [`CHUNK_BYTES`].
+    async fn send(
+        &mut self,
+        api: &Api,
+        options: &Arc<WatchOptions>,
+        frames: &mut Frames,
+    ) -> Result<(), ApiError> {
+        while frames.len() < CHUNK_BYTES {
+            if self.current.is_none() {
+                let Some(change) = self.changes.pop_front() else { break };
+                let is_costly =
+                    options.wanted.is_costly() || change.events.len() > INLINE_ITEMS_MAX;
+                let filtered = filter_change(change, options.clone());
+                self.current = Some(match is_costly {
+                    true => api.run_when_free(filtered).await?,
+                    false => filtered.await,
+                });
+                self.sent = 0;
+            }
+            if self.send_current(frames) {
+                self.current = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes events of the current change until `frames` holds [`CHUNK_BYTES`]; returns true if
+    /// all of its events are written.
+    fn send_current(&mut self, frames: &mut Frames) -> bool {
+        let Some(FilteredChange { change, events }) = &self.current else { return true };
+        while let Some(matched) = events.get(self.sent) {
+            self.sent += 1;
+            let Some((open, name)) = unclosed_event_json(change, matched) else { continue };
+            let last = self.sent == events.len();
+            frames.event(&open, name, change.at.revision, last);
+            if frames.len() >= CHUNK_BYTES {
+                return last;
+            }
+        }
+        true
+    }
+}
+
+/// Selects the matching events of a change, yielding regularly.
+async fn filter_change(change: Arc<Change>, options: Arc<WatchOptions>) -> FilteredChange {
+    let (mut timer, mut events) = (YieldTimer::within(Duration::MAX), Vec::new());
+    for notification in change.notifications() {
+        if options.interest.wants(notification) && options.is_of_set(notification.event) {
+            events.extend(filter_event(notification, &options.wanted));
+            if options.wanted.is_costly() {
+                let _ = timer.maybe_yield().await;
+            }
+        }
+    }
+    FilteredChange { change, events }
+}

@@ -1,0 +1,33 @@
+//! The server process: what `roster serve` runs.
+//!
+//! - [`node`]: one node from its start to its end: identity, threads, disk space, the HTTP port.
+//! - `raft`: the connections between nodes, elections, and how a cluster forms.
+//! - `leader`: how a request reaches the leader, and what the leader does: it answers requests,
+//!   evicts expired sessions, lengthens TTLs if there are too many heartbeats, and rebalances
+//!   shards.
+//! - `leases`: the last heartbeat of each session, and which expired sessions may be evicted when.
+//! - `tls`: the certificates of a node, and encrypted connections.
+//! - `watch`: the fan-out of changes to watchers, and the event history.
+//! - [`config`], `metrics`, [`logging`].
+//!
+//! The replicated state is in `roster-registry`, the HTTP API in `roster-api`.
+
+pub mod config;
+mod leader;
+mod leases;
+pub mod logging;
+mod metrics;
+pub mod node;
+mod raft;
+mod tls;
+mod watch;
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Version of this binary.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Returns the milliseconds since 1970 by the clock of this machine; for display only.
+fn wall_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
+}

@@ -1,0 +1,297 @@
+//! `roster backup`: writes a backup into a folder and deletes older ones; checks a backup.
+
+use std::fs::{self, File};
+use std::io::{Seek, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use roster_cli::connection::{Connection, ConnectionOptions};
+use roster_cli::event_lines::escaped;
+use roster_cli::nodes::{client_without_retries, find_followers};
+use roster_cli::output::{CommandError, note, print};
+use roster_client::Revision;
+use roster_server::node::backup::read_stopped_node;
+use roster_storage::disk::{self, BackupError, Summary, fsync_dir, write_backup};
+use tempfile::NamedTempFile;
+
+/// Prefix and suffix of a backup's file name. The time and the revision go between them.
+const PREFIX: &str = "roster-";
+const SUFFIX: &str = ".backup";
+
+/// End of the file name while a backup is being written.
+const UNFINISHED: &str = ".unfinished";
+
+/// An unfinished file that has not changed for this time was left behind by an interrupted backup.
+const LEFT_BEHIND: Duration = Duration::from_secs(3_600);
+
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(after_help = "Example: roster backup /var/backups/roster --keep 48")]
+pub(super) struct Backup {
+    #[command(subcommand)]
+    what: Option<BackupCommand>,
+    #[command(flatten)]
+    create: Create,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum BackupCommand {
+    /// Verify that a backup file can be restored, and show its time and content; changes nothing
+    #[command(
+        after_help = "Example: roster backup check roster-20261222T020000Z-1797904800.backup"
+    )]
+    Check {
+        /// Backup file
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Create {
+    /// Folder in which roster-TIME-REVISION.backup is written; use one folder per cluster. The
+    /// folder is created if its parent exists
+    #[arg(value_name = "DIR", required = true)]
+    folder: Option<PathBuf>,
+    /// Backups of this cluster to keep in the folder, including the new one; older ones are
+    /// deleted. A cluster that began anew or was restored is another cluster [default: all]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+    /// Make the backup from this data folder of a stopped node, not from a running cluster. Run the
+    /// command as root or as the node's user
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// With --data-dir: leave out the log entry of this revision and all later ones, if nodes stop
+    /// at that entry
+    #[arg(long, value_name = "REVISION", requires = "data_dir")]
+    before: Option<u64>,
+    #[command(flatten)]
+    connection: ConnectionOptions,
+}
+
+impl Backup {
+    pub async fn run(self) -> Result<(), CommandError> {
+        match self.what {
+            Some(BackupCommand::Check { file }) => {
+                let version = disk::Backup::open(&file).and_then(|backup| backup.read());
+                print(&described(Summary::of(&version.map_err(unusable)?)))
+            }
+            None => self.create.run().await,
+        }
+    }
+}
+
+impl Create {
+    async fn run(self) -> Result<(), CommandError> {
+        // The fallback is never used: clap requires the folder unless there is a subcommand.
+        let folder = self.folder.as_deref().unwrap_or(Path::new("."));
+        if !folder.exists() {
+            create_folder(folder)?;
+        }
+        let mut file = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .suffix(UNFINISHED)
+            .tempfile_in(folder)
+            .map_err(|e| format!("cannot write to {}: {e}", folder.display()))?;
+        match &self.data_dir {
+            Some(data_dir) => {
+                let version = read_stopped_node(data_dir, self.before.map(Revision))?;
+                write_backup(file.as_file(), &version).map_err(|e| problem(file.path(), &e))?;
+            }
+            None => fetch(&self.connection.connection()?, file.as_file_mut()).await?,
+        }
+        file.as_file().sync_all().map_err(|e| problem(file.path(), &e))?;
+        let summary = disk::Backup::open(file.path()).map_err(unusable)?.summary;
+        let name = file_name(summary);
+        let path = folder.join(&name);
+        persist(file, &path)?;
+        print(&format!("{}\n{}", escaped(&path.display().to_string()), described(summary)))?;
+        match self.keep {
+            Some(keep) => delete_older(folder, &name, summary.began_after, keep as usize),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Downloads a backup from a follower, or else from the leader. Tries the addresses of `--endpoint`
+/// last: they may work if the addresses that the nodes advertise cannot be reached from here.
+async fn fetch(connection: &Connection, file: &mut File) -> Result<(), CommandError> {
+    let mut nodes = find_followers(connection).await?.nodes();
+    nodes.extend(connection.nodes());
+    let mut last_error = None;
+    for node in nodes {
+        match fetch_from(&connection.at(node.clone()), file).await {
+            Err(CommandError::Client(error)) if error.is_retryable() => {
+                note(&format!("no backup from {}: {error}", escaped(&node)));
+                last_error = Some(error);
+            }
+            done => return done,
+        }
+    }
+    last_error.map_or(Ok(()), |error| Err(error.into()))
+}
+
+async fn fetch_from(node: &Connection, file: &mut File) -> Result<(), CommandError> {
+    let mut pieces = client_without_retries(node)?.download("/v1/backup".into()).await?;
+    let unwritable = |e| format!("cannot write the backup: {e}");
+    file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
+    while let Some(piece) = pieces.next().await? {
+        file.write_all(&piece).map_err(unwritable)?;
+    }
+    Ok(())
+}
+
+/// Creates a private folder, durably. A missing parent is an error: it may be a volume that is not
+/// mounted.
+fn create_folder(folder: &Path) -> Result<(), CommandError> {
+    let created = fs::DirBuilder::new().mode(0o700).create(folder);
+    created.map_err(|e| format!("cannot create {}: {e}", folder.display()))?;
+    Ok(fsync_dir(&folder.join("..")).map_err(|e| e.to_string())?)
+}
+
+/// Renames a complete file to its final name, durably.
+fn persist(file: NamedTempFile, path: &Path) -> Result<(), CommandError> {
+    file.persist(path).map_err(|e| problem(path, &e.error))?;
+    let folder = path.parent().unwrap_or(Path::new("."));
+    Ok(fsync_dir(folder).map_err(|e| e.to_string())?)
+}
+
+fn problem(path: &Path, e: &std::io::Error) -> String {
+    format!("cannot write {}: {e}", path.display())
+}
+
+fn unusable(e: BackupError) -> CommandError {
+    CommandError::Failed(e.to_string())
+}
+
+/// Returns the name of a backup that is made now. Names sort by time.
+fn file_name(summary: Summary) -> String {
+    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    format!("{PREFIX}{}-{}{SUFFIX}", time.replace(['-', ':'], ""), summary.revision)
+}
+
+/// Returns whether a file name has the form that [`file_name`] gives to backups. `--keep` deletes
+/// only such files.
+fn is_backup(name: &str) -> bool {
+    let middle = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_suffix(SUFFIX));
+    let parts = middle.and_then(|middle| middle.split_once("Z-")).and_then(|(time, revision)| {
+        let (date, time) = time.split_once('T')?;
+        Some([date, time, revision])
+    });
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    parts.is_some_and(|parts| parts.into_iter().all(is_number))
+}
+
+/// Deletes the oldest backups until `keep` remain, including the one named `new`. Also deletes the
+/// unfinished files of interrupted backups.
+///
+/// A backup whose name has a later time than `new`, perhaps from a wrong clock, is neither counted
+/// nor deleted. Nor is one that is not known to be of the cluster that began after `began_after`:
+/// if a cluster has lost its data and begun anew, the backups of the earlier one are all that is
+/// left of it.
+fn delete_older(
+    folder: &Path,
+    new: &str,
+    began_after: Revision,
+    keep: usize,
+) -> Result<(), CommandError> {
+    let is_own = |name: &String| {
+        disk::Backup::summary_of(&folder.join(name)).is_ok_and(|of| of.began_after == began_after)
+    };
+    let delete = || {
+        let mut backups = Vec::new();
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if is_backup(&name) && name.as_str() <= new {
+                backups.push(name);
+            } else if name.starts_with(PREFIX) && name.ends_with(UNFINISHED) {
+                let changed = entry.metadata()?.modified()?;
+                if changed.elapsed().is_ok_and(|since| since > LEFT_BEHIND) {
+                    fs::remove_file(entry.path())?;
+                }
+            }
+        }
+        let (mut backups, others): (Vec<_>, Vec<_>) = backups.into_iter().partition(is_own);
+        if let Some(newest) = others.iter().max() {
+            note(&format!(
+                "--keep does not delete backups of another cluster, or unreadable ones: {} here, the \
+                 newest is {newest}. If this cluster has lost its data, restore from them. Otherwise \
+                 delete them once you do not need them",
+                others.len()
+            ));
+        }
+        backups.sort_unstable();
+        let older = backups.len().saturating_sub(keep);
+        backups[..older].iter().try_for_each(|name| fs::remove_file(folder.join(name)))
+    };
+    let deleted: std::io::Result<()> = delete();
+    let problem = |e| format!("cannot delete older backups in {}: {e}", folder.display());
+    Ok(deleted.map_err(problem)?)
+}
+
+fn described(summary: Summary) -> String {
+    let Summary { revision, changed_at_ms, apps, instances, shard_sets, tokens, .. } = summary;
+    let changed_at = UNIX_EPOCH + Duration::from_millis(changed_at_ms);
+    let last_change = match changed_at_ms {
+        0 => "never changed".to_owned(),
+        _ => format!("last change {}", humantime::format_rfc3339_seconds(changed_at)),
+    };
+    format!(
+        "revision {revision}, {last_change}\n\
+         {apps} apps, {instances} instances, {shard_sets} shard sets, {tokens} tokens"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use roster_storage::version::Version;
+
+    use super::*;
+
+    /// Writes a backup of a cluster that began after revision 0.
+    fn write(path: &Path) {
+        write_backup(File::create(path).expect("a file"), &Version::default()).expect("written");
+    }
+
+    #[test]
+    fn only_own_backups_are_deleted_the_oldest_first() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let kept = ["roster-notes.backup", "roster-20261224T020000Z-9.backup", "roster.toml"];
+        let old = ["roster-20261222T020000Z-7.backup", "roster-20261223T020000Z-8.backup"];
+        for name in kept.iter().chain(&old) {
+            write(&folder.path().join(name));
+        }
+        delete_older(folder.path(), kept[1], Revision(0), 1).expect("deleted");
+        let left = fs::read_dir(folder.path()).expect("readable");
+        let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
+        left.sort();
+        assert_eq!(
+            left,
+            ["roster-20261224T020000Z-9.backup", "roster-notes.backup", "roster.toml"]
+        );
+    }
+
+    #[test]
+    fn a_backup_whose_cluster_cannot_be_read_is_not_deleted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let [old, new] = [21, 22].map(|day| format!("roster-202612{day}T020000Z-7.backup"));
+        fs::write(folder.path().join(&old), "of a newer version").expect("written");
+        write(&folder.path().join(&new));
+        delete_older(folder.path(), &new, Revision(0), 1).expect("deleted");
+        assert!(folder.path().join(old).exists());
+    }
+
+    #[test]
+    fn backups_with_later_names_are_neither_counted_nor_deleted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let names = [21, 22, 23, 24, 25].map(|day| format!("roster-202612{day}T020000Z-7.backup"));
+        for name in &names {
+            write(&folder.path().join(name));
+        }
+        delete_older(folder.path(), &names[2], Revision(0), 2).expect("deleted");
+        let exists = names.map(|name| folder.path().join(name).exists());
+        assert_eq!(exists, [false, true, true, true, true]);
+    }
+}
