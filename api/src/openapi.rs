@@ -2,7 +2,7 @@
 //! their handlers, schemas on the body types, parameters in `parameters`, and errors in the table
 //! of codes in `error`.
 //!
-//! `routes` registers each route together with its description, so every route is documented.
+//! utoipa-axum registers each route together with its description, so every route is documented.
 //! `finish` adds the parts that all operations have in common: headers and error answers.
 
 mod finish;

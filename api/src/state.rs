@@ -15,6 +15,7 @@ use roster_registry::names::Revision;
 use roster_storage::version::Version;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
+use utoipa_axum::router::OpenApiRouter;
 
 use crate::compat::sentinel::rare_heartbeats::RareHeartbeats;
 use crate::error::{ApiError, decided};
@@ -32,6 +33,9 @@ use crate::registry::{Check, Consistency, IfBusy, Node, Registry};
 
 /// Interval at which waiting work checks how much the state has changed.
 const CHANGE_CHECK_EVERY: Duration = Duration::from_millis(20);
+
+/// Routes whose handlers share the [`ApiState`], together with their OpenAPI descriptions.
+pub(crate) type ApiRouter = OpenApiRouter<Arc<ApiState>>;
 
 /// The state shared by all requests.
 pub(crate) struct ApiState {
@@ -103,19 +107,12 @@ impl ApiState {
             // token may be valid, so answer `not-ready`, which clients retry, instead of 401.
             let is_behind =
                 refused.status() == StatusCode::UNAUTHORIZED && !self.registry.is_ready();
-            match is_behind {
-                true => ApiError::not_ready(
-                    "this node is not ready, and may not know this token yet; use another one",
-                )
-                .in_place_of(refused),
-                false => refused,
-            }
+            let why = "this node is not ready, and may not know this token yet; use another one";
+            if is_behind { ApiError::not_ready(why).in_place_of(refused) } else { refused }
         })?;
         let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.accounts);
-        // A heartbeat that bypasses the router has no such extension, and makes its own claim.
-        let in_flight = extensions.get::<InFlight>();
         let connected = extensions.get::<InUse>().map_or(Ok(()), |it| it.set_for(&registry));
-        if let Some(in_flight) = in_flight {
+        if let Some(in_flight) = extensions.get::<InFlight>() {
             if !in_flight.is_upkeep() {
                 connected?;
             }

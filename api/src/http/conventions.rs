@@ -1,32 +1,30 @@
 //! The middleware that wraps all routes. It adds the common response headers (node, term, revision,
 //! request id), writes the body of every error, counts requests, attaches the request id to log
-//! lines, and logs failures. Every heartbeat passes through here, so for speed this is one
-//! hand-written tower layer instead of a stack of generic ones.
+//! lines, and logs failures. Every heartbeat passes through here, and each layer costs several
+//! allocations, so this is one function instead of a stack of layers.
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
 use std::thread::LocalKey;
 
-use axum::Router;
 use axum::body::Body;
-use axum::extract::{MatchedPath, Request};
+use axum::extract::{MatchedPath, Request, State};
+use axum::middleware::Next;
 use axum::response::Response;
-use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
-use http::{HeaderMap, Method, StatusCode};
+use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::{HeaderMap, StatusCode};
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::version::Version;
-use tower::{Layer, Service};
-use tracing::Span;
+use tracing::{Instrument, Span};
 
 use crate::error::ApiError;
 use crate::http::budget::Budget;
 use crate::http::in_flight::InFlight;
+use crate::http::in_use::InUse;
 use crate::http::retry_after::RetryAfter;
-use crate::http::traffic::{AccessIssue, Begun, RequestOutcome, RouteCounter, Traffic};
+use crate::http::traffic::{AccessIssue, CountedRequest, RequestOutcome, Traffic};
+use crate::options::{ApiOptions, Authentication};
 use crate::registry::{Consistency, Registry, ResponseHeader, Unavailable};
 use crate::wire::scalar::unix_ms;
 
@@ -99,6 +97,7 @@ fn number_header(last: &'static LocalKey<NumberHeader>, number: u64) -> HeaderVa
 pub(crate) struct Conventions {
     registry: Arc<dyn Registry>,
     traffic: Traffic,
+    needs_tokens: bool,
     /// The value of the header [`NODE`].
     node: HeaderValue,
     ids: RequestIds,
@@ -108,103 +107,73 @@ pub(crate) struct Conventions {
 }
 
 impl Conventions {
-    pub fn new(registry: Arc<dyn Registry>, traffic: Traffic) -> Self {
+    pub fn new(registry: Arc<dyn Registry>, options: &ApiOptions) -> Self {
         let id = registry.response_header().node;
-        let (node, ids) = (id.into(), RequestIds::new(id));
-        let (failures, refusals) = (FailureLog::default(), Budget::for_refusals());
-        Self { registry, traffic, node, ids, retry_after: RetryAfter::new(), failures, refusals }
-    }
-
-    /// Wraps all routes in this middleware.
-    pub fn wrap(self: Arc<Self>, routes: Router) -> Router {
-        routes.layer(CommonHeadersLayer(self))
-    }
-}
-
-#[derive(Clone)]
-struct CommonHeadersLayer(Arc<Conventions>);
-
-impl<S> Layer<S> for CommonHeadersLayer {
-    type Service = CommonHeaders<S>;
-
-    fn layer(&self, inner: S) -> CommonHeaders<S> {
-        // The router calls this once for each route.
-        CommonHeaders { inner, route_context: RouteContext::new(self.0.clone()) }
-    }
-}
-
-/// State shared by all requests to one route.
-pub(crate) struct RouteContext {
-    conventions: Arc<Conventions>,
-    counter: RouteCounter,
-}
-
-impl RouteContext {
-    pub fn new(conventions: Arc<Conventions>) -> Arc<Self> {
-        let counter = conventions.traffic.route_counter();
-        Arc::new(Self { conventions, counter })
-    }
-
-    /// Starts a request. `template` is the path of the matched route, such as `/v1/apps/{app}`.
-    pub fn begin(
-        self: &Arc<Self>,
-        method: &Method,
-        headers: &HeaderMap,
-        template: Option<&str>,
-    ) -> ActiveRequest {
-        let request_id = self.conventions.ids.of(headers);
-        let begun = self.counter.begin(method, template);
-        let span = span(&self.counter, &request_id);
-        let route_context = self.clone();
-        ActiveRequest {
-            request_id,
-            route_context,
-            begun: Some(begun),
-            state_read: None,
-            in_flight: None,
-            span,
+        Self {
+            registry,
+            traffic: options.traffic.clone(),
+            needs_tokens: options.authentication == Authentication::Required,
+            node: id.into(),
+            ids: RequestIds::new(id),
+            retry_after: RetryAfter::new(),
+            failures: FailureLog::default(),
+            refusals: Budget::for_refusals(),
         }
     }
 }
 
-#[derive(Clone)]
-struct CommonHeaders<S> {
-    inner: S,
-    route_context: Arc<RouteContext>,
-}
-
-impl<S> Service<Request> for CommonHeaders<S>
-where
-    S: Service<Request, Response = Response>,
-    S::Future: Unpin,
-{
-    type Response = Response;
-    type Error = S::Error;
-    type Future = ResponseFuture<S::Future>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
+/// Serves a request by the conventions that hold for all routes.
+pub(crate) async fn apply(
+    State(conventions): State<Arc<Conventions>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let template = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
+    let mut counted = conventions.traffic.begin(request.method(), template);
+    let request_id = conventions.ids.of(request.headers());
+    let in_flight = InFlight::new(&request, template);
+    request.extensions_mut().insert(in_flight.clone());
+    if !conventions.needs_tokens {
+        accept_without_token(&mut request);
     }
 
-    fn call(&mut self, mut request: Request) -> Self::Future {
-        let template = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
-        let mut active_request =
-            self.route_context.begin(request.method(), request.headers(), template);
-        let in_flight = InFlight::new(&request, template);
-        request.extensions_mut().insert(in_flight.clone());
-        active_request.in_flight = Some(in_flight);
-        active_request.respond_with(|| self.inner.call(request))
+    let handler = async move { (next.run(request).await, STATE_READ.with(Cell::get)) };
+    let (mut response, state_read) =
+        STATE_READ.scope(Cell::new(None), handler).instrument(span(&counted, &request_id)).await;
+
+    let is_in_budget = in_flight.answer(&mut response);
+    finish(&mut response, &request_id, &mut counted, state_read, &conventions);
+    response.headers_mut().insert(REQUEST_ID, request_id);
+    if !is_in_budget {
+        in_flight.answer_otherwise(&mut response, &conventions.refusals);
+    }
+    response
+}
+
+/// Prepares a request to a node that requires no tokens, where any request keeps its connection open.
+fn accept_without_token(request: &mut Request) {
+    if let Some(in_use) = request.extensions().get::<InUse>() {
+        in_use.set();
+    }
+    // HTTP/2 requests have the host in their URI and no `Host` header. Add the header, because the
+    // check against cross-site requests reads it.
+    if let Some(host) = request.uri().authority()
+        && !request.headers().contains_key(HOST)
+        && let Ok(host) = HeaderValue::try_from(host.as_str())
+    {
+        request.headers_mut().insert(HOST, host);
     }
 }
 
 /// Creates the span that adds the request id to all log lines of a request. On high-traffic routes
 /// such as heartbeats, the span is only enabled at debug level, because creating it costs more than
 /// renewing a lease.
-fn span(counter: &RouteCounter, request_id: &HeaderValue) -> Span {
+fn span(counted: &CountedRequest, request_id: &HeaderValue) -> Span {
     let id = || request_id.to_str().unwrap_or_default();
-    match counter.is_frequent() {
-        true => tracing::debug_span!(target: ACCESS, "request", request_id = id()),
-        false => tracing::info_span!(target: ACCESS, "request", request_id = id()),
+    if counted.is_frequent() {
+        tracing::debug_span!(target: ACCESS, "request", request_id = id())
+    } else {
+        tracing::info_span!(target: ACCESS, "request", request_id = id())
     }
 }
 
@@ -215,78 +184,15 @@ const ACCESS: &str = "roster::access";
 /// operators that the event history does not record.
 pub const AUDIT: &str = "roster::audit";
 
-/// A request being served.
-pub(crate) struct ActiveRequest {
-    request_id: HeaderValue,
-    route_context: Arc<RouteContext>,
-    /// The request's method and start time, for the metrics; `None` once the request is answered.
-    begun: Option<Begun>,
-    state_read: Option<StateRead>,
-    in_flight: Option<InFlight>,
-    span: Span,
-}
-
-impl ActiveRequest {
-    /// Wraps the future of the inner service, whose answer gets the common headers.
-    pub fn respond_with<F>(self, inner: impl FnOnce() -> F) -> ResponseFuture<F> {
-        ResponseFuture { inner: self.span.in_scope(inner), active_request: self }
-    }
-}
-
-impl Drop for ActiveRequest {
-    fn drop(&mut self) {
-        if let Some(begun) = self.begun {
-            self.route_context.counter.end(begun, RequestOutcome::ClientClosed);
-        }
-    }
-}
-
-/// The future of an answer with the common headers.
-pub struct ResponseFuture<F> {
-    inner: F,
-    active_request: ActiveRequest,
-}
-
-impl<F, E> Future for ResponseFuture<F>
-where
-    F: Future<Output = Result<Response, E>> + Unpin,
-{
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self {
-            inner,
-            active_request:
-                ActiveRequest { request_id, route_context, begun, state_read, in_flight, span },
-        } = &mut *self;
-        let polled = STATE_READ.sync_scope(Cell::new(*state_read), || {
-            let polled = span.in_scope(|| Pin::new(inner).poll(context));
-            *state_read = STATE_READ.with(Cell::get);
-            polled
-        });
-        let mut response = ready!(polled)?;
-        let not_counted = in_flight.take().filter(|in_flight| !in_flight.answer(&mut response));
-        if let Some(begun) = begun.take() {
-            finish(&mut response, request_id, begun, *state_read, route_context);
-            let request_id = std::mem::replace(request_id, HeaderValue::from_static("-"));
-            response.headers_mut().insert(REQUEST_ID, request_id);
-        }
-        if let Some(in_flight) = not_counted {
-            in_flight.answer_otherwise(&mut response, &route_context.conventions.refusals);
-        }
-        Poll::Ready(Ok(response))
-    }
-}
-
+/// Counts and logs an answer, adds the common headers, and writes the body of an error.
 fn finish(
     response: &mut Response,
     request_id: &HeaderValue,
-    begun: Begun,
+    counted: &mut CountedRequest,
     state_read: Option<StateRead>,
-    route_context: &RouteContext,
+    conventions: &Conventions,
 ) {
-    let RouteContext { conventions, counter } = route_context;
-    let took = counter.end(begun, RequestOutcome::of(response.status()));
+    let took = counted.end(RequestOutcome::of(response.status()));
     let response_header = conventions.registry.response_header();
     let error = response.extensions_mut().remove::<ApiError>();
     let read_at = state_read.map_or(response_header.applied, |read| read.revision);
@@ -302,8 +208,8 @@ fn finish(
     tracing::debug!(
         target: ACCESS,
         request_id = id(),
-        method = begun.method(),
-        route = counter.route(),
+        method = counted.method(),
+        route = counted.route(),
         status = response.status().as_u16(),
         seconds = took.as_secs_f64(),
         revision = revision.0,
@@ -319,9 +225,14 @@ fn finish(
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     if let Some(denial) = error.denial() {
-        record_denial(&conventions.traffic, denial, Some(id()), (begun.method(), counter.route()));
+        record_denial(
+            &conventions.traffic,
+            denial,
+            Some(id()),
+            (counted.method(), counted.route()),
+        );
     }
-    conventions.failures.log(&error, id(), counter.route(), &response_header);
+    conventions.failures.log(&error, id(), counted.route(), &response_header);
     let body = error.body(id(), conventions.registry.leader(), revision);
     *response.body_mut() = Body::from(body);
 }

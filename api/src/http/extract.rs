@@ -278,8 +278,8 @@ impl Params {
     }
 }
 
-/// The connection by which a request reached the node. See
-/// [`ApiService::for_connection`](crate::ApiService::for_connection).
+/// The connection by which a request reached the node. The server adds it to the request's
+/// extensions, so that the event history can name the client's address as the author of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientConnection {
     /// The client's address.

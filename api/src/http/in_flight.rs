@@ -24,7 +24,7 @@ use crate::reads::lists::Frames;
 use crate::registry::{Feed, FeedItem};
 
 /// Memory of a request without its body, in bytes.
-pub(crate) const REQUEST_BYTES: usize = 4 * 1024;
+const REQUEST_BYTES: usize = 4 * 1024;
 
 /// Size in bytes from which an answer, or a watch's next changes, are counted. Smaller ones are a
 /// part of what each connection and each watch may take, except with HTTP/2, where a connection has

@@ -4,7 +4,6 @@ pub(crate) mod access;
 pub(crate) mod answer;
 pub(crate) mod budget;
 pub(crate) mod conventions;
-pub(crate) mod dyn_handler;
 pub(crate) mod extract;
 pub(crate) mod in_flight;
 pub(crate) mod in_use;

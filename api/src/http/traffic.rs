@@ -1,8 +1,8 @@
 //! Counters and latencies of HTTP requests, by route, method and class of status. The labels of
 //! metrics never contain text from clients: a route is a template, such as `/v1/apps/{app}`.
 //!
-//! Counting a request costs four relaxed atomic additions and two clock reads. Each route looks up
-//! its counters once, at its first request.
+//! Counting a request costs a look-up of its route, four relaxed atomic additions and two clock
+//! reads.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -217,16 +217,22 @@ impl Traffic {
         self.0.routes.read().values().cloned().collect()
     }
 
-    fn route(&self, template: &str) -> Arc<Route> {
+    fn counters_of(&self, template: &str) -> Arc<Route> {
+        if let Some(route) = self.0.routes.read().get(template) {
+            return route.clone();
+        }
         let mut routes = self.0.routes.write();
         let new = || Arc::new(Route::new(template));
         routes.entry(template.to_owned()).or_insert_with(new).clone()
     }
 
-    /// Creates a request counter for one HTTP route. The counter learns its route from the first
-    /// request that it counts.
-    pub(crate) fn route_counter(&self) -> RouteCounter {
-        RouteCounter { traffic: self.clone(), route: OnceLock::new() }
+    /// Starts to count a request. `template` is the path of the matched route, `None` if no route
+    /// matches.
+    pub(crate) fn begin(&self, method: &Method, template: Option<&str>) -> CountedRequest {
+        let route = self.counters_of(template.unwrap_or(UNMATCHED));
+        self.0.begun.fetch_add(1, Ordering::Relaxed);
+        let method = METHODS.iter().position(|known| known == method).unwrap_or(METHODS.len());
+        CountedRequest { route, method, since: Instant::now(), has_ended: false }
     }
 }
 
@@ -236,54 +242,45 @@ impl fmt::Debug for Traffic {
     }
 }
 
-/// Counts the requests to one route.
-pub(crate) struct RouteCounter {
-    traffic: Traffic,
-    route: OnceLock<Arc<Route>>,
-}
-
-/// The method and start time of a request in flight. Pass it to [`RouteCounter::end`] exactly once.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Begun {
+/// A request in flight. If it is dropped before [`Self::end`], its client has closed the connection.
+pub(crate) struct CountedRequest {
+    route: Arc<Route>,
     method: usize,
     since: Instant,
+    has_ended: bool,
 }
 
-impl Begun {
-    pub fn method(&self) -> &'static str {
-        method_name(self.method)
-    }
-}
-
-impl RouteCounter {
-    /// Starts to count a request. `template` is the path of the matched route, `None` if no route
-    /// matches.
-    pub fn begin(&self, method: &Method, template: Option<&str>) -> Begun {
-        self.route.get_or_init(|| self.traffic.route(template.unwrap_or(UNMATCHED)));
-        self.traffic.0.begun.fetch_add(1, Ordering::Relaxed);
-        let known = METHODS.iter().position(|known| known == method);
-        Begun { method: known.unwrap_or(METHODS.len()), since: Instant::now() }
-    }
-
-    /// Ends a request and returns how long it took.
-    pub fn end(&self, begun: Begun, answered: RequestOutcome) -> Duration {
-        let took = begun.since.elapsed();
-        if let Some(route) = self.route.get() {
-            route.count(begun.method, answered, took);
-        }
+impl CountedRequest {
+    /// Ends the request and returns how long it took.
+    pub fn end(&mut self, answered: RequestOutcome) -> Duration {
+        let took = self.since.elapsed();
+        self.route.count(self.method, answered, took);
+        self.has_ended = true;
         took
     }
 
-    /// Returns the route's path template, such as `/v1/apps/{app}`, or `unmatched` before the
-    /// route's first request.
+    /// Returns the method's label, such as `GET`.
+    pub fn method(&self) -> &'static str {
+        method_name(self.method)
+    }
+
+    /// Returns the route's path template, such as `/v1/apps/{app}`, or `unmatched`.
     pub fn route(&self) -> &str {
-        self.route.get().map_or(UNMATCHED, |route| &route.template)
+        &self.route.template
     }
 
     /// Returns true for the routes of heartbeats and all routes below `/v1/apps/`, which get far
     /// more requests than all others.
     pub fn is_frequent(&self) -> bool {
-        self.route.get().is_some_and(|route| route.is_frequent)
+        self.route.is_frequent
+    }
+}
+
+impl Drop for CountedRequest {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.end(RequestOutcome::ClientClosed);
+        }
     }
 }
 
@@ -352,14 +349,11 @@ mod tests {
     #[test]
     fn requests_are_counted_by_the_routers_templates_and_known_methods_only() {
         let traffic = Traffic::default();
-        let counter = traffic.route_counter();
         for method in ["GET", "GET", "BREW", "PROPFIND"] {
             let method = method.parse().expect("a method");
-            let begun = counter.begin(&method, Some("/v1/apps/{app}"));
-            counter.end(begun, RequestOutcome::of(StatusCode::OK));
+            traffic.begin(&method, Some("/v1/apps/{app}")).end(RequestOutcome::of(StatusCode::OK));
         }
-        let nowhere = traffic.route_counter();
-        nowhere.end(nowhere.begin(&Method::GET, None), RequestOutcome::of(StatusCode::NOT_FOUND));
+        traffic.begin(&Method::GET, None).end(RequestOutcome::of(StatusCode::NOT_FOUND));
         let seen: Vec<_> =
             traffic.requests().into_iter().map(|r| (r.route, r.method, r.answered)).collect();
         let apps = "/v1/apps/{app}".to_owned();
@@ -383,13 +377,12 @@ mod tests {
     #[test]
     fn a_request_is_in_flight_until_it_has_ended() {
         let traffic = Traffic::default();
-        let counter = traffic.route_counter();
-        let begun =
-            [counter.begin(&Method::GET, Some("/")), counter.begin(&Method::GET, Some("/"))];
+        let [mut answered, abandoned] = [(); 2].map(|()| traffic.begin(&Method::GET, Some("/")));
         assert_eq!(traffic.in_flight(), 2);
-        counter.end(begun[0], RequestOutcome::Success);
+        answered.end(RequestOutcome::Success);
+        drop(answered);
         assert_eq!(traffic.in_flight(), 1);
-        counter.end(begun[1], RequestOutcome::ClientClosed);
+        drop(abandoned);
         assert_eq!(traffic.in_flight(), 0);
         let counts = vec![(RequestOutcome::Success, 1), (RequestOutcome::ClientClosed, 1)];
         assert_eq!(traffic.requests()[0].answered, counts);

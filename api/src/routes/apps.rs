@@ -5,6 +5,7 @@ use roster_registry::command::{Command, DeleteApp, PutApp, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -19,9 +20,13 @@ use crate::reads::background::INLINE_ITEMS_MAX;
 use crate::reads::filter::states;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, app_changed, changes_app, in_app};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use crate::wire::list::AppList;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(list)).routes(routes!(read, put, delete))
+}
 
 /// Lists apps in the order of their names.
 #[utoipa::path(

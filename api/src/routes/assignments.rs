@@ -10,6 +10,7 @@ use roster_registry::names::{
 };
 use roster_registry::shards::ShardTable;
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use super::batch::propose_sequentially;
 use super::shard_sets::known;
@@ -24,7 +25,7 @@ use crate::openapi::refusals::{
 use crate::reads::background::YieldTimer;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, changes_worker, in_app, worker_changed};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::assignment::{
     ReleaseBody, ReleaseView, ReleasedView, SetShardView, WorkerLine, WorkerView,
 };
@@ -33,6 +34,15 @@ use crate::wire::list::{SetShardList, WorkerList};
 /// Bytes to reserve in each log entry for the fields other than the shards, such as the names of
 /// the shard set and of the worker.
 const OVERHEAD_BYTES: usize = 4 * 1024;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(shards))
+        .routes(routes!(workers))
+        .routes(routes!(worker))
+        .routes(routes!(release_by_worker))
+        .routes(routes!(release_by_operator))
+}
 
 /// Lists the shards of a set with their holders, in the order of their ids.
 #[utoipa::path(

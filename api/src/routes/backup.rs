@@ -11,13 +11,14 @@ use futures::stream::unfold;
 use roster_storage::disk::write_backup;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc;
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Params, Reading};
 use crate::openapi::refusals::{READ, Refused};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 
 /// The size of the buffer in which a backup is collected and then sent as one piece of the body.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -38,6 +39,10 @@ const NICE: i32 = 10;
 /// sleeping less. Without this limit, a backup that had waited long for a slow client would then
 /// run unthrottled.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(read))
+}
 
 /// Returns a backup: the whole state as one file, from which `roster serve --restore` creates a new
 /// cluster. It contains digests of the tokens, but no secrets.

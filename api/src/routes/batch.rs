@@ -7,6 +7,7 @@ use std::iter::repeat_n;
 use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, decided};
 use crate::http::answer::{Answer, HandlerResult};
@@ -14,7 +15,7 @@ use crate::http::conventions::record_denial;
 use crate::http::extract::{Content, Params};
 use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{BODY, ONCE, Refused, WRITE};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::batch::{BatchBody, BatchView, ItemFailed, ItemView, items};
 
 /// Bytes to reserve in each log entry for the fields other than the items, including the longest
@@ -23,6 +24,10 @@ const OVERHEAD_BYTES: usize = 4 * 1024;
 
 /// Memory of an item with its result, without its names, in bytes.
 const RESULT_BYTES: usize = 512;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(batch))
+}
 
 /// Registers and deregisters up to 5,000 instances, each with its own result.
 #[utoipa::path(

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
@@ -15,7 +16,7 @@ use crate::http::extract::{Params, Reading};
 use crate::openapi::parameters::{EventFilterParams, SinceIndex};
 use crate::openapi::refusals::{LIST, Refused};
 use crate::registry::FeedItem;
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::event::{Changed, ChangesView};
 
 /// Maximum number of changed objects in an answer. If more have changed, the request fails, and the
@@ -29,6 +30,10 @@ const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time that a request waits for the watch cache (the recent changes that a node keeps in
 /// memory) to catch up with the applied revision. Catching up normally takes milliseconds.
 const LAG_MAX: Duration = Duration::from_secs(5);
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(changes))
+}
 
 /// Lists the objects that changed after a revision, without their values.
 #[utoipa::path(

@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use roster_registry::access::Level;
 use roster_registry::command::{LEVEL, Reply};
 use roster_registry::names::Revision;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, ProblemDocument, decided};
 use crate::http::access::Subject;
@@ -19,11 +20,22 @@ use crate::openapi::refusals::{
     ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
 };
 use crate::registry::{Check, ClusterNode, Consistency};
-use crate::state::{Api, ApiState};
+use crate::state::{Api, ApiRouter, ApiState};
 use crate::wire::cluster::{
     ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
 };
 use crate::wire::scalar::{Moment, unix_ms};
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(cluster))
+        .routes(routes!(samples))
+        .routes(routes!(upgrade))
+        .routes(routes!(node))
+        .routes(routes!(diagnostics))
+        .routes(routes!(livez))
+        .routes(routes!(readyz))
+}
 
 /// Reads the status of the cluster as seen by this node. Works without a leader.
 #[utoipa::path(

@@ -5,6 +5,7 @@ use roster_registry::command::{Command, DeleteDocument, PutDocument, Refusal, Re
 use roster_registry::events::{Event, Kind};
 use roster_registry::names::DocumentName;
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
@@ -19,9 +20,13 @@ use crate::openapi::shapes::AnyDocument;
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::{Poll, changes_list, document_changed, in_app};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::document::{DocumentChanged, DocumentView};
 use crate::wire::list::DocumentList;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(list)).routes(routes!(read, put, delete))
+}
 
 /// Lists the documents of an app in the order of their names.
 #[utoipa::path(

@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use roster_registry::events::{Change, EventFilter, Kind, Kinds, Reason};
 use roster_registry::names::{InstanceId, Revision, TokenName};
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -18,7 +19,7 @@ use crate::openapi::shapes::EventList;
 use crate::reads::filter::Wanted;
 use crate::reads::lists::Paging;
 use crate::registry::{HistoryPage, HistoryQuery};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::event::{HistoryView, filter_event, reason_code};
 use crate::wire::scalar::{Moment, parse_time};
 
@@ -31,6 +32,10 @@ const PAGE_TIME: Duration = Duration::from_secs(1);
 
 /// Size in bytes at which a page is full, however few events it has.
 const PAGE_BYTES: usize = 8 << 20;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(events))
+}
 
 /// Lists events from the history. A page may have fewer events than the limit even if more pages
 /// follow.

@@ -5,6 +5,7 @@ use roster_registry::command::Condition;
 use roster_registry::events::Address;
 use roster_registry::limits::{ACKED_EPOCHS_MAX, HEARTBEATS_MAX};
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
+use utoipa_axum::routes;
 
 use super::instances;
 use crate::error::{ApiError, Invalid};
@@ -24,13 +25,17 @@ use crate::reads::background::INLINE_ITEMS_MAX;
 use crate::registry::{
     BodyAnswer, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget, Renewed,
 };
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::heartbeat::{HeartbeatsBody, HeartbeatsView, RenewedView};
 use crate::wire::instance::{InstanceBody, RegisterHow, RegisteredView};
 use crate::wire::session::SessionHeartbeatBody;
 
 /// Size in bytes of a failed heartbeat in the answer to a batch, in which it may take as few as four.
 const FAILURE_BYTES: usize = 100;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(one)).routes(routes!(session)).routes(routes!(many))
+}
 
 /// Renews the session of an instance.
 ///

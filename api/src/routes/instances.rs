@@ -7,6 +7,7 @@ use roster_registry::command::{Command, Deregister, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey};
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
@@ -23,12 +24,19 @@ use crate::reads::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_bod
 use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, LastHeartbeat};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::instance::{
     ChangedView, InstanceBody, InstanceView, PatchBody, RegisterHow, RegisteredView,
 };
 use crate::wire::list::InstanceList;
 use crate::wire::scalar::reason;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(register, read, patch, deregister))
+        .routes(routes!(search))
+}
 
 /// Registers an instance, or updates it.
 ///

@@ -1,6 +1,7 @@
 //! `/v1/locks` and `/v1/elections`. An election is a lock whose waiters are its candidates.
 
 use roster_registry::names::{LockKey, LockKind, LockName};
+use utoipa_axum::routes;
 
 use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
 use crate::error::ApiError;
@@ -14,19 +15,33 @@ use crate::openapi::refusals::{
 use crate::openapi::schemas::Tag;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::Poll;
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::list::{ElectionList, LockList};
 use crate::wire::lock::{
     AcquireBody, AcquiredView, BrokenView, CampaignBody, CampaignView, CheckView, ElectionView,
     LockChanged, LockView, ReleaseBody, ResignBody,
 };
 
-/// Defines the handlers that locks and elections share: list, read, release, check and break. For
-/// each handler, the caller gives a doc comment, a function name, an OpenAPI operation id, and the
-/// types that differ between locks and elections.
 /// Number of holders and waiters up to which a lock is rendered on the request's own thread.
 const INLINE_REQUESTS_MAX: usize = 64;
 
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(list_locks))
+        .routes(routes!(read_lock, break_lock))
+        .routes(routes!(acquire))
+        .routes(routes!(release))
+        .routes(routes!(check_lock))
+        .routes(routes!(list_elections))
+        .routes(routes!(read_election, step_down))
+        .routes(routes!(campaign))
+        .routes(routes!(resign))
+        .routes(routes!(check_election))
+}
+
+/// Defines the handlers that locks and elections share: list, read, release, check and break. For
+/// each handler, the caller gives a doc comment, a function name, an OpenAPI operation id, and the
+/// types that differ between locks and elections.
 macro_rules! common_routes {
     (
         $kind:ident, $tag:literal, $unknown:ident;

@@ -3,12 +3,17 @@
 use axum::response::{IntoResponse, Response};
 use http::HeaderMap;
 use http::header::{ACCEPT, CONTENT_TYPE};
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::extract::Params;
 use crate::openapi::refusals::{ANY, NOT_READY, Refused, TIMEOUT};
 use crate::registry::Exposition;
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(metrics))
+}
 
 /// Returns all metrics of this node for Prometheus. Works without a leader and while the node is
 /// loading.

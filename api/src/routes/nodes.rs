@@ -3,6 +3,7 @@
 
 use roster_registry::command::{Command, Reply, SetVoters};
 use roster_registry::names::NodeId;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -12,9 +13,18 @@ use crate::openapi::refusals::{
     BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Refused, UNKNOWN_NODE, WRITE,
 };
 use crate::registry::{NodeChange, NodeRefusal};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::cluster::{NodeChanged, VotersBody, VotersChanged};
 use crate::wire::scalar::Integer;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(set_voters))
+        .routes(routes!(remove))
+        .routes(routes!(lead))
+        .routes(routes!(drain))
+        .routes(routes!(resume))
+}
 
 /// Sets how many nodes vote. The others are standbys: they have all data and serve requests. The
 /// leader picks the voters, and makes the change as soon as enough nodes have caught up.

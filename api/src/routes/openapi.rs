@@ -6,19 +6,23 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::HeaderMap;
 use twox_hash::XxHash64;
-use utoipa::OpenApi;
+use utoipa_axum::routes;
 
-use super::Descriptions;
 use crate::http::answer::cacheable;
 use crate::openapi::parameters::Cached;
 use crate::openapi::refusals::{OVERLOADED, Refused};
+use crate::state::ApiRouter;
 
 /// The encoded document and its ETag, built on first use.
 static DOCUMENT: LazyLock<(Bytes, String)> = LazyLock::new(|| {
-    let json = crate::openapi::encode(Descriptions::openapi());
+    let json = crate::openapi::encode(super::router().into_openapi());
     let tag = format!("\"{:016x}\"", XxHash64::oneshot(0, &json));
     (json.into(), tag)
 });
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(document))
+}
 
 /// Returns this OpenAPI document.
 #[utoipa::path(

@@ -1,15 +1,20 @@
 //! `/v1/apps/{app}/instances/{id}/override`
 
 use roster_registry::command::{ClearOverride, Command, OverrideState, Refusal, Reply};
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Params, Reading, Unconditional};
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE};
 use crate::openapi::schemas::{ReasonText, Tag};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::instance::{OverrideBody, OverrideChanged, OverrideView};
 use crate::wire::scalar::reason;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(read, put, clear))
+}
 
 /// Reads the override of an instance's state.
 #[utoipa::path(

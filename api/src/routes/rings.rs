@@ -8,6 +8,7 @@ use roster_registry::events::Kind;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::ring::Ring;
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -21,7 +22,7 @@ use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::long_poll::{Poll, in_app};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::Encoding;
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::keys::{Keys, key_within_limit};
 use crate::wire::ring::{
     OwnerView, Owners, OwnersBody, OwnersList, OwnersView, RingBody, RingChanged, RingView, Side,
@@ -42,6 +43,14 @@ const OWNERS_BYTES_MAX: usize = 8 << 20;
 /// Number of keys to look up between two checks of whether the task should yield or has run out of
 /// time.
 const LOOKUPS_PER_CHECK: usize = 16;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(read, put, delete))
+        .routes(routes!(compact))
+        .routes(routes!(owners, owners_of_many))
+        .routes(routes!(simulate))
+}
 
 /// Creates the ring of an app, or changes its settings.
 ///

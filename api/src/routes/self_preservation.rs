@@ -2,6 +2,7 @@
 //! instances expire together, and operators' overrides of it.
 
 use roster_registry::command::{ClearEvictionOverride, Command, Reply};
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::access::Subject;
@@ -9,10 +10,14 @@ use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Params, Reading, Unconditional};
 use crate::openapi::parameters::WhichScope;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::self_preservation::{
     EvictionOverrideBody, EvictionOverrideChanged, SelfPreservationStatus, scope_named,
 };
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(read, put, clear))
+}
 
 /// Reads the state of self-preservation, which slows evictions when many instances expire at once.
 #[utoipa::path(

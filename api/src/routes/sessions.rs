@@ -7,6 +7,7 @@ use roster_registry::catalog::Catalog;
 use roster_registry::command::{CloseSession, Command, Refusal, Reply};
 use roster_registry::names::{Revision, SessionId};
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -17,10 +18,14 @@ use crate::openapi::schemas::Tag;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, of_session};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::list::SessionList;
 use crate::wire::scalar::Text;
 use crate::wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(list, open)).routes(routes!(read, close))
+}
 
 /// Opens a session, to which instances, locks and candidacies can belong.
 ///

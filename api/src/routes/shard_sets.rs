@@ -7,6 +7,7 @@ use roster_registry::command::{Command, DeleteShardSet, Refusal, Reply};
 use roster_registry::names::{Revision, ShardSetName};
 use roster_registry::shards::scaling;
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
@@ -17,11 +18,19 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::schemas::Tag;
 use crate::reads::lists::{ListId, Paging};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::list::ShardSetList;
 use crate::wire::shard_set::{
     PlanBody, PlanView, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView,
 };
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(read, put, delete))
+        .routes(routes!(scaling))
+        .routes(routes!(plan))
+}
 
 /// Lists shard sets in the order of their names.
 #[utoipa::path(

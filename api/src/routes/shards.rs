@@ -2,6 +2,7 @@
 
 use roster_registry::command::Refusal;
 use roster_registry::names::AppName;
+use utoipa_axum::routes;
 
 use crate::http::answer::HandlerResult;
 use crate::http::extract::{Params, Reading};
@@ -9,9 +10,13 @@ use crate::openapi::parameters::OfApp;
 use crate::openapi::refusals::{LIST, Refused, UNKNOWN_APP};
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Page, Paging};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::list::ShardList;
 use crate::wire::shard::ShardView;
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(list))
+}
 
 /// Lists the shards of all live instances. Each instance has one shard, which is listed even if no
 /// shard set assigns it to a worker.

@@ -6,6 +6,7 @@ use roster_registry::access;
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
 use roster_registry::names::TokenName;
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::access::Subject;
@@ -16,8 +17,15 @@ use crate::openapi::refusals::{
     WRITE,
 };
 use crate::openapi::schemas::Tag;
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::token::{TokenBody, TokenChanged, TokenList, TokenView, UsageView, WhoamiView};
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(read, put, delete))
+        .routes(routes!(whoami))
+}
 
 /// Lists all tokens in the order of their names.
 #[utoipa::path(

@@ -9,11 +9,13 @@ use http::header::{
 };
 use http::{HeaderMap, StatusCode};
 use twox_hash::XxHash64;
+use utoipa_axum::routes;
 
 use crate::error::ApiError;
 use crate::http::answer::cacheable;
 use crate::openapi::parameters::{Cached, DashboardFile};
 use crate::openapi::refusals::{INVALID, OVERLOADED, Refused, UNKNOWN_ROUTE};
+use crate::state::ApiRouter;
 
 /// The content security policy. Instance names are arbitrary text from clients. If a bug renders a
 /// name as HTML, this policy keeps it from running scripts or contacting other sites.
@@ -78,6 +80,14 @@ const FILES: &[File] = files![
     SCRIPT "pages/sessions.js",
     SCRIPT "pages/shards.js",
 ];
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(root))
+        .routes(routes!(redirect))
+        .routes(routes!(index))
+        .routes(routes!(file))
+}
 
 /// Redirects browsers to the dashboard; other clients get 404.
 #[utoipa::path(

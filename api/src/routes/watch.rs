@@ -12,6 +12,7 @@ use roster_registry::names::{
     AppName, InstanceId, InvalidName, LockKey, LockKind, LockName, Revision, ShardSetName,
 };
 use smol_str::SmolStr;
+use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
@@ -21,7 +22,7 @@ use crate::openapi::refusals::{LIST, Refused};
 use crate::openapi::shapes::WatchLine;
 use crate::reads::filter::Wanted;
 use crate::reads::watch_stream::{WatchOptions, WatchStream};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::event::Format;
 
 /// Default time to wait for this node to catch up if a watch starts at a revision that the node has
@@ -30,6 +31,10 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 
 /// The header in which an `EventSource` sends the last `id` when it reconnects.
 const LAST_EVENT_ID: &str = "last-event-id";
+
+pub(super) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(watch))
+}
 
 /// Streams changes. Each change arrives exactly once, and all are in order.
 ///

@@ -906,7 +906,6 @@ async fn a_cluster_in_transition_counts_the_requests_without_tls() {
     let server = Server::with(options);
     for kind in [ConnectionKind::PlaintextOnTlsPort, ConnectionKind::Tls, ConnectionKind::Plaintext]
     {
-        // Heartbeats take a fast path that bypasses the router, so both ways are checked.
         for path in ["/v1/apps/pay/instances/a", "/v1/apps/pay/instances/a/heartbeat"] {
             let connection = ClientConnection { address: [192, 0, 2, 1].into(), kind };
             let body = if path.ends_with("heartbeat") { Body::empty() } else { "{}".into() };

@@ -531,7 +531,7 @@ async fn every_answer_to_a_heartbeat_has_the_leaders_revision() {
 }
 
 #[tokio::test]
-async fn the_fast_path_for_heartbeats_answers_and_counts_like_the_router() {
+async fn heartbeats_are_counted_by_their_route_and_outcome() {
     let traffic = Traffic::default();
     let server = Server::with(ApiOptions { traffic: traffic.clone(), ..ApiOptions::default() });
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
@@ -548,19 +548,7 @@ async fn the_fast_path_for_heartbeats_answers_and_counts_like_the_router() {
         ("/v1/sessions/2/", 404),
     ] {
         let line = format!("PUT {target}/heartbeat");
-        let of_one_id = [("request-id", "one")];
-        let mut plain = server.call_with(&line, &of_one_id, "").await;
-        // Plain heartbeats bypass the router. Any query, even an empty one, prevents that.
-        let mut routed = server.call_with(&format!("{line}?"), &of_one_id, "").await;
-        // Ignore `Content-Length` in the comparison: the HTTP server adds it to answers that lack
-        // it, so clients see no difference.
-        for reply in [&mut plain, &mut routed] {
-            reply.headers.remove("content-length");
-        }
-        assert_eq!(plain.status.as_u16(), status, "{line}");
-        assert_eq!(plain.status, routed.status, "{line}");
-        assert_eq!(plain.headers, routed.headers, "{line}");
-        assert_eq!(plain.text(), routed.text(), "{line}");
+        assert_eq!(server.call(&line, "").await.status.as_u16(), status, "{line}");
     }
     let counted = |route: &str| {
         let of_route = traffic.requests().into_iter().filter(|r| r.route == route);
@@ -572,8 +560,8 @@ async fn the_fast_path_for_heartbeats_answers_and_counts_like_the_router() {
             vec![(RequestOutcome::Success, served), (RequestOutcome::ClientError, refused)],
         )]
     };
-    assert_eq!(counted("/v1/apps/{app}/instances/{id}/heartbeat"), answered(4, 4));
-    assert_eq!(counted("/v1/sessions/{session}/heartbeat"), answered(2, 4));
+    assert_eq!(counted("/v1/apps/{app}/instances/{id}/heartbeat"), answered(2, 2));
+    assert_eq!(counted("/v1/sessions/{session}/heartbeat"), answered(1, 2));
 }
 
 #[tokio::test]

@@ -2,6 +2,8 @@
 //! answer in the other tests of this folder against it.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use crate::support::Server;
@@ -64,14 +66,26 @@ async fn a_cached_document_is_answered_with_304() {
     assert_eq!((again.status.as_u16(), again.body.len()), (304, 0));
 }
 
-/// `routes/mod.rs` must add routes only with the macro that also adds them to the OpenAPI document.
-/// The one exception is Sentinel's paths, which are added a second time to accept all methods.
+/// Routes must be added only with `routes!`, which also adds them to the OpenAPI document.
 #[test]
 fn every_route_has_a_description() {
-    let routes = include_str!("../../src/routes/mod.rs").replace(".route(&sentinel::__path_", "");
-    for other in [".route(", ".nest(", ".merge(", "_service("] {
-        assert!(!routes.contains(other), "{other}…) adds a route without a description");
+    let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
+    let mut described = 0;
+    while let Some(path) = paths.pop() {
+        if let Ok(entries) = fs::read_dir(&path) {
+            paths.extend(entries.map(|entry| entry.expect("an entry").path()));
+            continue;
+        }
+        let code = fs::read_to_string(&path).expect("a source file").replace(".route()", "");
+        described += code.matches(".routes(routes!(").count();
+        for other in [".route(", ".fallback_service(", ".route_service(", ".nest_service("] {
+            assert!(
+                !code.contains(other),
+                "{path:?}: {other}…) adds a route without a description"
+            );
+        }
     }
+    assert!(described > 50, "only {described} routes were found");
 }
 
 /// Calls each operation with every query parameter of the whole API. The operation must answer

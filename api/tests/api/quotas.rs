@@ -467,8 +467,10 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_vali
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
     let status = async |in_use: &InUse, line: &str| {
         let from = ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
-        let connection = server.service.for_connection(from, in_use.clone());
-        connection.oneshot(request(&a, line, Body::empty())).await.expect("infallible").status()
+        let mut request = request(&a, line, Body::empty());
+        request.extensions_mut().insert(from);
+        request.extensions_mut().insert(in_use.clone());
+        server.service.clone().oneshot(request).await.expect("infallible").status()
     };
     let (first, second, read) = (InUse::default(), InUse::default(), format!("GET {INSTANCE}"));
     assert_eq!(status(&first, &read).await, 200);

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -171,28 +173,18 @@ pub enum Callers {
 
 /// A request handler that the server may call without `poll_ready`.
 pub trait HttpService:
-    Service<hyper::Request<Incoming>, Response = Response, Error = Infallible, Future: Send>
+    Service<Request, Response = Response, Error = Infallible, Future: Send>
     + Clone
     + Send
     + Sync
     + 'static
 {
-    /// Returns the service for the requests of one connection.
-    fn for_connection(&self, connection: ClientConnection, in_use: InUse) -> Self;
 }
 
-impl HttpService for ApiService {
-    fn for_connection(&self, connection: ClientConnection, in_use: InUse) -> Self {
-        Self::for_connection(self, connection, in_use)
-    }
-}
+impl HttpService for ApiService {}
 
 /// The routes of the peer port.
-impl HttpService for Router {
-    fn for_connection(&self, _: ClientConnection, _: InUse) -> Self {
-        self.clone()
-    }
-}
+impl HttpService for Router {}
 
 /// Serves until `stop` is cancelled, then lets unfinished requests end. Connections beyond the
 /// limit are refused immediately instead of being left to wait, so that the client can try another
@@ -490,13 +482,14 @@ pub async fn serve_http(
     let stream = TokioIo::new(Box::pin(stream));
     let Caller { connection, is_peer } = caller;
     let in_use = InUse::default();
-    let handler = RefCell::new(handler.for_connection(connection, in_use.clone()));
-    let of_node = is_peer.then(|| in_use.clone());
-    let service = service_fn(move |request: hyper::Request<Incoming>| {
-        if let Some(in_use) = of_node.as_ref().filter(|_| request.headers().contains_key(FROM)) {
-            in_use.set();
+    let (handler, mark) = (RefCell::new(handler.clone()), in_use.clone());
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if is_peer && request.headers().contains_key(FROM) {
+            mark.set();
         }
-        handler.borrow_mut().call(request)
+        request.extensions_mut().insert(connection);
+        request.extensions_mut().insert(mark.clone());
+        handler.borrow_mut().call(request.map(Body::new))
     });
     let unused = pin!(until_unused(|| in_use.is_set(), &closed, stop));
     if http2 {
@@ -590,18 +583,16 @@ async fn run_connection(
 
 #[cfg(test)]
 mod tests {
-    use axum::routing::{MethodRouter, get};
+    use axum::Extension;
     use futures::future::select_all;
 
     use super::*;
 
     const ASK: &[u8] = b"GET / HTTP/1.1\r\nhost: roster\r\n\r\n";
 
-    /// A service that accepts every request.
-    impl HttpService for MethodRouter {
-        fn for_connection(&self, _: ClientConnection, in_use: InUse) -> Self {
-            get(async move || in_use.set())
-        }
+    /// Returns a service that accepts every request.
+    fn accepting() -> Router {
+        Router::new().fallback(async |Extension(in_use): Extension<InUse>| in_use.set())
     }
 
     /// Sends a request and returns the start of the response; empty if the connection was closed.
@@ -617,7 +608,7 @@ mod tests {
         let any_port = ([127, 0, 0, 1], 0).into();
         let listener = bind("--listen", any_port, &Handle::current()).expect("a port");
         let address = listener.local_addr().expect("its address");
-        let router = MethodRouter::new();
+        let router = accepting();
         let refusal = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n".to_vec();
         let limit = ConnectionLimit::new(1, TaskTracker::new(), move || refusal.clone());
         let stop = CancellationToken::new();
@@ -678,7 +669,7 @@ mod tests {
             let any_port = ([127, 0, 0, 1], 0).into();
             let listener = bind("--listen", any_port, &Handle::current()).expect("a port");
             let address = listener.local_addr().expect("its address");
-            let router = MethodRouter::new();
+            let router = accepting();
             let callers = Callers::Clients(limit.clone());
             tokio::spawn(serve(listener, router, callers, Encryption::Off, stop.clone()));
             address

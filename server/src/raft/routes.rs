@@ -17,7 +17,6 @@ use futures::StreamExt;
 use http_body_util::{BodyExt, Limited};
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::Snapshot;
-use roster_api::DynHandler;
 use roster_registry::names::NodeId;
 use roster_storage::disk::{Incoming, SNAPSHOTS_DIR};
 use roster_storage::raft_types::{LogId, Vote};
@@ -53,23 +52,23 @@ struct Peer {
 pub fn router(node: Arc<Node>) -> Router {
     let peer = Peer { node, receiving: Arc::new(Semaphore::new(1)) };
     let members = Router::new()
-        .route(path::APPEND, post(DynHandler::new(append)))
-        .route(path::VOTE, post(DynHandler::new(vote)))
-        .route(path::PRE_VOTE, post(DynHandler::new(pre_vote)))
-        .route(path::SNAPSHOT, post(DynHandler::new(snapshot)))
-        .route(path::TRANSFER, post(DynHandler::new(transfer)))
-        .route(path::STATUS, post(DynHandler::new(status)))
-        .route(path::PROPOSE, post(DynHandler::new(propose)))
-        .route(path::READ_INDEX, post(DynHandler::new(read_index)))
-        .route(path::HEARTBEATS, post(DynHandler::new(heartbeats)))
-        .route(path::LAST_HEARD, post(DynHandler::new(last_heard)))
-        .route(path::CHANGE_NODE, post(DynHandler::new(change_node)))
-        .route(path::DRAIN, post(DynHandler::new(drain)))
+        .route(path::APPEND, post(append))
+        .route(path::VOTE, post(vote))
+        .route(path::PRE_VOTE, post(pre_vote))
+        .route(path::SNAPSHOT, post(snapshot))
+        .route(path::TRANSFER, post(transfer))
+        .route(path::STATUS, post(status))
+        .route(path::PROPOSE, post(propose))
+        .route(path::READ_INDEX, post(read_index))
+        .route(path::HEARTBEATS, post(heartbeats))
+        .route(path::LAST_HEARD, post(last_heard))
+        .route(path::CHANGE_NODE, post(change_node))
+        .route(path::DRAIN, post(drain))
         .layer(middleware::from_fn_with_state(peer.clone(), members_only));
     Router::new()
-        .route(path::PROBE, post(DynHandler::new(probe)))
-        .route(path::FORM, post(DynHandler::new(form)))
-        .route(path::ADD, post(DynHandler::new(add)))
+        .route(path::PROBE, post(probe))
+        .route(path::FORM, post(form))
+        .route(path::ADD, post(add))
         .layer(middleware::from_fn_with_state(peer.clone(), no_browsers))
         .merge(members)
         .layer(middleware::from_fn_with_state(peer.clone(), notice_former_cluster))

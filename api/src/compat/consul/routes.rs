@@ -22,6 +22,7 @@ use roster_registry::names::{AppName, Revision};
 use roster_storage::version::Version;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
+use utoipa_axum::routes;
 
 use crate::compat::consul::messages::{
     AgentSelf, CatalogEntry, CheckEntry, DATACENTER, Indexes, NodeEntry, Service, ServiceEntry,
@@ -44,7 +45,7 @@ use crate::reads::background::YieldTimer;
 use crate::reads::lists::ListCache;
 use crate::reads::long_poll::Poll;
 use crate::reads::shared_answers::{Compression, Question};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::scalar::{Millis, parse_millis, unix_ms};
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
@@ -67,6 +68,20 @@ const SPELLED_BYTES_MAX: usize = 128;
 
 /// Maximum number of tags in a query. Each is compared with all metadata of each instance.
 const TAGS_MAX: usize = 16;
+
+pub(crate) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(health_service))
+        .routes(routes!(checks))
+        .routes(routes!(checks_of_service))
+        .routes(routes!(services))
+        .routes(routes!(catalog_service))
+        .routes(routes!(nodes))
+        .routes(routes!(datacenters))
+        .routes(routes!(agent))
+        .routes(routes!(leader))
+        .routes(routes!(peers))
+}
 
 /// Caches of each app's encoded JSON, one for each kind of Consul list.
 struct ConsulLists {

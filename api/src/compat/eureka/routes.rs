@@ -25,6 +25,7 @@ use roster_storage::version::Version;
 use serde_json::{Value, json};
 use smol_str::SmolStr;
 use tokio::sync::Mutex;
+use utoipa_axum::routes;
 
 use crate::compat::discovery::{Member, apps, cached_lists, instance_count, joined, push_item};
 use crate::compat::eureka::messages::{
@@ -47,7 +48,7 @@ use crate::reads::background;
 use crate::reads::lists::ListCache;
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy};
-use crate::state::{Api, ApiState};
+use crate::state::{Api, ApiRouter, ApiState};
 use crate::wire::scalar::unix_ms;
 
 /// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
@@ -81,6 +82,19 @@ const HISTORY_BYTES_MAX: u64 = 64 << 20;
 /// registry. This value never matches, so the client fetches the full list. It is sent if this
 /// node's history lacks some of the recent changes.
 const NO_HASH: &str = "INCOMPLETE";
+
+pub(crate) fn router() -> ApiRouter {
+    ApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(delta))
+        .routes(routes!(vip))
+        .routes(routes!(secure_vip))
+        .routes(routes!(app, register))
+        .routes(routes!(read, heartbeat, deregister))
+        .routes(routes!(override_status, clear_override))
+        .routes(routes!(put_metadata))
+        .routes(routes!(find))
+}
 
 /// An extractor like [`Api`] that rejects the request if this node's Eureka interface is off.
 pub(crate) struct Eureka(Api);

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::names::AppName;
 use roster_storage::version::Version;
+use utoipa_axum::routes;
 
 use crate::compat::discovery::{Member, apps, array, cached_lists, instance_count, push_item};
 use crate::compat::prometheus::messages::TargetGroup;
@@ -19,7 +20,11 @@ use crate::reads::background::{TimeLimitExceeded, YieldTimer};
 use crate::reads::filter::Wanted;
 use crate::reads::lists::ListCache;
 use crate::reads::shared_answers::{Compression, Question};
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
+
+pub(crate) fn router() -> ApiRouter {
+    ApiRouter::new().routes(routes!(targets))
+}
 
 /// Lists the instances of an app, or of all apps, as targets for Prometheus (`http_sd_configs`).
 ///

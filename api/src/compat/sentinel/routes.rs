@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::response::{IntoResponse, Response};
+use axum::routing::any;
 use http::{StatusCode, Uri};
 use roster_registry::catalog::{App as AppEntry, Instance};
 use roster_registry::command::{
@@ -27,6 +28,8 @@ use roster_registry::limits::TEXT_BYTES_MAX;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, SessionId};
 use roster_storage::version::Version;
 use smol_str::{SmolStr, format_smolstr};
+use utoipa_axum::router::UtoipaMethodRouterExt;
+use utoipa_axum::routes;
 
 use crate::compat::sentinel::machine_refusals::MachineRefusal;
 use crate::compat::sentinel::messages::{
@@ -47,7 +50,7 @@ use crate::reads::long_poll::in_app;
 use crate::registry::{
     Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewed, Sender,
 };
-use crate::state::Api;
+use crate::state::{Api, ApiRouter};
 use crate::wire::scalar::{is_wildcard, unix_ms};
 
 /// Length limits of Sentinel's dashboard, in UTF-16 code units.
@@ -57,6 +60,18 @@ const HOSTNAME_UNITS_MAX: usize = 256;
 
 /// Maximum time that a heartbeat request spends searching the event history in [`was_displaced`].
 const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
+
+pub(crate) fn router() -> ApiRouter {
+    // Accept every method on the first two paths, as Sentinel's dashboard does. The OpenAPI
+    // document only describes the methods that clients use.
+    ApiRouter::new()
+        .routes(routes!(heartbeat).map(|methods| methods.merge(any(heartbeat))))
+        .routes(routes!(remove).map(|methods| methods.merge(any(remove))))
+        .routes(routes!(names))
+        .routes(routes!(briefs))
+        .routes(routes!(machines))
+        .routes(routes!(version))
+}
 
 /// The failure of a request to the Sentinel API. The variant selects the format of the response:
 /// that of Sentinel's dashboard (`SentinelAnswer`), of its web framework (`NotANumber`), or of

@@ -560,11 +560,10 @@ impl Server {
     /// Like [`Self::send`], without the OpenAPI check. Uses a [`ClientConnection`] extension, if
     /// set.
     pub async fn send_unchecked(&self, mut request: Request<Body>) -> Reply {
-        let service = match request.extensions_mut().remove::<ClientConnection>() {
-            Some(connection) => self.service.for_connection(connection, InUse::default()),
-            None => self.service.clone(),
-        };
-        let response = service.oneshot(request).await.expect("infallible");
+        if request.extensions().get::<ClientConnection>().is_some() {
+            request.extensions_mut().insert(InUse::default());
+        }
+        let response = self.service.clone().oneshot(request).await.expect("infallible");
         let (parts, body) = response.into_parts();
         let body = body.collect().await.expect("a body").to_bytes().to_vec();
         Reply { status: parts.status, headers: parts.headers, body }
