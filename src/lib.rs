@@ -1,5 +1,6 @@
-//! The command line. `serve`, `dev`, `bench` and `demo` run nodes or generate load; `config`,
-//! `completion` and `man` work offline; all other commands are clients of a running cluster.
+//! The program `roster`, which joins the node with the client commands. `serve` and `dev` run nodes;
+//! `config`, `completion` and `man` work offline; all other commands are clients of a running
+//! cluster.
 
 mod backup;
 mod config;
@@ -55,12 +56,6 @@ enum Command {
     /// access tokens. The event history and TLS keys are not included. `roster serve --restore`
     /// creates a new cluster from the file. Writing a backup needs the grant `admin *`.
     Backup(backup::Backup),
-    /// Measure Roster's performance
-    ///
-    /// The `basic`, `watch`, `ring` and `lock` suites put a heavy load on the cluster at
-    /// --endpoint, and delete their test data afterwards; do not run them in production. The
-    /// `scale` suite starts its own nodes, and kills only those.
-    Bench(roster_bench::Bench),
     /// Check or show the settings that `roster serve` would use
     Config(Box<config::Config>),
     /// Print a completion script for a shell
@@ -100,7 +95,6 @@ pub fn main() -> ExitCode {
         },
         Command::Client(command) => command.run(),
         Command::Backup(backup) => roster_cli::run(None, backup.run()),
-        Command::Bench(bench) => roster_cli::run(None, roster_bench::run(bench)),
         Command::Config(config) => exit(config.run(&matches)),
         Command::Completion(completion) => exit(completion.run(Cli::command())),
         Command::Manual(manual) => exit(manual.run(Cli::command())),

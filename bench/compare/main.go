@@ -20,7 +20,7 @@ var (
 	work     = flag.String("work", "", "temporary `FOLDER`, deleted at the end; set by the script")
 	only     = flag.String("only", "", "measure only this `SYSTEM`: roster, etcd or zookeeper")
 	duration = flag.Duration("duration", 5*time.Second, "duration of each load")
-	programs []string
+	program  string
 )
 
 func main() {
@@ -28,8 +28,7 @@ func main() {
 	// as soon as the thread that started them ends.
 	runtime.LockOSThread()
 	log.SetFlags(log.Ltime)
-	flag.Func("roster", "measure the Roster at `PATH` instead of building one; given twice, "+
-		"compare only the two", addProgram)
+	flag.Func("roster", "measure the Roster at `PATH` instead of building one", setProgram)
 	// Handle invalid flags here: by default, the flag package would end the program and leave the
 	// temporary folder behind.
 	flag.CommandLine.Init("run", flag.ContinueOnError)
@@ -53,12 +52,8 @@ func main() {
 	exit(0)
 }
 
-func addProgram(path string) error {
-	if len(programs) == 2 {
-		return errors.New("only two can be compared")
-	}
-	absolute, err := filepath.Abs(path)
-	programs = append(programs, absolute)
+func setProgram(path string) (err error) {
+	program, err = filepath.Abs(path)
 	return err
 }
 
@@ -85,21 +80,10 @@ type column struct {
 // figures are the measured values of one system. A figure that was not measured has no entry.
 type figures map[*figure]float64
 
-// columns returns the systems to measure. The table checks only the first one against Roster's
-// performance goals.
+// columns returns the systems to measure.
 func columns() []column {
-	if len(programs) == 2 {
-		return []column{
-			{"new", &roster{programs[1]}, figures{}},
-			{"old", &roster{programs[0]}, figures{}},
-		}
-	}
-	one := &roster{}
-	if len(programs) == 1 {
-		one.program = programs[0]
-	}
 	return []column{
-		{"Roster", one, figures{}},
+		{"Roster", &roster{program}, figures{}},
 		{"etcd", etcd{}, figures{}},
 		{"ZooKeeper", zookeeper{}, figures{}},
 	}

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"path/filepath"
 	"strings"
+	"sync"
 )
 
 // roster runs Roster as one of the compared systems, and calls it through its REST API.
@@ -27,8 +28,8 @@ func (r *roster) install(source string) error {
 	}
 	root := filepath.Join(source, "../..")
 	target := filepath.Join(root, "target")
-	r.program = filepath.Join(target, "dist/roster")
-	return runTool(root, "cargo", "build", "--profile", "dist", "--locked", "--target-dir", target)
+	r.program = filepath.Join(target, "release/roster")
+	return runTool(root, "cargo", "build", "--release", "--locked", "--target-dir", target)
 }
 
 func (r *roster) command(n *node, all []*node) ([]string, error) {
@@ -94,8 +95,18 @@ func (c *rosterConnection) check() error {
 
 func instance(app, id string) string { return "/v1/apps/" + app + "/instances/" + id }
 
+// incarnations has the incarnation of each registered instance, by its path. Roster's clients send
+// it with each heartbeat.
+var incarnations sync.Map
+
 func (c *rosterConnection) register(app, id string) error {
-	_, err := c.call("PUT", instance(app, id), "{"+fields(shortMetadata)+"}")
+	answer, err := c.call("PUT", instance(app, id), "{"+fields(shortMetadata)+"}")
+	if err != nil {
+		return err
+	}
+	var registered struct{ Incarnation uint64 }
+	err = json.Unmarshal(answer, &registered)
+	incarnations.Store(instance(app, id), registered.Incarnation)
 	return err
 }
 
@@ -105,12 +116,14 @@ func (c *rosterConnection) deregister(app, id string) error {
 }
 
 func (c *rosterConnection) heartbeat(app, id string) error {
-	_, err := c.call("PUT", instance(app, id)+"/heartbeat", "")
+	path := instance(app, id)
+	incarnation, _ := incarnations.Load(path)
+	_, err := c.call("PUT", fmt.Sprintf("%s/heartbeat?incarnation=%d", path, incarnation), "")
 	return err
 }
 
 func (c *rosterConnection) list(app string) error {
-	_, err := c.call("GET", "/v1/apps/"+app+"/instances", "")
+	_, err := c.call("GET", "/v1/apps/"+app+"/instances?limit=10000", "")
 	return err
 }
 

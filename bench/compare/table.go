@@ -9,27 +9,25 @@ import (
 
 // figure is a row of the table.
 type figure struct {
-	name string
-	// goal is the value that Roster should reach for this figure, or 0 if there is none.
-	goal     float64
+	name     string
 	decimals int
-	// moreIsBetter is true if the goal is a minimum.
+	// moreIsBetter is true if a higher value is the better one.
 	moreIsBetter bool
 }
 
 var (
-	idleCPU        = &figure{"three idle nodes: CPU, cores", 0.005, 4, false}
-	emptyMemory    = &figure{"empty node: resident memory, MiB", 18, 1, false}
-	instanceMemory = &figure{"memory per instance and node, of 100,000, bytes", 600, 0, false}
-	outage         = &figure{"leader killed: time without a write, p50, s", 0.25, 3, false}
-	registerCPU    = &figure{"register, 64 writers: CPU s per 1,000", 0.060, 4, false}
-	registerRate   = &figure{"register, 64 writers: per second", 0, 0, true}
-	registerOne    = &figure{"register, one writer: per second", 1800, 0, true}
-	heartbeatCPU   = &figure{"heartbeat, 64 connections: CPU s per 1,000", 0.0115, 4, false}
-	listCPU        = &figure{"list of 100, 64 connections: CPU s per 1,000", 0.033, 4, false}
-	changeTime     = &figure{"change to 200 watchers: time to the last, p50, ms", 3, 2, false}
-	changeCPU      = &figure{"change to 200 watchers: CPU ms per change", 1.2, 2, false}
-	restart        = &figure{"restart of a follower until it has listed 100,000, s", 0.25, 2, false}
+	idleCPU        = &figure{"three idle nodes: CPU, cores", 4, false}
+	emptyMemory    = &figure{"empty node: resident memory, MiB", 1, false}
+	instanceMemory = &figure{"memory per instance and node, of 100,000, bytes", 0, false}
+	outage         = &figure{"leader killed: time without a write, p50, s", 3, false}
+	registerCPU    = &figure{"register, 64 writers: CPU s per 1,000", 4, false}
+	registerRate   = &figure{"register, 64 writers: per second", 0, true}
+	registerOne    = &figure{"register, one writer: per second", 0, true}
+	heartbeatCPU   = &figure{"heartbeat, 64 connections: CPU s per 1,000", 4, false}
+	listCPU        = &figure{"list of 100, 64 connections: CPU s per 1,000", 4, false}
+	changeTime     = &figure{"change to 200 watchers: time to the last, p50, ms", 2, false}
+	changeCPU      = &figure{"change to 200 watchers: CPU ms per change", 2, false}
+	restart        = &figure{"restart of a follower until it has listed 100,000, s", 2, false}
 )
 
 // rows are the figures in their order in the table.
@@ -37,7 +35,7 @@ var rows = []*figure{idleCPU, emptyMemory, instanceMemory, outage, registerCPU, 
 	registerOne, heartbeatCPU, listCPU, changeTime, changeCPU, restart}
 
 const notes = `
-- Ratio: how many times better %s is than the best other column. Goals are for %[1]s.
+- Ratio: how many times better %s is than the best other column.
 - Lists of 100 are linearizable. A restarted follower lists its own state.
 - CPU: user and system time of all three nodes, without the load generator.
 - Memory per instance: growth of the resident memory; for ZooKeeper, growth of the heap after a full
@@ -56,8 +54,8 @@ func (f *figure) timesBetter(value, other float64) float64 {
 
 func (f *figure) show(value float64) string { return fmt.Sprintf("%.*f", f.decimals, value) }
 
-// row returns the cells of this figure's row. Each column is one measured system. The cells "ratio"
-// and "met" compare the first system with the best other one and with the goal.
+// row returns the cells of this figure's row. Each column is one measured system. The cell "ratio"
+// compares the first system with the best other one.
 func (f *figure) row(columns []column) []string {
 	best, values := 0.0, []string{}
 	for i, one := range columns {
@@ -71,18 +69,12 @@ func (f *figure) row(columns []column) []string {
 			best = value
 		}
 	}
-	ratio, goal, met := "-", "-", "-"
+	ratio := "-"
 	value, measured := columns[0].figures[f]
 	if measured && best > 0 {
 		ratio = fmt.Sprintf("%.2f", f.timesBetter(value, best))
 	}
-	if f.goal > 0 {
-		goal = fmt.Sprint(f.goal)
-		if measured {
-			met = map[bool]string{true: "yes", false: "no"}[f.timesBetter(value, f.goal) >= 1]
-		}
-	}
-	return append(append([]string{f.name, ratio}, values...), goal, met)
+	return append([]string{f.name, ratio}, values...)
 }
 
 // printTable prints the results as a table in Markdown.
@@ -91,7 +83,6 @@ func printTable(columns []column) {
 	for _, one := range columns {
 		header = append(header, one.name)
 	}
-	header = append(header, "goal", "met")
 	table := [][]string{header, strings.Split(strings.Repeat("-", len(header)), "")}
 	for _, one := range rows {
 		table = append(table, one.row(columns))

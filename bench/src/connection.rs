@@ -2,7 +2,7 @@
 //! with 36 µs in reqwest. That leaves more of the machine to the servers being measured.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
@@ -13,11 +13,11 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use roster_cli::connection::Connection as ClusterConnection;
 use roster_client::{Error, Token, tls_config};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 #[derive(Clone)]
@@ -42,11 +42,6 @@ impl Request {
     /// Sets a body of JSON text.
     pub fn json(self, body: impl Into<Bytes>) -> Self {
         Self { content_type: "application/json", body: body.into(), ..self }
-    }
-
-    pub fn msgpack(self, body: &impl Serialize) -> Self {
-        let body = rmp_serde::to_vec_named(body).unwrap_or_default().into();
-        Self { content_type: "application/msgpack", body, ..self }
     }
 }
 
@@ -73,27 +68,59 @@ impl fmt::Display for Answer {
     }
 }
 
-/// Sends a request to `address` on a new connection. Any status other than success is an error.
-pub async fn send(address: &str, request: Request) -> Result<Answer, String> {
-    Connection::open(address).await?.send(&request).await?.ok()
-}
-
-/// TLS settings and the `Authorization` header of all connections, if the cluster needs them.
-struct Credentials {
+/// A node's API, with the TLS settings and the token for requests to it.
+#[derive(Clone)]
+pub struct Endpoint {
+    /// HOST:PORT
+    host: String,
     tls: Option<TlsConnector>,
+    /// The `Authorization` header.
     token: Option<HeaderValue>,
 }
 
-static CREDENTIALS: OnceLock<Credentials> = OnceLock::new();
+impl Endpoint {
+    /// Returns an endpoint for each address of `cluster`.
+    pub fn all_of(cluster: &ClusterConnection) -> Result<Vec<Self>, Error> {
+        let mut tls = None;
+        if cluster.endpoints.starts_with("https://") {
+            let mut config = tls_config(cluster.ca_file.as_deref())?;
+            // Each connection stands for a client of its own, which has no session to resume.
+            config.resumption = Resumption::disabled();
+            tls = Some(TlsConnector::from(Arc::new(config)));
+        }
+        let token = cluster.token.as_ref().map(Token::header).transpose()?;
+        let endpoint = |address: String| {
+            let host = address.split_once("://").map_or(address.as_str(), |(_, host)| host);
+            Self { host: host.trim_end_matches('/').into(), tls: tls.clone(), token: token.clone() }
+        };
+        Ok(cluster.nodes().into_iter().map(endpoint).collect())
+    }
 
-/// Makes all later connections use the CA and the token of this cluster.
-pub fn use_credentials(cluster: &ClusterConnection) -> Result<(), Error> {
-    let uses_tls = cluster.endpoints.starts_with("https://");
-    let tls = uses_tls.then(|| tls_config(cluster.ca_file.as_deref())).transpose()?;
-    let tls = tls.map(|config| TlsConnector::from(Arc::new(config)));
-    let token = cluster.token.as_ref().map(Token::header).transpose()?;
-    CREDENTIALS.get_or_init(|| Credentials { tls, token });
-    Ok(())
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    pub async fn connect(&self) -> Result<Connection, String> {
+        let host = self.host();
+        let error_text = |e: &dyn fmt::Display| format!("{host}: {e}");
+        let stream = TcpStream::connect(host).await.map_err(|e| error_text(&e))?;
+        stream.set_nodelay(true).map_err(|e| error_text(&e))?;
+        let sender = match &self.tls {
+            None => start(stream).await,
+            Some(tls) => {
+                let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
+                let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned());
+                let name = name.map_err(|e| error_text(&e))?;
+                start(tls.connect(name, stream).await.map_err(|e| error_text(&e))?).await
+            }
+        };
+        Ok(Connection { endpoint: self.clone(), sender: sender.map_err(|e| error_text(&e))? })
+    }
+
+    /// Sends a request on a new connection. Any status other than success is an error.
+    pub async fn send(&self, request: Request) -> Result<Answer, String> {
+        self.connect().await?.send(&request).await?.ok()
+    }
 }
 
 async fn start(
@@ -108,33 +135,14 @@ async fn start(
 
 /// A keep-alive connection to a node.
 pub struct Connection {
-    host: String,
+    endpoint: Endpoint,
     sender: SendRequest<Full<Bytes>>,
 }
 
 impl Connection {
-    /// Connects to `address`, HOST:PORT with or without a scheme.
-    pub async fn open(address: &str) -> Result<Self, String> {
-        let error_text = |e: &dyn fmt::Display| format!("{address}: {e}");
-        let host =
-            address.split_once("://").map_or(address, |(_, host)| host).trim_end_matches('/');
-        let stream = TcpStream::connect(host).await.map_err(|e| error_text(&e))?;
-        stream.set_nodelay(true).map_err(|e| error_text(&e))?;
-        let sender = match CREDENTIALS.get().and_then(|credentials| credentials.tls.as_ref()) {
-            None => start(stream).await,
-            Some(tls) => {
-                let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-                let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned());
-                let name = name.map_err(|e| error_text(&e))?;
-                start(tls.connect(name, stream).await.map_err(|e| error_text(&e))?).await
-            }
-        };
-        Ok(Self { host: host.into(), sender: sender.map_err(|e| error_text(&e))? })
-    }
-
     /// Sends a request and returns the answer, whatever its status.
     pub async fn send(&mut self, request: &Request) -> Result<Answer, String> {
-        let response = self.begin(request, "").await?;
+        let response = self.begin(request, "*/*").await?;
         let status = response.status();
         let body = response.into_body().collect().await;
         Ok(Answer { status, body: body.map_err(|e| self.error_text(request, &e))?.to_bytes() })
@@ -160,13 +168,12 @@ impl Connection {
         let mut sent = http::Request::builder()
             .method(&request.method)
             .uri(&request.path)
-            .header(HOST, &self.host);
-        for (name, value) in [(CONTENT_TYPE, request.content_type), (ACCEPT, accept)] {
-            if !value.is_empty() {
-                sent = sent.header(name, value);
-            }
+            .header(HOST, self.endpoint.host())
+            .header(ACCEPT, accept);
+        if !request.content_type.is_empty() {
+            sent = sent.header(CONTENT_TYPE, request.content_type);
         }
-        if let Some(token) = CREDENTIALS.get().and_then(|credentials| credentials.token.as_ref()) {
+        if let Some(token) = &self.endpoint.token {
             sent = sent.header(AUTHORIZATION, token);
         }
         let sent = sent.body(Full::new(request.body.clone()));
@@ -176,7 +183,7 @@ impl Connection {
     }
 
     fn error_text(&self, request: &Request, e: &dyn fmt::Display) -> String {
-        format!("{}{}: {e}", self.host, request.path)
+        format!("{}{}: {e}", self.endpoint.host, request.path)
     }
 }
 

@@ -4,18 +4,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use roster_cli::event_lines::escaped;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::{Connection, Request};
+use crate::connection::{Connection, Endpoint, Request};
 
 /// A function that builds each request of a load. Its arguments are the index of the connection and
 /// the number of requests already sent on that connection.
 pub type Job = Arc<dyn Fn(usize, usize) -> Request + Send + Sync>;
 
+#[derive(Clone)]
 pub struct Load {
     pub name: String,
     pub connections: usize,
-    /// Number of operations that one request counts for, such as the heartbeats in a batch.
+    /// Number of operations that one request counts for, such as the keys of a lookup.
     pub per_call: usize,
     /// Number of calls that belong together, such as acquiring and releasing a lock. A connection
     /// stops only after a complete round.
@@ -23,13 +25,20 @@ pub struct Load {
     pub job: Job,
 }
 
+impl Load {
+    /// Creates a load in which each request is one operation and stands alone.
+    pub fn new(name: impl Into<String>, connections: usize, job: Job) -> Self {
+        Self { name: name.into(), connections, per_call: 1, round: 1, job }
+    }
+}
+
 /// The results of a load.
 #[derive(Default)]
 pub struct Measured {
     pub operations: usize,
     pub seconds: f64,
-    /// Latencies of successful calls, sorted.
-    latencies: Vec<Duration>,
+    /// Latencies of successful calls in seconds, sorted.
+    latencies: Vec<f64>,
     /// The number of failed calls, and the first error.
     pub failed: usize,
     pub failure: Option<String>,
@@ -37,9 +46,7 @@ pub struct Measured {
 
 impl Measured {
     pub fn percentile_ms(&self, part: f64) -> f64 {
-        let last = self.latencies.len().saturating_sub(1);
-        let at = (last as f64 * part).round() as usize;
-        self.latencies.get(at).map_or(0.0, |latency| latency.as_secs_f64() * 1000.0)
+        percentile(&self.latencies, part) * 1000.0
     }
 
     /// Returns a note on the failed calls, to append to a line of results; empty if none failed.
@@ -58,68 +65,80 @@ impl Measured {
     }
 }
 
-/// Opens the connections of a load, distributed over the nodes.
-pub async fn connect(nodes: &[String], load: &Load) -> Result<Vec<Connection>, String> {
-    let mut connections = Vec::new();
-    for worker in 0..load.connections {
-        connections.push(Connection::open(&nodes[worker % nodes.len()]).await?);
-    }
-    Ok(connections)
-}
+/// The connections of a load.
+pub struct Clients(Vec<Client>);
 
-/// Runs a load. When `stop` is cancelled, each connection still completes its current group of
-/// `load.round` calls. So no request is left in flight that could create something after the caller
-/// has cleaned up.
-pub async fn run_load(
-    connections: Vec<Connection>,
-    load: &Load,
-    duration: Duration,
-    stop: &CancellationToken,
-) -> Result<Measured, String> {
-    let begun = Instant::now();
-    let workers: Vec<_> = connections
-        .into_iter()
-        .enumerate()
-        .map(|(worker, connection)| {
-            let (job, per_call, round) = (load.job.clone(), load.per_call, load.round);
-            let (until, stop) = (begun + duration, stop.child_token());
-            tokio::spawn(work(worker, connection, job, per_call, round, until, stop))
-        })
-        .collect();
-    let mut measured = Measured::default();
-    for worker in workers {
-        measured.add(worker.await.map_err(|e| e.to_string())??);
-    }
-    measured.seconds = begun.elapsed().as_secs_f64();
-    measured.latencies.sort_unstable();
-    Ok(measured)
-}
-
-async fn work(
+struct Client {
+    load: Load,
+    /// The index of this connection.
     worker: usize,
-    mut connection: Connection,
-    job: Job,
-    per_call: usize,
-    round: usize,
-    until: Instant,
-    stop: CancellationToken,
-) -> Result<Measured, String> {
-    let mut measured = Measured::default();
-    for call in 0.. {
-        let begun = Instant::now();
-        if (begun >= until || stop.is_cancelled()) && call % round == 0 {
-            break;
+    connection: Connection,
+    /// Number of requests sent so far.
+    calls: usize,
+}
+
+impl Clients {
+    /// Opens the connections of a load, distributed over the nodes.
+    pub async fn connect(nodes: &[Endpoint], load: &Load) -> Result<Self, String> {
+        let mut clients = Vec::new();
+        for (worker, node) in nodes.iter().cycle().take(load.connections).enumerate() {
+            let connection = node.connect().await?;
+            clients.push(Client { load: load.clone(), worker, connection, calls: 0 });
         }
-        match connection.send(&job(worker, call)).await?.ok() {
-            Ok(_) => {
-                measured.operations += per_call;
-                measured.latencies.push(begun.elapsed());
+        Ok(Self(clients))
+    }
+
+    /// Runs the load, or continues it. When `stop` is cancelled, each connection still completes its
+    /// current [round](Load::round). So no request is left in flight that could create something
+    /// after the caller has cleaned up.
+    pub async fn run(
+        &mut self,
+        duration: Duration,
+        stop: &CancellationToken,
+    ) -> Result<Measured, String> {
+        let begun = Instant::now();
+        let start = |mut client: Client| {
+            let stop = stop.child_token();
+            async move { (client.run(begun + duration, &stop).await, client) }
+        };
+        let running: JoinSet<_> = self.0.drain(..).map(start).collect();
+        let mut measured = Measured::default();
+        for (part, client) in running.join_all().await {
+            measured.add(part?);
+            self.0.push(client);
+        }
+        measured.seconds = begun.elapsed().as_secs_f64();
+        measured.latencies.sort_by(f64::total_cmp);
+        Ok(measured)
+    }
+}
+
+impl Client {
+    async fn run(&mut self, until: Instant, stop: &CancellationToken) -> Result<Measured, String> {
+        let mut measured = Measured::default();
+        loop {
+            let begun = Instant::now();
+            if (begun >= until || stop.is_cancelled()) && self.calls.is_multiple_of(self.load.round) {
+                return Ok(measured);
             }
-            Err(failure) => {
-                measured.failed += 1;
-                measured.failure.get_or_insert(failure);
+            let request = (self.load.job)(self.worker, self.calls);
+            self.calls += 1;
+            match self.connection.send(&request).await?.ok() {
+                Ok(_) => {
+                    measured.operations += self.load.per_call;
+                    measured.latencies.push(begun.elapsed().as_secs_f64());
+                }
+                Err(failure) => {
+                    measured.failed += 1;
+                    measured.failure.get_or_insert(failure);
+                }
             }
         }
     }
-    Ok(measured)
+}
+
+/// Returns the value below which this fraction of the sorted values lies.
+pub fn percentile(sorted: &[f64], part: f64) -> f64 {
+    let at = (sorted.len().saturating_sub(1) as f64 * part).ceil() as usize;
+    sorted.get(at).copied().unwrap_or(f64::NAN)
 }

@@ -1,4 +1,4 @@
-//! `roster bench lock`: free locks, and one lock contended by many clients.
+//! `roster-bench lock`: free locks, and one lock contended by many clients.
 
 use std::sync::Arc;
 
@@ -7,19 +7,20 @@ use roster_cli::output::{CommandError, note};
 use roster_client::session_number;
 use serde::Deserialize;
 
-use crate::connection::{Request, send};
+use crate::connection::Request;
 use crate::load::{Job, Load};
-use crate::{MANY, Runner, line};
+use crate::runner::{Runner, line};
+use crate::MANY;
 
 /// Time limit for acquiring the contended lock, far above what is needed.
 const WAIT: &str = "1m";
 
 /// Opens a session, runs all loads, and closes the session, which releases its locks.
-pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
+pub async fn run(runner: &Runner) -> Result<(), CommandError> {
     let node = &runner.nodes[0];
     let opening = Request::new(Method::POST, "/v1/sessions")
-        .json(br#"{"ttl":"1h","name":"roster bench lock"}"#.as_slice());
-    let opened = send(node, opening).await;
+        .json(br#"{"ttl":"1h","name":"roster-bench lock"}"#.as_slice());
+    let opened = node.send(opening).await;
     let opened = opened.map_err(|e| format!("cannot open a session for the locks: {e}"))?;
     let Opened { session } = opened.json()?;
     let result = match runner.print_header() {
@@ -27,7 +28,7 @@ pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
         closed => closed,
     };
     let closing = Request::new(Method::DELETE, format!("/v1/sessions/{session}"));
-    if let Err(e) = send(node, closing).await {
+    if let Err(e) = node.send(closing).await {
         note(&format!("cannot close session {session}, it expires within an hour: {e}"));
     }
     result

@@ -1,18 +1,15 @@
-//! `roster bench scale`: measures the performance with a million instances, and compares it with
-//! goals.
+//! `roster-bench scale`: measures the performance with a million instances.
 //!
 //! The benchmark starts three nodes with default settings and durable storage, and deletes them at
 //! the end. The load generator runs on the same machine, but CPU figures count only the servers.
 
 mod figures;
-mod fill;
+mod fleet;
+mod idle;
 mod lateness;
 mod machine;
-mod metadata;
 mod operations;
 mod outage;
-mod roster;
-mod servers;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -21,21 +18,20 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use parking_lot::Mutex;
-use roster_cli::connection::Connection as ClusterConnection;
 use roster_cli::output::write_line;
+use roster_registry::duration::Span;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::connection::Request;
-use crate::load::{Job, Load, Measured as Loaded, connect, run_load};
+use crate::basic::{App, registrations};
+use crate::load::{Clients, Load, Measured as Loaded, percentile};
+use crate::runner::delete_app;
 use crate::scale::figures::{Figure, HEADER, Line, Measured, grouped};
-use crate::scale::fill::{
-    FillOptions, HeartbeatLoad, fill, memory_when_idle, send_each, wait_until_idle,
-};
+use crate::scale::fleet::{Fleet, METADATA_BYTES, WRITERS};
+use crate::scale::idle::{memory_when_idle, wait_until_idle};
 use crate::scale::machine::Machine;
-use crate::scale::roster::{HEARTBEATS_AT_ONCE, REGISTERED_AT_ONCE, Roster};
-use crate::scale::servers::Servers;
-use crate::{MANY, delete_app, prepare, register_job};
+use crate::servers::{self, Security, Servers};
+use crate::{MANY, until};
 
 /// Number of instances at which memory and restart time are measured a first time, before the
 /// remaining instances are registered.
@@ -44,20 +40,19 @@ const SMALL: usize = 100_000;
 const FLEET_MIN: u64 = 1_000;
 const FLEET_MAX: u64 = 5_000_000;
 
-/// Number of connections that send batched heartbeats.
-const BATCHING: usize = 6;
-
-/// Number of connections that send batched registrations, enough to keep the nodes busy. With six
-/// connections, two cores were idle for a seventh of the time.
-const REGISTERING: usize = 16;
-
-/// Heartbeat interval of each instance while evictions are measured under load. It equals the
-/// interval for the default TTL.
-const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
+/// Time after which the heartbeats end that are sent while evictions are measured.
+const BUSY_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "For the suite `scale`")]
 pub struct Options {
+    #[command(flatten)]
+    servers: servers::Options,
+    /// Duration of each load
+    #[arg(long, default_value = "5s", value_name = "DURATION")]
+    duration: Span,
+    /// Measure only figures whose names contain this text, such as memory
+    #[arg(long, value_name = "TEXT")]
+    only: Option<String>,
     /// Number of instances to register
     #[arg(long, default_value_t = 1_000_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(FLEET_MIN..=FLEET_MAX))]
     instances: u64,
@@ -70,15 +65,9 @@ pub struct Options {
     /// Number of instances that stop sending heartbeats, to measure the delay of their eviction
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     evictions: u64,
-    /// Folder for the nodes' temporary data [default: the system's temporary folder]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
     /// Also write the results to this JSON file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Measure this roster binary, such as another version [default: this one]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
 }
 
 /// The parameters of a run.
@@ -101,21 +90,13 @@ impl Plan {
 }
 
 /// Runs the benchmarks and prints the results. The error is a message for the terminal.
-pub async fn run(
-    options: &Options,
-    duration: Duration,
-    only: Option<&str>,
-    stop: &CancellationToken,
-) -> Result<(), String> {
-    let plan = plan(options, duration, only)?;
+pub async fn run(options: &Options, stop: &CancellationToken) -> Result<(), String> {
+    let plan = plan(options)?;
     let machine = Machine::inspect(&plan.folder);
     print_environment(&machine, &plan);
     let sink = Sink::default();
-    let end = tokio::select! {
-        end = measure_roster(&plan, &sink) => end,
-        // On Ctrl-C, dropping `measure_roster` stops the servers.
-        () = stop.cancelled() => Err("interrupted; all servers and their data are deleted".into()),
-    };
+    // On Ctrl-C, dropping `measure_roster` stops the servers.
+    let end = until(stop, measure_roster(&plan, &sink)).await;
     let measured = sink.taken();
     let figures = plan.figures.iter();
     let lines: Vec<Line> =
@@ -129,34 +110,25 @@ pub async fn run(
     if measured.has_failed() { Err("some figures could not be measured".into()) } else { Ok(()) }
 }
 
-fn plan(options: &Options, duration: Duration, only: Option<&str>) -> Result<Plan, String> {
+fn plan(options: &Options) -> Result<Plan, String> {
     let figures: Vec<Figure> = Figure::value_variants()
         .iter()
         .copied()
-        .filter(|figure| only.is_none_or(|only| figure.what().contains(only)))
+        .filter(|figure| options.only.as_ref().is_none_or(|only| figure.what().contains(only)))
         .collect();
     if figures.is_empty() {
         let all: Vec<_> = Figure::value_variants().iter().map(|figure| figure.what()).collect();
         return Err(format!("--only: no benchmark matches; choose from: {}", all.join("; ")));
     }
-    let folder = options.data_dir.clone().unwrap_or_else(std::env::temp_dir);
-    if !folder.is_dir() {
-        return Err(format!("--data-dir {}: no such directory", folder.display()));
-    }
-    let program = match &options.program {
-        Some(program) => program.canonicalize().map_err(|e| (program.display().to_string(), e)),
-        None => std::env::current_exe().map_err(|e| ("this one".to_owned(), e)),
-    };
-    let program = program.map_err(|(which, e)| format!("--program: cannot find {which}: {e}"))?;
     Ok(Plan {
         fleet: options.instances as usize,
         kills: options.kills as usize,
         transfers: options.transfers as usize,
         evictions: options.evictions as usize,
-        duration,
+        duration: options.duration.0,
         figures,
-        folder,
-        program,
+        folder: options.servers.folder()?,
+        program: options.servers.program()?,
     })
 }
 
@@ -170,15 +142,9 @@ fn print_environment(machine: &Machine, plan: &Plan) {
     print_line(&format!(
         "{} instances, {} bytes of metadata each; {} per load; the load generator runs on the same cores",
         grouped(plan.fleet as f64),
-        metadata::METADATA_BYTES,
+        METADATA_BYTES,
         humantime::format_duration(plan.duration)
     ));
-    if !crate::IS_OPTIMIZED {
-        print_line(
-            "\nNOT OPTIMIZED: the results are meaningless, since this program is many times slower than \
-             one built with `cargo build --profile dist`.\n",
-        );
-    }
     if machine.is_busy() {
         print_line(&format!(
             "\nTHIS MACHINE IS BUSY: its load was {:.1} before the servers were started. Rates and \
@@ -248,7 +214,7 @@ fn write_json(
         debug_build: cfg!(debug_assertions),
         machine,
         instances: plan.fleet,
-        metadata_bytes: metadata::METADATA_BYTES,
+        metadata_bytes: METADATA_BYTES,
         load_ms: plan.duration.as_millis(),
         figures,
     };
@@ -260,8 +226,7 @@ fn write_json(
 /// need all of them, and last the failovers, the disk replacement and the backup.
 async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     use Figure::{Memory, MemorySmall, Restart, RestartSmall};
-    let roster = Roster { program: plan.program.clone(), fleet: plan.fleet };
-    let mut servers = Servers::start(roster, &plan.folder).await?;
+    let mut servers = Servers::start(&plan.program, &plan.folder, Security::Open).await?;
     outages(plan, &mut servers, sink).await;
     let outages_only = [Figure::OutageMedian, Figure::OutageWorst];
     if plan.figures.iter().all(|figure| outages_only.contains(figure)) {
@@ -269,17 +234,17 @@ async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     }
     servers.ensure_up().await?;
     let empty = memory_when_idle(&servers).await;
-    let filling = FillOptions { at_once: REGISTERED_AT_ONCE, connections: REGISTERING };
+    let mut fleet = Fleet::default();
     let small = plan.fleet.min(SMALL);
     let busy = servers.cpu_seconds();
-    let mut took = fill(&servers, 0..small, &filling).await?;
+    let mut took = fleet.grow_to(small, &servers.nodes).await?;
     let mut cpu = servers.cpu_seconds() - busy;
     let grown = (&empty[..], small);
     memory_and_restart(plan, &mut servers, grown, [MemorySmall, RestartSmall], sink).await;
     if plan.fleet > small {
         servers.ensure_up().await?;
         let busy = servers.cpu_seconds();
-        took += fill(&servers, small..plan.fleet, &filling).await?;
+        took += fleet.grow_to(plan.fleet, &servers.nodes).await?;
         cpu += servers.cpu_seconds() - busy;
         let grown = (&empty[..], plan.fleet);
         memory_and_restart(plan, &mut servers, grown, [Memory, Restart], sink).await;
@@ -287,13 +252,13 @@ async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
     sink.put(&[Figure::RegisterBatched], Ok(took), |took, measured| {
         let thousands = plan.fleet as f64 / 1e3;
         measured.set(Figure::RegisterBatched, thousands * 1e3 / took.as_secs_f64());
-        let note = format!("{REGISTERING} writers, {:.4} CPU s per 1,000", cpu / thousands);
+        let note = format!("{WRITERS} writers, {:.4} CPU s per 1,000", cpu / thousands);
         measured.note(Figure::RegisterBatched, note);
     });
-    loads(plan, &mut servers, sink).await;
+    loads(plan, &mut servers, &fleet, sink).await;
     evictions(plan, &mut servers, sink).await;
-    evictions_under_load(plan, &mut servers, sink).await;
-    new_leader(plan, &mut servers, sink).await;
+    evictions_under_load(plan, &mut servers, &fleet, sink).await;
+    new_leader(plan, &mut servers, &fleet, sink).await;
     transfers(plan, &mut servers, sink).await;
     if plan.wants(&[Figure::NewVoter]) {
         let replaced = operations::replace_disk(&mut servers).await;
@@ -311,22 +276,14 @@ struct Loading {
     note: String,
 }
 
-async fn load(
-    plan: &Plan,
-    servers: &mut Servers,
-    job: Job,
-    connections: usize,
-    per_call: usize,
-    round: usize,
-) -> Result<Loading, String> {
+async fn load(plan: &Plan, servers: &mut Servers, load: &Load) -> Result<Loading, String> {
     servers.ensure_up().await?;
     wait_until_idle(servers).await;
-    let load = Load { name: String::new(), connections, per_call, round, job };
-    let connections = connect(&servers.addresses(), &load).await?;
+    let mut clients = Clients::connect(&servers.nodes, load).await?;
     let before = servers.cpu_seconds();
     // Nothing cancels `stop`: on Ctrl-C, `run` drops this whole future instead.
     let stop = CancellationToken::new();
-    let loaded = run_load(connections, &load, plan.duration, &stop).await?;
+    let loaded = clients.run(plan.duration, &stop).await?;
     let cpu = servers.cpu_seconds() - before;
     if loaded.operations == 0 {
         return Err(format!(
@@ -368,20 +325,13 @@ async fn outages(plan: &Plan, servers: &mut Servers, sink: &Sink) {
     if !plan.wants(&figures) {
         return;
     }
-    let roster = servers.roster.clone();
-    let probe: outage::Probe = Arc::new(move |number| roster.write(number));
+    let probe: outage::Probe = Arc::new(outage::write);
     let outages = outage::after_kills(servers, plan.kills, &probe).await;
     sink.put(&figures, outages, |outages, measured| {
         measured.set(Figure::OutageMedian, percentile(&outages, 0.50));
         measured.set(Figure::OutageWorst, percentile(&outages, 1.0));
         measured.note(Figure::OutageWorst, format!("of {} kills", outages.len()));
     });
-}
-
-/// Returns the value below which this fraction of the sorted values lies.
-fn percentile(sorted: &[f64], part: f64) -> f64 {
-    let at = (sorted.len().saturating_sub(1) as f64 * part).ceil() as usize;
-    sorted.get(at).copied().unwrap_or(f64::NAN)
 }
 
 /// Measures the memory per instance and the time of a restart. `empty` is each node's memory before
@@ -420,23 +370,13 @@ async fn memory_and_restart(
     }
 }
 
-async fn loads(plan: &Plan, servers: &mut Servers, sink: &Sink) {
-    use Figure::{HeartbeatCpu, HeartbeatsBatched, HeartbeatsBatchedCpu, ListCpu, Register};
+async fn loads(plan: &Plan, servers: &mut Servers, fleet: &Fleet, sink: &Sink) {
+    use Figure::{HeartbeatCpu, ListCpu, Register};
     if plan.wants(&[ListCpu]) {
         put_cpu(sink, ListCpu, list(plan, servers).await);
     }
     if plan.wants(&[HeartbeatCpu]) {
-        let job = servers.roster.any_heartbeat();
-        put_cpu(sink, HeartbeatCpu, load(plan, servers, job, MANY, 1, 1).await);
-    }
-    let batched = [HeartbeatsBatched, HeartbeatsBatchedCpu];
-    if plan.wants(&batched) {
-        let heartbeats = batches(plan, servers).await;
-        sink.put(&batched, heartbeats, |load, measured| {
-            measured.set(HeartbeatsBatched, load.per_second);
-            measured.set(HeartbeatsBatchedCpu, load.cpu_per_thousand);
-            measured.note(HeartbeatsBatched, load.note);
-        });
+        put_cpu(sink, HeartbeatCpu, load(plan, servers, &fleet.heartbeats()).await);
     }
     if plan.wants(&[Register]) {
         let registered = register(plan, servers).await;
@@ -450,33 +390,13 @@ async fn loads(plan: &Plan, servers: &mut Servers, sink: &Sink) {
 
 async fn list(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
     servers.ensure_up().await?;
-    prepare(&ClusterConnection::open(servers.addresses().join(",")), "scale")
-        .await
-        .map_err(|e| e.to_string())?;
-    let path = "/v1/apps/scale-listed/instances";
-    load(plan, servers, Arc::new(move |_, _| Request::get(path)), MANY, 1, 1).await
-}
-
-/// Measures the throughput of heartbeat batches that the nodes have seen before. That is the usual
-/// case, since clients repeat the same batch. The throughput of new batches is reported as a note
-/// beside the result.
-async fn batches(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
-    servers.ensure_up().await?;
-    let calls = servers.roster.all_heartbeats();
-    let read = send_each(&servers.addresses(), &calls, BATCHING).await?;
-    let at_first = plan.fleet as f64 / read.as_secs_f64();
-    let job: Job =
-        Arc::new(move |worker, call| calls[(worker + call * BATCHING) % calls.len()].clone());
-    let per_call = HEARTBEATS_AT_ONCE.min(plan.fleet);
-    let mut heartbeats = load(plan, servers, job, BATCHING, per_call, 1).await?;
-    heartbeats.note +=
-        &format!("; {} per second for batches sent for the first time", grouped(at_first));
-    Ok(heartbeats)
+    let app = App::create(&servers.nodes[0], "listed").await?;
+    load(plan, servers, &app.lists()).await
 }
 
 async fn register(plan: &Plan, servers: &mut Servers) -> Result<Loading, String> {
-    let loaded = load(plan, servers, register_job("single".into()), MANY, 1, 1).await?;
-    delete_app(&servers.addresses(), "single").await;
+    let loaded = load(plan, servers, &registrations("single", MANY)).await?;
+    delete_app(&servers.nodes[0], "single").await;
     Ok(loaded)
 }
 
@@ -504,43 +424,40 @@ fn extremes(late: &[f64]) -> String {
     format!("of {} instances, from {first:.0} to {last:.0} ms late{early}", late.len())
 }
 
-async fn evictions_under_load(plan: &Plan, servers: &mut Servers, sink: &Sink) {
+async fn evictions_under_load(plan: &Plan, servers: &mut Servers, fleet: &Fleet, sink: &Sink) {
     let figure = Figure::EvictionBusy;
     if !plan.wants(&[figure]) {
         return;
     }
     let evicted = async {
         servers.ensure_up().await?;
-        let calls = servers.roster.all_heartbeats();
-        let per_call = HEARTBEATS_AT_ONCE.min(plan.fleet);
-        let heartbeats =
-            HeartbeatLoad::start(&servers.addresses(), calls, per_call, HEARTBEAT_EVERY).await?;
-        let late = lateness::evictions(servers, plan.evictions).await?;
-        Ok((late, heartbeats.rate()))
+        let mut clients = Clients::connect(&servers.nodes, &fleet.heartbeats()).await?;
+        let stop = CancellationToken::new();
+        let evictions = async {
+            let _stops_the_load = stop.drop_guard_ref();
+            lateness::evictions(servers, plan.evictions).await
+        };
+        tokio::try_join!(evictions, clients.run(BUSY_MAX, &stop))
     };
-    sink.put(&[figure], evicted.await, |(late, (rate, failed)), measured| {
+    sink.put(&[figure], evicted.await, |(late, heartbeats), measured| {
         measured.set(figure, percentile(&late, 0.99) * 1e3);
-        let mut note = format!(
-            "p50 {:.0} ms; {}; at {} of {} planned heartbeats per second",
+        let note = format!(
+            "p50 {:.0} ms; {}; heartbeats meanwhile: {}",
             percentile(&late, 0.50) * 1e3,
             extremes(&late),
-            grouped(rate),
-            grouped(plan.fleet as f64 / HEARTBEAT_EVERY.as_secs_f64())
+            load_note(&heartbeats, heartbeats.operations as f64 / heartbeats.seconds)
         );
-        if failed > 0 {
-            note += &format!("; {failed} calls failed");
-        }
         measured.note(figure, note);
     });
 }
 
-async fn new_leader(plan: &Plan, servers: &mut Servers, sink: &Sink) {
+async fn new_leader(plan: &Plan, servers: &mut Servers, fleet: &Fleet, sink: &Sink) {
     let figure = Figure::NewLeader;
     if !plan.wants(&[figure]) {
         return;
     }
-    let roster = servers.roster.clone();
-    let probe: outage::Probe = Arc::new(move |number| roster.heartbeat(number));
+    let fleet = fleet.clone();
+    let probe: outage::Probe = Arc::new(move |_| fleet.any_heartbeat());
     let outages = outage::after_kills(servers, 1, &probe).await;
     sink.put(&[figure], outages, |outages, measured| {
         measured.set(figure, percentile(&outages, 1.0));
@@ -553,8 +470,7 @@ async fn transfers(plan: &Plan, servers: &mut Servers, sink: &Sink) {
         return;
     }
     wait_until_idle(servers).await;
-    let roster = servers.roster.clone();
-    let probe: outage::Probe = Arc::new(move |number| roster.write(number));
+    let probe: outage::Probe = Arc::new(outage::write);
     let outages = outage::during_transfers(servers, plan.transfers, &probe).await;
     sink.put(&figures, outages, |outages, measured| {
         measured.set(Figure::TransferMedian, percentile(&outages, 0.50) * 1e3);

@@ -1,4 +1,4 @@
-//! `roster bench watch`: latency and cost of delivering changes to watchers.
+//! `roster-bench watch`: latency and cost of delivering changes to watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,8 +11,11 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::connection::{Connection, Request, send};
-use crate::{INTERRUPTED, Runner, cpu_seconds, delete_app, registration};
+use crate::connection::{Endpoint, Request};
+use crate::basic::registration;
+use crate::load::percentile;
+use crate::runner::{Runner, cpu_seconds, delete_app};
+use crate::until;
 
 /// Number of watchers in the fan-out measurement, spread over all nodes. Each gets every change.
 const FANNED_OUT: usize = 200;
@@ -30,11 +33,9 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Runs the fan-out measurement and the measurement with idle watchers.
-pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
+pub async fn run(runner: &Runner) -> Result<(), CommandError> {
     let app = format!("bench-watch-{}", std::process::id());
-    let wanted = |name: &str| {
-        runner.only.is_none_or(|only| name.contains(only)) && !runner.stop.is_cancelled()
-    };
+    let wanted = |name: &str| runner.wants(name) && !runner.stop.is_cancelled();
     let mut result = Ok(());
     if wanted("fan-out") {
         result = result.and(fan_out(runner, &app).await);
@@ -42,22 +43,19 @@ pub async fn run(runner: &Runner<'_>) -> Result<(), CommandError> {
     if wanted("idle") {
         // A signal can stop this measurement at any point, since it registers nothing that must be
         // deleted.
-        result = result.and(tokio::select! {
-            ended = idle(runner.nodes, &app) => ended,
-            () = runner.stop.cancelled() => Err(CommandError::Failed(INTERRUPTED.into())),
-        });
+        result = result.and(until(&runner.stop, idle(&runner.nodes, &app)).await);
     }
-    delete_app(runner.nodes, &app).await;
+    delete_app(&runner.nodes[0], &app).await;
     result
 }
 
 /// Registers one instance after the other, each when the previous one has reached all watchers.
-async fn fan_out(runner: &Runner<'_>, app: &str) -> Result<(), CommandError> {
-    let nodes = runner.nodes;
+async fn fan_out(runner: &Runner, app: &str) -> Result<(), CommandError> {
+    let nodes = &runner.nodes;
     let arrivals = Arc::new(Arrivals::default());
     let path = format!("/v1/watch?kind=instance&app={app}");
     let watchers = open_watchers(nodes, FANNED_OUT, &path, &arrivals).await?;
-    let mut writer = Connection::open(&nodes[0]).await?;
+    let mut writer = nodes[0].connect().await?;
     let mut latencies = Vec::new();
     let cpu = cpu_seconds(nodes).await?;
     let begun = Instant::now();
@@ -69,12 +67,12 @@ async fn fan_out(runner: &Runner<'_>, app: &str) -> Result<(), CommandError> {
         let all = arrivals.all(FANNED_OUT);
         let arrived = timeout(ARRIVAL_TIMEOUT, all).await;
         arrived.map_err(|_| "a change did not reach all watchers within 10 s".to_owned())?;
-        latencies.push(changed.elapsed());
+        latencies.push(changed.elapsed().as_secs_f64());
     }
     let cpu = (cpu_seconds(nodes).await? - cpu) / latencies.len().max(1) as f64;
     drop(watchers);
-    latencies.sort_unstable();
-    let at = |part: f64| latencies[(latencies.len() as f64 * part) as usize].as_secs_f64() * 1e3;
+    latencies.sort_by(f64::total_cmp);
+    let at = |part| percentile(&latencies, part) * 1e3;
     print(&format!(
         "fan-out: {} registrations to {FANNED_OUT} watchers on {} nodes: reached the last watcher after \
          p50 {:.2} ms, p99 {:.2} ms; server CPU {:.2} ms per change",
@@ -88,7 +86,7 @@ async fn fan_out(runner: &Runner<'_>, app: &str) -> Result<(), CommandError> {
 
 /// Measures the memory of one node with many idle watchers, which receive no changes, only periodic
 /// progress messages (bookmarks).
-async fn idle(nodes: &[String], app: &str) -> Result<(), CommandError> {
+async fn idle(nodes: &[Endpoint], app: &str) -> Result<(), CommandError> {
     let node = &nodes[nodes.len() - 1..];
     let before = memory(&node[0]).await?;
     let arrivals = Arc::new(Arrivals::default());
@@ -115,8 +113,8 @@ struct Usage {
     memory_bytes: u64,
 }
 
-async fn memory(node: &str) -> Result<u64, String> {
-    Ok(send(node, Request::get("/v1/node")).await?.json::<Usage>()?.memory_bytes)
+async fn memory(node: &Endpoint) -> Result<u64, String> {
+    Ok(node.send(Request::get("/v1/node")).await?.json::<Usage>()?.memory_bytes)
 }
 
 /// Counts the watchers that have received the latest change.
@@ -143,7 +141,7 @@ impl Arrivals {
 /// Opens `count` watches, distributed over the nodes. They close when the returned `JoinSet` is
 /// dropped.
 async fn open_watchers(
-    nodes: &[String],
+    nodes: &[Endpoint],
     count: usize,
     path: &str,
     arrivals: &Arc<Arrivals>,
@@ -152,7 +150,7 @@ async fn open_watchers(
     let request = Request::get(path);
     let streams = try_join_all((0..count).map(async |i| {
         let _turn = opening.acquire().await.map_err(|e| e.to_string())?;
-        let mut lines = Connection::open(&nodes[i % nodes.len()]).await?.follow(&request).await?;
+        let mut lines = nodes[i % nodes.len()].connect().await?.follow(&request).await?;
         while !lines.next().await?.contains("initial-state-end") {}
         Ok::<_, String>(lines)
     }))

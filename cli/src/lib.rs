@@ -1,7 +1,6 @@
 //! The client commands of `roster`, the local test cluster (`roster dev`) and `roster demo`.
 //!
-//! `roster serve` and `roster bench` are in other packages. `src/commands.rs` in the package
-//! `roster` combines all commands into one program.
+//! The package `roster` joins them with `roster serve` into one program.
 
 mod app;
 pub mod cert;

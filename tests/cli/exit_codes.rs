@@ -113,10 +113,8 @@ async fn all_commands_have_the_same_exit_codes_for_refusals() {
 async fn all_commands_end_with_5_if_no_node_is_reachable() {
     let unused_address = unused_address().to_string();
     all_end_with(5, &unused_address, &[]).await;
-    for command in ["bench", "demo"] {
-        let ended = ended(&[command], &unused_address).await;
-        assert_eq!(ended.code, Some(5), "{command}: {ended:?}");
-    }
+    let demo = ended(&["demo"], &unused_address).await;
+    assert_eq!(demo.code, Some(5), "{demo:?}");
 }
 
 #[tokio::test]
@@ -176,7 +174,7 @@ async fn a_cluster_without_a_majority_gives_5_and_a_conflict_4() {
     }
     cluster.kill(0);
     cluster.kill(1);
-    let commands = ["app put pay", "app list", "instance heartbeat pay a", "health", "bench"];
+    let commands = ["app put pay", "app list", "instance heartbeat pay a", "health"];
     let ends = join_all(commands.map(async |command| {
         (command, ended(&command.split(' ').collect::<Vec<_>>(), &endpoints).await)
     }));

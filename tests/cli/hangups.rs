@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::Terminal;
-use crate::run::{Cluster, out, roster, within};
+use crate::run::{roster, within};
 use crate::scripted::{Action, Scripted, Then, endpoints, stream};
 
 /// Makes child processes react to SIGHUP even if the tests run under `nohup`, which ignores it.
@@ -150,23 +150,4 @@ async fn a_node_whose_terminal_is_closed_stops_in_good_order() {
     drop(log);
     hang_up(&node);
     assert_eq!(code(&mut node).await, Some(0));
-}
-
-#[tokio::test]
-async fn an_interrupted_benchmark_deletes_what_it_created() {
-    unignore_hangups();
-    let cluster = Cluster::start(1).await;
-    let endpoints = cluster.endpoints();
-    for suite in ["basic", "ring"] {
-        let arguments = ["bench", suite, "--duration", "10m"];
-        let mut bench = roster(&arguments, &endpoints).spawn().expect("it starts");
-        let created =
-            async { while out(&["app", "list", "-o", "name"], &endpoints).await.is_empty() {} };
-        within("an app of the benchmark", created).await;
-        drop((bench.stdout.take(), bench.stderr.take()));
-        hang_up(&bench);
-        assert_eq!(code(&mut bench).await, Some(1), "{suite}");
-        assert_eq!(out(&["app", "list", "-o", "name"], &endpoints).await, "", "{suite}");
-    }
-    cluster.stop().await;
 }

@@ -1,4 +1,4 @@
-//! The benchmarked figures with their goals, and the table of results.
+//! The benchmarked figures, and the table of results.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -13,8 +13,6 @@ use crate::scale::SMALL;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Figure {
     HeartbeatCpu,
-    HeartbeatsBatched,
-    HeartbeatsBatchedCpu,
     Register,
     RegisterBatched,
     MemorySmall,
@@ -41,16 +39,14 @@ pub enum Figure {
 struct Unit {
     #[serde(rename = "unit")]
     name: &'static str,
-    /// True if higher values are better, so that a goal is a minimum.
-    goal_is_minimum: bool,
     /// Number of decimals to show.
     #[serde(skip)]
     decimals: usize,
 }
 
 impl Unit {
-    const fn new(name: &'static str, goal_is_minimum: bool, decimals: usize) -> Self {
-        Self { name, goal_is_minimum, decimals }
+    const fn new(name: &'static str, decimals: usize) -> Self {
+        Self { name, decimals }
     }
 
     fn show(self, value: f64) -> String {
@@ -58,43 +54,36 @@ impl Unit {
     }
 }
 
-const PER_SECOND: Unit = Unit::new("per second", true, 0);
-const CPU: Unit = Unit::new("CPU s per 1,000", false, 4);
-const BYTES: Unit = Unit::new("bytes", false, 0);
-const MS: Unit = Unit::new("ms", false, 0);
-const PERCENT: Unit = Unit::new("%", false, 0);
-const SECONDS: Unit = Unit::new("s", false, 2);
+const PER_SECOND: Unit = Unit::new("per second", 0);
+const CPU: Unit = Unit::new("CPU s per 1,000", 4);
+const BYTES: Unit = Unit::new("bytes", 0);
+const MS: Unit = Unit::new("ms", 0);
+const PERCENT: Unit = Unit::new("%", 0);
+const SECONDS: Unit = Unit::new("s", 2);
 
 impl Figure {
-    /// Returns the figure's name, its target value and its unit.
-    fn definition(self) -> (&'static str, f64, Unit) {
+    /// Returns the figure's name and its unit.
+    fn definition(self) -> (&'static str, Unit) {
         match self {
-            Self::HeartbeatCpu => ("heartbeats, single calls, 64 connections", 0.025, CPU),
-            Self::HeartbeatsBatched => ("heartbeats, 1,000 per call, msgpack", 1e6, PER_SECOND),
-            Self::HeartbeatsBatchedCpu => ("heartbeats, 1,000 per call, msgpack: CPU", 0.001, CPU),
-            Self::Register => ("register, single calls, 64 writers", 12_000.0, PER_SECOND),
-            Self::RegisterBatched => ("register, 500 per call", 100_000.0, PER_SECOND),
-            // `MemorySmall` has a higher limit because buffers of fixed size dominate with few
-            // instances. The limit is what r-nacos, another registry, needs per instance with
-            // 100,000 instances.
-            Self::MemorySmall => ("memory per instance", 2_400.0, BYTES),
-            Self::Memory => ("memory per instance", 700.0, BYTES),
-            Self::EvictionMedian => ("eviction after TTL, idle, p50", 60.0, MS),
-            Self::EvictionWorst => ("eviction after TTL, idle, p99", 150.0, MS),
-            Self::EvictionBusy => ("eviction after TTL, under load, p99", 500.0, MS),
-            Self::RestartSmall => ("restart until all is served", 0.6, SECONDS),
-            Self::Restart => ("restart until all is served", 6.0, SECONDS),
-            Self::NewLeader => ("kill of the leader until heartbeats", 1.0, SECONDS),
-            Self::OutageMedian => ("write outage, leader killed, p50", 0.6, SECONDS),
-            Self::OutageWorst => ("write outage, leader killed, worst", 1.0, SECONDS),
-            Self::ListCpu => ("list of 100, linearizable", 0.08, CPU),
-            Self::TransferMedian => ("write outage, leader transfer, p50", 100.0, MS),
-            Self::TransferWorst => ("write outage, leader transfer, worst", 300.0, MS),
-            Self::NewVoter => ("empty node until it votes", 20.0, SECONDS),
-            Self::BackupTime => ("backup while 64 clients write", 15.0, SECONDS),
-            Self::BackupWrites => ("backup: fewer writes meanwhile", 10.0, PERCENT),
-            Self::BackupSize => ("backup: size per instance", 100.0, BYTES),
-            Self::Restore => ("backup: restore until the first answer", 5.0, SECONDS),
+            Self::HeartbeatCpu => ("heartbeats, 64 connections", CPU),
+            Self::Register => ("register, single calls, 64 writers", PER_SECOND),
+            Self::RegisterBatched => ("register, 5,000 per call", PER_SECOND),
+            Self::MemorySmall | Self::Memory => ("memory per instance", BYTES),
+            Self::EvictionMedian => ("eviction after TTL, idle, p50", MS),
+            Self::EvictionWorst => ("eviction after TTL, idle, p99", MS),
+            Self::EvictionBusy => ("eviction after TTL, under load, p99", MS),
+            Self::RestartSmall | Self::Restart => ("restart until all is served", SECONDS),
+            Self::NewLeader => ("kill of the leader until heartbeats", SECONDS),
+            Self::OutageMedian => ("write outage, leader killed, p50", SECONDS),
+            Self::OutageWorst => ("write outage, leader killed, worst", SECONDS),
+            Self::ListCpu => ("list of 100, linearizable", CPU),
+            Self::TransferMedian => ("write outage, leader transfer, p50", MS),
+            Self::TransferWorst => ("write outage, leader transfer, worst", MS),
+            Self::NewVoter => ("empty node until it votes", SECONDS),
+            Self::BackupTime => ("backup while 64 clients write", SECONDS),
+            Self::BackupWrites => ("backup: fewer writes meanwhile", PERCENT),
+            Self::BackupSize => ("backup: size per instance", BYTES),
+            Self::Restore => ("backup: restore until the first answer", SECONDS),
         }
     }
 
@@ -161,7 +150,7 @@ impl Measured {
     /// Formats the results of `figures` as a progress message for the terminal.
     pub fn progress(&self, figures: &[Figure]) -> String {
         let shown = figures.iter().filter_map(|figure| {
-            let (what, _, unit) = figure.definition();
+            let (what, unit) = figure.definition();
             Some(match self.values.get(figure)? {
                 Ok(value) => format!("{what}: {} {}", unit.show(*value), unit.name),
                 Err(e) => format!("{what}: failed: {e}"),
@@ -177,13 +166,11 @@ pub struct Line {
     what: &'static str,
     /// Number of registered instances; 0 if the figure does not depend on it.
     instances: usize,
-    /// The unit of `goal` and `measured`.
+    /// The unit of `measured`.
     #[serde(flatten)]
     unit: Unit,
-    goal: f64,
     /// `None` if not measured.
     measured: Option<f64>,
-    reached: Option<bool>,
     failure: Option<String>,
     note: Option<String>,
 }
@@ -192,16 +179,13 @@ impl Line {
     /// Creates the table line for a figure. `fleet` is the number of instances that the benchmark
     /// registers; returns `None` if that is too few for this figure.
     pub fn new(figure: Figure, fleet: usize, results: &Measured) -> Option<Self> {
-        let (what, goal, unit) = figure.definition();
+        let (what, unit) = figure.definition();
         let measured = results.value(figure);
-        let is_reached = |value| if unit.goal_is_minimum { value >= goal } else { value <= goal };
         Some(Self {
             what,
             instances: figure.size(fleet)?,
             unit,
-            goal,
             measured,
-            reached: measured.map(is_reached),
             failure: results.values.get(&figure).and_then(|value| value.clone().err()),
             note: results.notes.get(&figure).cloned(),
         })
@@ -210,22 +194,13 @@ impl Line {
 
 /// The header of the table, whose lines are [`Line`]s.
 pub const HEADER: &str =
-    "benchmark                                 instances         goal   measured unit";
+    "benchmark                                 instances   measured unit";
 
 impl Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let show = |value: Option<f64>| value.map_or("-".into(), |value| self.unit.show(value));
-        let sign = if self.unit.goal_is_minimum { ">=" } else { "<=" };
-        write!(
-            f,
-            "{:<41} {:>9} {:>12} {:>10} {:<15} {}",
-            self.what,
-            grouped(self.instances as f64),
-            format!("{sign} {}", self.unit.show(self.goal)),
-            show(self.measured),
-            self.unit.name,
-            if self.reached == Some(false) { "MISSED" } else { "" },
-        )?;
+        let measured = self.measured.map_or("-".into(), |value| self.unit.show(value));
+        let instances = grouped(self.instances as f64);
+        write!(f, "{:<41} {instances:>9} {measured:>10} {}", self.what, self.unit.name)?;
         for (name, text) in [("failed: ", &self.failure), ("", &self.note)] {
             if let Some(text) = text {
                 write!(f, "\n    {name}{text}")?;
@@ -246,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn each_line_shows_the_goal_and_whether_it_is_met() {
+    fn each_line_shows_its_value_or_why_it_has_none() {
         let mut roster = Measured::default();
         roster.set(Figure::HeartbeatCpu, 0.05);
         roster.set(Figure::Register, 15_000.0);
@@ -257,13 +232,13 @@ mod tests {
         };
         let heartbeat = line(Figure::HeartbeatCpu);
         assert!(
-            heartbeat.ends_with("200,000 <= 0.0250 0.0500 CPU s per 1,000 MISSED"),
+            heartbeat.ends_with("200,000 0.0500 CPU s per 1,000"),
             "{heartbeat}"
         );
         let register = line(Figure::Register);
-        assert!(register.ends_with(">= 12,000 15,000 per second"), "{register}");
+        assert!(register.ends_with("200,000 15,000 per second"), "{register}");
         let restart = line(Figure::Restart);
-        assert!(restart.ends_with("<= 6.00 - s failed: there is no leader"), "{restart}");
+        assert!(restart.ends_with("200,000 - s failed: there is no leader"), "{restart}");
     }
 
     #[test]
@@ -274,6 +249,6 @@ mod tests {
             figures.filter_map(|figure| Line::new(*figure, 2_000, &none)).collect();
         let count = |what: &str| lines.iter().filter(|line| line.what.starts_with(what)).count();
         assert_eq!((count("memory per instance"), count("restart until")), (1, 1));
-        assert_eq!(lines.len(), 21);
+        assert_eq!(lines.len(), 19);
     }
 }

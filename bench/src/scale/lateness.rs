@@ -6,14 +6,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use http::Method;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::connection::{Connection, Lines};
-use crate::scale::roster::Roster;
-use crate::scale::servers::{NODES, Servers};
+use crate::basic::{Registered, heartbeat};
+use crate::connection::{Endpoint, Lines, Request};
+use crate::servers::{NODES, Servers};
 
 /// Number of instances that are registered together and then left to expire.
 const AT_ONCE: usize = 25;
@@ -47,20 +49,17 @@ pub async fn evictions(servers: &Servers, count: usize) -> Result<Vec<f64>, Stri
 type Seen = Arc<[Mutex<std::collections::BTreeMap<usize, Instant>>; NODES]>;
 
 async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, String> {
-    let addresses = servers.addresses();
     let seen = Seen::default();
     let (woken, mut wakeups) = mpsc::unbounded_channel();
     let mut watchers = JoinSet::new();
-    for (node, address) in addresses.iter().enumerate() {
-        let lines = follow(&servers.roster, address, numbers.clone()).await?;
-        watchers.spawn(note(servers.roster.clone(), lines, node, seen.clone(), woken.clone()));
+    for (node, endpoint) in servers.nodes.iter().enumerate() {
+        let lines = follow(endpoint, numbers.clone()).await?;
+        watchers.spawn(note(lines, node, seen.clone(), woken.clone()));
     }
     let mut instances = JoinSet::new();
     for number in numbers.clone() {
-        let (roster, address) = (servers.roster.clone(), addresses[number % NODES].clone());
-        instances.spawn(async move {
-            run_instance(&roster, &address, number).await.map(|end| (number, end))
-        });
+        let node = servers.nodes[number % NODES].clone();
+        instances.spawn(async move { run_instance(&node, number).await.map(|end| (number, end)) });
     }
     let mut late = Vec::new();
     while let Some(joined) = instances.join_next().await {
@@ -91,23 +90,20 @@ async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, Str
     Ok(late)
 }
 
-async fn follow(roster: &Roster, address: &str, numbers: Range<usize>) -> Result<Lines, String> {
-    let mut lines = Connection::open(address).await?.follow(&roster.watch(numbers)).await?;
-    while !roster.is_following(&lines.next().await?) {}
+/// Watches the instances with these numbers, and skips the initial state.
+async fn follow(node: &Endpoint, numbers: Range<usize>) -> Result<Lines, String> {
+    let apps: String = numbers.map(|number| format!("&app=late-{number}")).collect();
+    let watch = Request::get(format!("/v1/watch?kind=instance{apps}"));
+    let mut lines = node.connect().await?.follow(&watch).await?;
+    while !lines.next().await?.contains("initial-state-end") {}
     Ok(lines)
 }
 
 /// Records when each eviction was reported.
-async fn note(
-    roster: Roster,
-    mut lines: Lines,
-    node: usize,
-    seen: Seen,
-    woken: mpsc::UnboundedSender<()>,
-) {
+async fn note(mut lines: Lines, node: usize, seen: Seen, woken: mpsc::UnboundedSender<()>) {
     while let Ok(line) = lines.next().await {
         let now = Instant::now();
-        for number in roster.evictions(&line) {
+        if let Some(number) = deleted(&line) {
             seen[node].lock().entry(number).or_insert(now);
             // Sending fails only if `round` has returned and no longer waits for evictions.
             let _ = woken.send(());
@@ -115,18 +111,35 @@ async fn note(
     }
 }
 
+#[derive(Deserialize)]
+struct Event {
+    event: String,
+    id: String,
+}
+
+/// Returns the number of the instance whose deletion this line of a watch reports.
+fn deleted(line: &str) -> Option<usize> {
+    let event = serde_json::from_str(line).ok().filter(|event: &Event| event.event == "delete");
+    event?.id.parse().ok()
+}
+
 /// Registers an instance, sends a few heartbeats, and returns the time at which its TTL will end.
-async fn run_instance(roster: &Roster, address: &str, number: usize) -> Result<Instant, String> {
-    let mut connection = Connection::open(address).await?;
+/// Each instance has its own app, so that evicting many of them does not trigger self-preservation.
+async fn run_instance(node: &Endpoint, number: usize) -> Result<Instant, String> {
+    let mut connection = node.connect().await?;
     sleep(HEARTBEAT_EVERY.mul_f64(fastrand::f64())).await;
     let mut sent = Instant::now();
-    let lease = roster.register_short_lived(&mut connection, number, TTL).await?;
+    let body = format!(r#"{{"ip":"10.0.0.1","port":8080,"ttl":"{}s"}}"#, TTL.as_secs());
+    let path = format!("/v1/apps/late-{number}/instances/{number}");
+    let registration = Request::new(Method::PUT, path).json(body);
+    let registered: Registered = connection.send(&registration).await?.ok()?.json()?;
+    let ttl = roster_registry::duration::parse(&registered.ttl).map_err(|e| e.to_string())?;
     for _ in 0..fastrand::u32(HEARTBEATS) {
         sleep(HEARTBEAT_EVERY.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         let begun = Instant::now();
-        if connection.send(&lease.heartbeat).await?.status.is_success() {
+        if connection.send(&heartbeat(&registered)).await?.status.is_success() {
             sent = begun;
         }
     }
-    Ok(sent + lease.ttl)
+    Ok(sent + ttl)
 }

@@ -10,11 +10,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::MANY;
-use crate::connection::{Request, send};
-use crate::load::{Load, connect, run_load};
-use crate::scale::fill::wait_until_idle;
-use crate::scale::outage::wait_for_fleet;
-use crate::scale::servers::{NODES, Servers, with_defaults};
+use crate::connection::{Endpoint, Request};
+use crate::load::{Clients, Load};
+use crate::scale::idle::wait_until_idle;
+use crate::scale::outage::{wait_for_fleet, write};
+use crate::servers::{NODES, Servers, output_of};
 
 /// Time limit for a backup, and for a node with a new disk to become a voter.
 const TIME_MAX: Duration = Duration::from_secs(600);
@@ -39,7 +39,7 @@ pub struct Backup {
 pub async fn back_up(servers: &mut Servers, duration: Duration) -> Result<Backup, String> {
     for node in 0..NODES {
         servers.kill(node).await?;
-        servers.start_node(node, &["--snapshot-every".into(), "10000000".into()])?;
+        servers.start_node(node, &["--snapshot-every".as_ref(), "10000000".as_ref()])?;
     }
     servers.ensure_up().await?;
     wait_until_idle(servers).await;
@@ -59,30 +59,22 @@ async fn write_during<T>(
     servers: &Servers,
     work: impl Future<Output = T>,
 ) -> Result<(T, f64), String> {
-    let roster = servers.roster.clone();
-    let job = Arc::new(move |worker, call| roster.write(call * MANY + worker));
-    let load = Load { name: String::new(), connections: MANY, per_call: 1, round: 1, job };
-    let connections = connect(&servers.addresses(), &load).await?;
+    let load = Load::new("writes", MANY, Arc::new(|worker, call| write(call * MANY + worker)));
+    let mut clients = Clients::connect(&servers.nodes, &load).await?;
     let stop = CancellationToken::new();
     let work = async {
         let _stops_the_load = stop.drop_guard_ref();
         work.await
     };
-    let (result, written) = tokio::join!(work, run_load(connections, &load, TIME_MAX, &stop));
+    let (result, written) = tokio::join!(work, clients.run(TIME_MAX, &stop));
     written.map(|written| (result, written.operations as f64 / written.seconds))
 }
 
 /// Runs `roster backup` and returns the path of the file that it wrote.
 async fn run_backup(servers: &Servers) -> Result<PathBuf, String> {
-    let error_text = |e| format!("cannot run `roster backup`: {e}");
-    let mut command =
-        with_defaults(&[servers.roster.program.clone().into()]).map_err(error_text)?;
-    command.arg("backup").arg(servers.folder()).args(["--endpoint", &servers.address(0)]);
-    let output = command.kill_on_drop(true).output().await.map_err(error_text)?;
-    match String::from_utf8_lossy(&output.stdout).lines().next() {
-        Some(file) if output.status.success() => Ok(file.into()),
-        _ => Err(format!("`roster backup` failed: {}", String::from_utf8_lossy(&output.stderr))),
-    }
+    let mut command = servers.roster();
+    command.arg("backup").arg(servers.folder()).args(["--endpoint", servers.nodes[0].host()]);
+    output_of(&mut command).await.map(PathBuf::from)
 }
 
 /// Empties all disks and restores a backup. Returns the seconds from the start of the nodes until a
@@ -93,7 +85,7 @@ pub async fn restore(servers: &mut Servers, backup: &Path, fleet: usize) -> Resu
     }
     let begun = Instant::now();
     for node in 0..NODES {
-        servers.start_node(node, &["--restore".into(), backup.into()])?;
+        servers.start_node(node, &["--restore".as_ref(), backup.as_ref()])?;
     }
     wait_for_fleet(servers, 0, fleet).await?;
     Ok(begun.elapsed().as_secs_f64())
@@ -106,10 +98,9 @@ pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
     let node = (servers.leader().await? + 1) % NODES;
     servers.wipe(node).await?;
     let begun = Instant::now();
-    servers.start_node(node, &["--replace-disk".into()])?;
-    let address = servers.address(node);
+    servers.start_node(node, &["--replace-disk".as_ref()])?;
     let voting = async {
-        while !(servers.roster.is_ready(&address).await && all_vote(&address).await) {
+        while !(servers.is_ready(node).await && all_vote(&servers.nodes[node]).await) {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -117,7 +108,7 @@ pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-async fn all_vote(address: &str) -> bool {
+async fn all_vote(node: &Endpoint) -> bool {
     #[derive(Deserialize)]
     struct Cluster {
         nodes: Vec<Member>,
@@ -126,6 +117,6 @@ async fn all_vote(address: &str) -> bool {
     struct Member {
         votes: bool,
     }
-    let cluster = send(address, Request::get("/v1/cluster")).await.and_then(|it| it.json());
+    let cluster = node.send(Request::get("/v1/cluster")).await.and_then(|it| it.json());
     cluster.is_ok_and(|Cluster { nodes }| nodes.iter().filter(|node| node.votes).count() == NODES)
 }

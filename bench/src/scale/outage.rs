@@ -10,8 +10,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::connection::{Connection, Request, send};
-use crate::scale::servers::{NODES, Servers};
+use crate::connection::{Endpoint, Request};
+use crate::scale::fleet;
+use crate::servers::{NODES, Servers};
 
 /// Pause between an answer and the next request of a probe, which is a task that sends requests
 /// continuously to detect outages.
@@ -34,6 +35,15 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub type Probe = Arc<dyn Fn(usize) -> Request + Send + Sync>;
+
+/// Returns a request that registers an instance with `number` in its metadata, so that each new
+/// number changes the state.
+pub fn write(number: usize) -> Request {
+    let path = format!("/v1/apps/probe/instances/writer-{}", number % NODES);
+    Request::new(Method::PUT, path).json(format!(
+        r#"{{"ip":"10.0.0.1","port":8080,"metadata":{{"n":"{number}"}},"ttl":"24h"}}"#
+    ))
+}
 
 /// Kills the leader repeatedly and returns how long no request succeeded each time, in seconds,
 /// sorted.
@@ -82,9 +92,8 @@ pub async fn during_transfers(
     for _ in 0..transfers {
         let next = (servers.leader().await? + 1) % NODES;
         let lead = Request::new(Method::POST, format!("/v1/cluster/nodes/{}/lead", next + 1));
-        let address = servers.address(next);
         let transfer = async {
-            send(&address, lead).await?;
+            servers.nodes[next].send(lead).await?;
             sleep(AFTER_TRANSFER).await;
             Ok(())
         };
@@ -125,7 +134,7 @@ type Probed = watch::Receiver<Option<Call>>;
 fn start_probes(servers: &Servers, probe: &Probe) -> (JoinSet<()>, Probed) {
     let (acknowledged, probed) = watch::channel(None);
     let probe_at =
-        |first| probe_steadily(servers.addresses(), first, probe.clone(), acknowledged.clone());
+        |first| probe_steadily(servers.nodes.clone(), first, probe.clone(), acknowledged.clone());
     ((0..NODES).map(probe_at).collect(), probed)
 }
 
@@ -143,16 +152,16 @@ struct Call {
 /// Sends requests continuously, and moves to the next node after a failure. Publishes successful
 /// calls in `acknowledged`, which all tasks that run this function share.
 async fn probe_steadily(
-    addresses: Vec<String>,
+    nodes: Vec<Endpoint>,
     first: usize,
     probe: Probe,
     acknowledged: watch::Sender<Option<Call>>,
 ) {
     let mut number = fastrand::usize(0..1 << 40);
-    for node in (first..).map(|turn| turn % addresses.len()) {
+    for node in nodes.iter().cycle().skip(first) {
         // Prevents a busy loop if attempts fail immediately.
         sleep(Duration::from_millis(1)).await;
-        let Ok(mut connection) = Connection::open(&addresses[node]).await else { continue };
+        let Ok(mut connection) = node.connect().await else { continue };
         loop {
             number += 1;
             let request = probe(number);
@@ -184,13 +193,12 @@ pub struct Restart {
 pub async fn restart(servers: &mut Servers, fleet: usize) -> Result<Restart, String> {
     servers.ensure_up().await?;
     let node = (servers.leader().await? + 1) % NODES;
-    let address = servers.address(node);
     servers.kill(node).await?;
     let begun = Instant::now();
     servers.start_node(node, &[])?;
     wait_for_fleet(servers, node, fleet).await?;
     let counted = begun.elapsed().as_secs_f64();
-    let read = servers.roster.read_all(&address).await?;
+    let read = fleet::read_all(&servers.nodes[node]).await?;
     if read != fleet {
         return Err(format!("only {read} of {fleet} instances were read"));
     }
@@ -202,7 +210,7 @@ pub async fn restart(servers: &mut Servers, fleet: usize) -> Result<Restart, Str
 pub async fn wait_for_fleet(servers: &Servers, node: usize, fleet: usize) -> Result<(), String> {
     let begun = Instant::now();
     loop {
-        match servers.roster.count(&servers.address(node)).await {
+        match fleet::count(&servers.nodes[node]).await {
             Ok(count) if count == fleet => return Ok(()),
             Ok(count) => return Err(format!("only {count} of {fleet} instances are left")),
             Err(e) if begun.elapsed() > RESTART_TIMEOUT => return Err(e),

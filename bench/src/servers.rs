@@ -5,20 +5,23 @@
 //! them. The kernel also does so when the thread that started them ends, so they must be started
 //! from the main thread.
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use roster_cli::child_guard::{kill_and_wait, killed_with_parent};
+use roster_cli::child_guard::kill_and_wait;
+use roster_cli::connection::Connection as ClusterConnection;
 use roster_cli::dev::free_ports;
+use roster_client::Token;
+use serde::Deserialize;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-use crate::scale::roster::Roster;
+use crate::connection::{Endpoint, Request};
 
 /// Nodes per cluster.
 pub const NODES: usize = 3;
@@ -31,8 +34,60 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of lines from the end of a server's log that are shown when the server fails.
 const LINES_SHOWN: usize = 5;
 
+/// The settings of the suites that start their own nodes.
+#[derive(Debug, clap::Args)]
+#[group(id = "servers")]
+pub struct Options {
+    /// Measure this `roster` binary [default: the one beside this program]
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
+    /// Folder for the nodes' temporary data [default: the system's temporary folder]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+impl Options {
+    /// Returns the binary that the nodes run.
+    pub fn program(&self) -> Result<PathBuf, String> {
+        let program = match &self.program {
+            Some(program) => program.clone(),
+            None => std::env::current_exe().map_err(|e| e.to_string())?.with_file_name("roster"),
+        };
+        program.canonicalize().map_err(|e| {
+            format!(
+                "cannot find {}: {e}; build it with `cargo build --release --workspace`, or name \
+                 another with --program",
+                program.display()
+            )
+        })
+    }
+
+    pub fn folder(&self) -> Result<PathBuf, String> {
+        let folder = self.data_dir.clone().unwrap_or_else(std::env::temp_dir);
+        if !folder.is_dir() {
+            return Err(format!("--data-dir {}: no such directory", folder.display()));
+        }
+        Ok(folder)
+    }
+}
+
+/// How a cluster is secured, and what its clients send.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Security {
+    /// No certificates, no tokens.
+    Open,
+    /// The nodes have certificates, but also serve clients without TLS and without a token, as
+    /// while a cluster is being secured. The clients use no TLS.
+    InTransition { with_token: bool },
+    /// Everything uses TLS, and clients need a token.
+    Secured,
+}
+
 pub struct Servers {
-    pub roster: Roster,
+    /// The API of each node.
+    pub nodes: Vec<Endpoint>,
+    program: PathBuf,
+    security: Security,
     /// The API port of the first node. Those of the other nodes follow, then the peer ports.
     first_port: u16,
     /// The current process of each node; `None` while it is not running.
@@ -44,24 +99,40 @@ pub struct Servers {
 impl Servers {
     /// Starts a new cluster with default settings, and waits until all nodes are ready. Its data
     /// goes into a temporary folder inside `under`.
-    pub async fn start(roster: Roster, under: &Path) -> Result<Self, String> {
+    pub async fn start(program: &Path, under: &Path, security: Security) -> Result<Self, String> {
         let folder =
             tempfile::Builder::new().prefix("roster-bench-").tempdir_in(under).map_err(|e| {
                 format!("cannot make a temporary folder under {}: {e}", under.display())
             })?;
         let first_port = free_ports(2 * NODES as u16)?;
         let processes = (0..NODES).map(|_| None).collect();
-        let mut servers = Self { roster, first_port, processes, folder };
+        let (nodes, program) = (Vec::new(), program.to_owned());
+        let mut servers = Self { nodes, program, security, first_port, processes, folder };
+        if security != Security::Open {
+            let hosts = ["1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1"];
+            output_of(servers.roster().args(["cert", "create"]).arg(servers.certs()).args(hosts))
+                .await?;
+        }
+        servers.nodes = servers.endpoints(None)?;
         servers.ensure_up().await?;
+        if matches!(security, Security::Secured | Security::InTransition { with_token: true }) {
+            let mut command = servers.roster();
+            command.args(["token", "create", "bench", "--grant", "admin *"]);
+            let token = output_of(command.env("ROSTER_DATA_DIR", servers.data(0))).await?;
+            servers.nodes = servers.endpoints(Some(Token::Text(token)))?;
+        }
         Ok(servers)
     }
 
-    /// Returns HOST:PORT of each node's API.
-    pub fn addresses(&self) -> Vec<String> {
-        (0..NODES).map(|node| self.address(node)).collect()
+    fn endpoints(&self, token: Option<Token>) -> Result<Vec<Endpoint>, String> {
+        let scheme = if self.security == Security::Secured { "https" } else { "http" };
+        let urls: Vec<_> = (0..NODES).map(|n| format!("{scheme}://{}", self.address(n))).collect();
+        let ca_file = Some(self.certs().join("ca.crt"));
+        let cluster = ClusterConnection { ca_file, token, ..ClusterConnection::open(urls.join(",")) };
+        Endpoint::all_of(&cluster).map_err(|e| e.to_string())
     }
 
-    pub fn address(&self, node: usize) -> String {
+    fn address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", self.first_port + node as u16)
     }
 
@@ -74,20 +145,42 @@ impl Servers {
         self.folder().join(format!("node-{}", node + 1))
     }
 
-    /// Returns program and arguments for a node.
-    fn command(&self, node: usize) -> Vec<OsString> {
+    fn certs(&self) -> PathBuf {
+        self.folder().join("certs")
+    }
+
+    /// Returns a `roster` command that has no settings of this user, and ends with this process.
+    pub fn roster(&self) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(["run-for", &std::process::id().to_string(), "--"]).arg(&self.program);
+        let variables = std::env::vars_os().map(|(name, _)| name);
+        for name in variables.filter(|name| name.as_encoded_bytes().starts_with(b"ROSTER_")) {
+            command.env_remove(name);
+        }
+        command.env("XDG_CONFIG_HOME", self.folder()).stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    /// Returns the command that runs a node.
+    fn serve(&self, node: usize) -> Command {
         let peer = |node| self.address(NODES + node);
         let list: Vec<_> = (0..NODES).map(|node| format!("{}={}", node + 1, peer(node))).collect();
-        let mut command = vec![self.roster.program.clone().into(), "serve".into()];
+        let mut command = self.roster();
+        command.arg("serve").arg("--data-dir").arg(self.data(node));
         for (flag, value) in [
             ("--node-id", (node + 1).to_string()),
             ("--listen", self.address(node)),
             ("--peer-listen", peer(node)),
             ("--cluster", list.join(",")),
         ] {
-            command.extend([flag.into(), value.into()]);
+            command.args([flag, &value]);
         }
-        command.extend(["--data-dir".into(), self.data(node).into()]);
+        if self.security != Security::Open {
+            command.arg("--certs").arg(self.certs().join((node + 1).to_string()));
+        }
+        if matches!(self.security, Security::InTransition { .. }) {
+            command.arg("--allow-unauthenticated");
+        }
         command
     }
 
@@ -100,7 +193,7 @@ impl Servers {
         }
         let deadline = Instant::now() + READY_TIMEOUT;
         for node in 0..NODES {
-            while !self.roster.is_ready(&self.address(node)).await {
+            while !self.is_ready(node).await {
                 if self.has_ended(node) {
                     return Err(self.failure(node, "has ended"));
                 }
@@ -113,6 +206,10 @@ impl Servers {
         Ok(())
     }
 
+    pub async fn is_ready(&self, node: usize) -> bool {
+        self.nodes[node].send(Request::get("/readyz")).await.is_ok()
+    }
+
     fn has_ended(&mut self, node: usize) -> bool {
         match &mut self.processes[node] {
             Some(process) => !matches!(process.try_wait(), Ok(None)),
@@ -121,16 +218,15 @@ impl Servers {
     }
 
     /// Starts a node with the extra arguments in `more`. Does not wait until it is ready.
-    pub fn start_node(&mut self, node: usize, more: &[OsString]) -> Result<(), String> {
+    pub fn start_node(&mut self, node: usize, more: &[&OsStr]) -> Result<(), String> {
         let error_text = |e: io::Error| format!("cannot start node {}: {e}", node + 1);
         let log = self.log(node);
         let log = File::options().create(true).append(true).open(log).map_err(error_text)?;
-        let mut command =
-            with_defaults(&[&self.command(node), more].concat()).map_err(error_text)?;
-        command.stdin(Stdio::null()).stdout(log.try_clone().map_err(error_text)?).stderr(log);
+        let mut command = self.serve(node);
+        command.args(more).stdout(log.try_clone().map_err(error_text)?).stderr(log);
         // Ctrl-C sends a signal to this program's whole process group. Each server gets its own
         // group, so that it does not receive that signal and this program decides when it ends.
-        let process = command.process_group(0).kill_on_drop(true).spawn().map_err(error_text)?;
+        let process = command.process_group(0).spawn().map_err(error_text)?;
         self.processes[node] = Some(process);
         Ok(())
     }
@@ -151,7 +247,8 @@ impl Servers {
     /// Returns the node that is the leader.
     pub async fn leader(&self) -> Result<usize, String> {
         for node in 0..NODES {
-            if self.roster.leads(&self.address(node)).await? {
+            let status: Node = self.nodes[node].send(Request::get("/v1/node")).await?.json()?;
+            if status.role == "leader" {
                 return Ok(node);
             }
         }
@@ -191,15 +288,18 @@ impl Drop for Servers {
     }
 }
 
-/// Returns a `roster` command that inherits no settings from this shell's environment, and ends with
-/// this process.
-pub fn with_defaults(command: &[OsString]) -> io::Result<Command> {
-    let mut command = killed_with_parent(command)?;
-    let variables = std::env::vars_os().map(|(name, _)| name);
-    for name in variables.filter(|name| name.as_encoded_bytes().starts_with(b"ROSTER_")) {
-        command.env_remove(name);
+#[derive(Deserialize)]
+struct Node {
+    role: String,
+}
+
+/// Runs a command that must succeed, and returns the first line that it prints.
+pub async fn output_of(command: &mut Command) -> Result<String, String> {
+    let output = command.output().await.map_err(|e| format!("cannot run `roster`: {e}"))?;
+    if !output.status.success() {
+        return Err(format!("`roster` failed: {}", String::from_utf8_lossy(&output.stderr)));
     }
-    Ok(command)
+    Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
 }
 
 /// Returns the user and system time of a process.

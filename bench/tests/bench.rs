@@ -1,35 +1,58 @@
-//! `roster bench scale` with a small fleet: it measures every figure and cleans up.
+//! The benchmarks with small loads: they measure every figure and clean up. They run the `roster`
+//! beside `roster-bench`, which `cargo test --workspace` builds.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use cluster_tests::cluster::{Cluster, Plan};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Generous limit: the benchmark takes half a minute on an idle machine.
 const LIMIT: Duration = Duration::from_secs(300);
 
-fn bench_scale(folder: &Path, arguments: &[&str]) -> Child {
-    Command::new(env!("CARGO_BIN_EXE_roster"))
-        .args(["bench", "scale", "--instances", "2000", "--duration", "300ms"])
-        .args(["--kills", "1", "--transfers", "2", "--evictions", "5"])
+fn roster() -> PathBuf {
+    Path::new(env!("CARGO_BIN_EXE_roster-bench")).with_file_name("roster")
+}
+
+fn bench(arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_roster-bench"));
+    command
         .args(arguments)
-        .arg("--data-dir")
-        .arg(folder)
+        .env_clear()
         // An invalid value, so that the servers fail to start if the benchmark wrongly passes its
         // environment on to them.
         .env("ROSTER_ELECTION_TIMEOUT", "no duration")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .kill_on_drop(true)
+        .kill_on_drop(true);
+    command
+}
+
+fn bench_scale(folder: &Path, arguments: &[&str]) -> Child {
+    bench(&["scale", "--instances", "2000", "--duration", "300ms"])
+        .args(["--kills", "1", "--transfers", "2", "--evictions", "5"])
+        .args(arguments)
+        .arg("--data-dir")
+        .arg(folder)
         .spawn()
         .expect("it starts")
+}
+
+fn bench_on(cluster: &Cluster, arguments: &[&str]) -> Child {
+    bench(arguments).args(["--endpoint", &cluster.endpoints(0)]).spawn().expect("it starts")
+}
+
+fn send(signal: Signal, process: &Child) {
+    let pid = process.id().and_then(|pid| Pid::from_raw(pid as i32)).expect("it runs");
+    kill_process(pid, signal).expect("the signal is sent");
 }
 
 async fn ended(process: Child) -> (Output, String) {
@@ -69,12 +92,11 @@ async fn a_small_fleet_yields_every_figure_and_leaves_nothing_behind() {
         serde_json::from_slice(&fs::read(&file).expect("the figures")).expect("JSON");
     assert_eq!(document["instances"], 2_000);
     let figures = document["figures"].as_array().expect("a list");
-    assert_eq!(figures.len(), 21, "{document:#}");
+    assert_eq!(figures.len(), 19, "{document:#}");
     for figure in figures {
         let what = figure["what"].as_str().expect("a name");
         assert!(text.contains(what), "{what} is not in {text}");
         assert!(figure["measured"].is_f64(), "{figure:#}");
-        assert!(figure["reached"].is_boolean(), "{figure:#}");
         assert_eq!(figure["failure"], Value::Null);
     }
     let eviction = figures.iter().find(|figure| figure["what"] == "eviction after TTL, idle, p50");
@@ -87,13 +109,13 @@ async fn an_interrupted_benchmark_prints_its_figures_so_far_and_leaves_nothing_b
     let folder = TempDir::new().expect("a folder");
     let mut process = bench_scale(folder.path(), &[]);
     let mut progress = BufReader::new(process.stderr.take().expect("its progress")).lines();
-    let first = tokio::time::timeout(LIMIT, progress.next_line()).await.expect("in time");
-    let first = first.expect("readable").expect("a line");
-    assert!(first.contains("write outage"), "{first}");
+    let first_figure = async {
+        while !progress.next_line().await.expect("readable").expect("a line").contains("outage") {}
+    };
+    tokio::time::timeout(LIMIT, first_figure).await.expect("in time");
     assert!(!processes_of(folder.path()).is_empty(), "it has no servers");
 
-    let pid = process.id().and_then(|pid| Pid::from_raw(pid as i32)).expect("it runs");
-    kill_process(pid, Signal::INT).expect("the signal is sent");
+    send(Signal::INT, &process);
     let (output, text) = ended(process).await;
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("of 1 kills"), "{text}");
@@ -106,4 +128,49 @@ async fn an_unknown_figure_is_an_error_that_lists_all_figures() {
     let (output, text) = ended(bench_scale(folder.path(), &["--only", "kubernetes"])).await;
     assert_eq!(output.status.code(), Some(1));
     assert!(text.contains("--only") && text.contains("memory per instance"), "{text}");
+}
+
+#[tokio::test]
+async fn two_builds_are_compared_in_each_load() {
+    let folder = TempDir::new().expect("a folder");
+    let mut versus = bench(&["versus", "--pairs", "1", "--duration", "200ms", "--data-dir"]);
+    let (output, text) = ended(versus.arg(folder.path()).arg(roster()).spawn().expect("it starts")).await;
+    assert!(output.status.success(), "{text}");
+    for load in ["heartbeat", "register", "list"] {
+        assert!(text.lines().any(|line| line.starts_with(load) && line.contains("% CPU")), "{text}");
+    }
+    assert_nothing_is_left(folder.path());
+}
+
+#[tokio::test]
+async fn an_interrupted_benchmark_deletes_what_it_created() {
+    // Children inherit that SIGHUP is ignored, as under `nohup`, but not a handler.
+    drop(signal(SignalKind::hangup()).expect("signals"));
+    let cluster = Plan::new(roster()).nodes(1).start().await;
+    let apps = async || {
+        let list = ["app", "list", "-o", "name"];
+        let listed = cluster.run(&list).await;
+        assert!(listed.status.success(), "{listed:?}");
+        String::from_utf8(listed.stdout).expect("text")
+    };
+    for suite in ["basic", "ring"] {
+        let mut process = bench_on(&cluster, &[suite, "--duration", "10m"]);
+        let created = async { while apps().await.is_empty() {} };
+        tokio::time::timeout(LIMIT, created).await.expect("an app of the benchmark");
+        // The terminal is closed.
+        drop((process.stdout.take(), process.stderr.take()));
+        send(Signal::HUP, &process);
+        assert_eq!(ended(process).await.0.status.code(), Some(1), "{suite}");
+        assert_eq!(apps().await, "", "{suite}");
+    }
+}
+
+#[tokio::test]
+async fn the_exit_code_is_5_without_a_leader_and_without_a_node() {
+    let mut cluster = Plan::new(roster()).start().await;
+    for killed in [&[1, 2][..], &[3]] {
+        killed.iter().for_each(|node| cluster.kill(*node));
+        let (output, text) = ended(bench_on(&cluster, &["basic"])).await;
+        assert_eq!(output.status.code(), Some(5), "{text}");
+    }
 }

@@ -1,0 +1,126 @@
+//! `roster-bench basic`: registrations, heartbeats and lists. The other suites use these loads too.
+
+use std::sync::Arc;
+
+use http::Method;
+use roster_cli::output::CommandError;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::MANY;
+use crate::connection::{Endpoint, Request};
+use crate::load::Load;
+use crate::runner::{Runner, delete_app, line};
+
+/// Number of instances in the app that is listed and whose heartbeats are sent.
+const LISTED: usize = 100;
+
+/// The size of a page of instances that our clients ask for.
+pub const PAGE: usize = 10_000;
+
+/// Runs all basic loads and prints a line for each.
+pub async fn run(runner: &Runner) -> Result<(), CommandError> {
+    runner.print_header()?;
+    let apps = ["listed", "one", "many"].map(|name| format!("bench-{}-{name}", std::process::id()));
+    let [listed, one, many] = &apps;
+    let ended = async {
+        let app = App::create(&runner.nodes[0], listed).await?;
+        let loads = vec![
+            registrations(one, 1),
+            registrations(many, MANY),
+            app.heartbeats(),
+            app.lists(),
+            app.stale_lists(),
+        ];
+        runner.run(loads, line).await
+    };
+    let ended = ended.await;
+    for app in &apps {
+        delete_app(&runner.nodes[0], app).await;
+    }
+    ended
+}
+
+/// Returns a load that registers a different instance with every request.
+pub fn registrations(app: &str, writers: usize) -> Load {
+    let name = format!("register, {writers} writer{}", if writers == 1 { "" } else { "s" });
+    let app = app.to_owned();
+    Load::new(name, writers, Arc::new(move |worker, call| registration(&app, worker, call)))
+}
+
+/// Returns a request that registers a new instance. Its id is made from the index of the connection
+/// (`worker`) and of the request (`call`).
+pub fn registration(app: &str, worker: usize, call: usize) -> Request {
+    let path = format!("/v1/apps/{app}/instances/10.{worker}.{}.{call}:8080", call / 250 % 250);
+    Request::new(Method::PUT, path).json(
+        br#"{"ip":"10.0.0.1","port":8080,"hostname":"host-1","version":"1.8.9","zone":"a","metadata":{"build":"4711"},"payload":"","ttl":"10m"}"#.as_slice(),
+    )
+}
+
+/// The answer to a registration.
+#[derive(Deserialize)]
+pub struct Registered {
+    app: String,
+    id: String,
+    incarnation: u64,
+    pub ttl: String,
+}
+
+/// Returns the heartbeat that a client sends after this answer to its registration.
+pub fn heartbeat(Registered { app, id, incarnation, .. }: &Registered) -> Request {
+    let path = format!("/v1/apps/{app}/instances/{id}/heartbeat?incarnation={incarnation}");
+    Request::new(Method::PUT, path)
+}
+
+/// Returns the request that registers all of these items.
+pub fn batch(items: impl Iterator<Item = Value>) -> Request {
+    let body = json!({ "items": items.collect::<Vec<_>>() });
+    Request::new(Method::POST, "/v1/instances:batch").json(body.to_string())
+}
+
+/// The answer to a [`batch`] whose items have all succeeded.
+#[derive(Deserialize)]
+pub struct Batch {
+    pub results: Vec<Registered>,
+}
+
+/// An app with [`LISTED`] instances.
+pub struct App {
+    name: String,
+    /// One heartbeat for each instance.
+    heartbeats: Vec<Request>,
+}
+
+impl App {
+    pub async fn create(node: &Endpoint, name: &str) -> Result<Self, String> {
+        let items = (0..LISTED).map(|i| {
+            json!({
+                "op": "register", "app": name, "id": format!("i{i}"),
+                "ip": "10.0.0.1", "port": 8080, "hostname": format!("host-{i}"),
+                "version": "1.8.9", "zone": "a", "metadata": {"build": "4711"}, "ttl": "10m",
+            })
+        });
+        let Batch { results } = node.send(batch(items)).await?.json()?;
+        Ok(Self { name: name.to_owned(), heartbeats: results.iter().map(heartbeat).collect() })
+    }
+
+    pub fn heartbeats(&self) -> Load {
+        let all = self.heartbeats.clone();
+        let job = move |worker: usize, call: usize| all[(worker * 7 + call) % all.len()].clone();
+        Load::new(format!("heartbeat, {MANY} connections"), MANY, Arc::new(job))
+    }
+
+    pub fn lists(&self) -> Load {
+        self.lists_with("linearizable", "")
+    }
+
+    fn stale_lists(&self) -> Load {
+        self.lists_with("stale", "&consistency=stale")
+    }
+
+    fn lists_with(&self, kind: &str, query: &str) -> Load {
+        let list = Request::get(format!("/v1/apps/{}/instances?limit={PAGE}{query}", self.name));
+        let name = format!("list {LISTED}, {kind}, {MANY} connections");
+        Load::new(name, MANY, Arc::new(move |_, _| list.clone()))
+    }
+}
