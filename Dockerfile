@@ -18,12 +18,12 @@ COPY . .
 # and line numbers. Without it, they have only the names of functions.
 RUN --mount=type=cache,id=roster-registry,target=/usr/local/cargo/registry \
     --mount=type=cache,id=roster-target,target=/build/target,sharing=locked \
-    find src registry storage api clients cli bench cluster-tests -name '*.rs' -exec touch {} + \
-    && cargo build --profile dist --locked --bin roster \
-        --config 'profile.dist.debug="line-tables-only"' --config 'profile.dist.package."*".debug=false' \
+    find . -path ./target -prune -o -name '*.rs' -exec touch {} + \
+    && cargo build --release --locked --bin roster \
+        --config 'profile.release.debug="line-tables-only"' --config 'profile.release.package."*".debug=false' \
     && mkdir -p /image/data /symbols \
-    && objcopy --only-keep-debug --compress-debug-sections target/dist/roster /symbols/roster.debug \
-    && objcopy --strip-debug --add-gnu-debuglink=/symbols/roster.debug target/dist/roster /image/roster
+    && objcopy --only-keep-debug --compress-debug-sections target/release/roster /symbols/roster.debug \
+    && objcopy --strip-debug --add-gnu-debuglink=/symbols/roster.debug target/release/roster /image/roster
 
 FROM scratch AS symbols
 COPY --from=build /symbols/roster.debug /

@@ -1,7 +1,7 @@
 //! The replicated state of two mechanisms: self-preservation, which slows evictions, and TTL
 //! scaling, which lengthens TTLs while there are too many heartbeats. The leader controls both, in
-//! `src/leases/eviction_policy.rs` and `src/leader/ttl_scaling.rs`. The state is replicated so that
-//! watchers see it and the next leader can continue.
+//! `server/src/leases/eviction_policy.rs` and `server/src/leader/ttl_scaling.rs`. The state is
+//! replicated so that watchers see it and the next leader can continue.
 //!
 //! When many heartbeats stop at the same time, a failure of the network or of this cluster is more
 //! likely than a failure of all those instances. The leader then slows evictions (invariant L2 in

@@ -1,5 +1,6 @@
 //! The `roster` program for tests: the process ends with the test that started it, even if that
-//! test is killed.
+//! test is killed. Cargo gives a test the paths of its own package's programs only, so this one
+//! links the library of the package `roster`.
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]

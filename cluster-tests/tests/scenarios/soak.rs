@@ -3,11 +3,11 @@
 //! silent one has to be evicted exactly once (invariants S4, S6 and S10 in ARCHITECTURE.md).
 //!
 //! A short version runs with the other tests. The long one has 200,000 sessions, takes about 13
-//! minutes and needs a `dist` build, at least of the nodes:
+//! minutes and needs a release build, at least of the nodes:
 //!
 //! ```text
-//! cargo build --profile dist
-//! ROSTER_SOAK_BINARY=$PWD/target/dist/roster \
+//! cargo build --release
+//! ROSTER_SOAK_BINARY=$PWD/target/release/roster \
 //!     cargo test -p cluster-tests --test scenarios -- --ignored --nocapture two_hundred_thousand
 //! ```
 //!
@@ -174,7 +174,7 @@ async fn killed_leaders_evict_every_silent_instance_once_and_no_live_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes 13 minutes and a dist build: ROSTER_SOAK_BINARY=$PWD/target/dist/roster cargo test -p cluster-tests --test scenarios -- --ignored --nocapture two_hundred_thousand"]
+#[ignore = "takes 13 minutes and a release build: ROSTER_SOAK_BINARY=$PWD/target/release/roster cargo test -p cluster-tests --test scenarios -- --ignored --nocapture two_hundred_thousand"]
 async fn two_hundred_thousand_sessions_survive_ten_minutes_of_killed_leaders() {
     soak(&Soak::long(), Seed::from_env("two_hundred_thousand")).await;
 }
