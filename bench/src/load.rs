@@ -118,7 +118,8 @@ impl Client {
         let mut measured = Measured::default();
         loop {
             let begun = Instant::now();
-            if (begun >= until || stop.is_cancelled()) && self.calls.is_multiple_of(self.load.round) {
+            if (begun >= until || stop.is_cancelled()) && self.calls.is_multiple_of(self.load.round)
+            {
                 return Ok(measured);
             }
             let request = (self.load.job)(self.worker, self.calls);

@@ -7,10 +7,10 @@ use roster_cli::output::{CommandError, note};
 use roster_client::session_number;
 use serde::Deserialize;
 
+use crate::MANY;
 use crate::connection::Request;
 use crate::load::{Job, Load};
 use crate::runner::{Runner, line};
-use crate::MANY;
 
 /// Time limit for acquiring the contended lock, far above what is needed.
 const WAIT: &str = "1m";

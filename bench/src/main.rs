@@ -94,7 +94,9 @@ async fn run(suite: Suite) -> Result<(), CommandError> {
         Suite::Lock(options) => lock::run(&options.connect(stop).await?).await,
         Suite::Scale(options) => Ok(scale::run(&options, &stop).await?),
         Suite::Secured(options) => until(&stop, secured::run(&options)).await,
-        Suite::Versus { baseline, options } => until(&stop, turns::versus(&baseline, &options)).await,
+        Suite::Versus { baseline, options } => {
+            until(&stop, turns::versus(&baseline, &options)).await
+        }
     }
 }
 

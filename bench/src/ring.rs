@@ -6,11 +6,11 @@ use http::Method;
 use roster_cli::output::{CommandError, print};
 use serde_json::json;
 
+use crate::MANY;
+use crate::basic::batch;
 use crate::connection::{Endpoint, Request};
 use crate::load::{Job, Load, Measured};
 use crate::runner::{Runner, delete_app};
-use crate::MANY;
-use crate::basic::batch;
 
 /// The maximum number of workers, which is the API's limit for one batch of registrations.
 pub const WORKERS_MAX: i64 = 5_000;

@@ -128,7 +128,8 @@ impl Servers {
         let scheme = if self.security == Security::Secured { "https" } else { "http" };
         let urls: Vec<_> = (0..NODES).map(|n| format!("{scheme}://{}", self.address(n))).collect();
         let ca_file = Some(self.certs().join("ca.crt"));
-        let cluster = ClusterConnection { ca_file, token, ..ClusterConnection::open(urls.join(",")) };
+        let cluster =
+            ClusterConnection { ca_file, token, ..ClusterConnection::open(urls.join(",")) };
         Endpoint::all_of(&cluster).map_err(|e| e.to_string())
     }
 

@@ -11,8 +11,8 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::connection::{Endpoint, Request};
 use crate::basic::registration;
+use crate::connection::{Endpoint, Request};
 use crate::load::percentile;
 use crate::runner::{Runner, cpu_seconds, delete_app};
 use crate::until;

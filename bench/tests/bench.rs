@@ -134,10 +134,14 @@ async fn an_unknown_figure_is_an_error_that_lists_all_figures() {
 async fn two_builds_are_compared_in_each_load() {
     let folder = TempDir::new().expect("a folder");
     let mut versus = bench(&["versus", "--pairs", "1", "--duration", "200ms", "--data-dir"]);
-    let (output, text) = ended(versus.arg(folder.path()).arg(roster()).spawn().expect("it starts")).await;
+    let (output, text) =
+        ended(versus.arg(folder.path()).arg(roster()).spawn().expect("it starts")).await;
     assert!(output.status.success(), "{text}");
     for load in ["heartbeat", "register", "list"] {
-        assert!(text.lines().any(|line| line.starts_with(load) && line.contains("% CPU")), "{text}");
+        assert!(
+            text.lines().any(|line| line.starts_with(load) && line.contains("% CPU")),
+            "{text}"
+        );
     }
     assert_nothing_is_left(folder.path());
 }

@@ -193,8 +193,7 @@ impl Line {
 }
 
 /// The header of the table, whose lines are [`Line`]s.
-pub const HEADER: &str =
-    "benchmark                                 instances   measured unit";
+pub const HEADER: &str = "benchmark                                 instances   measured unit";
 
 impl Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -231,10 +230,7 @@ mod tests {
             line.split_whitespace().collect::<Vec<_>>().join(" ")
         };
         let heartbeat = line(Figure::HeartbeatCpu);
-        assert!(
-            heartbeat.ends_with("200,000 0.0500 CPU s per 1,000"),
-            "{heartbeat}"
-        );
+        assert!(heartbeat.ends_with("200,000 0.0500 CPU s per 1,000"), "{heartbeat}");
         let register = line(Figure::Register);
         assert!(register.ends_with("200,000 15,000 per second"), "{register}");
         let restart = line(Figure::Restart);

@@ -51,8 +51,9 @@ impl Fleet {
     pub async fn grow_to(&mut self, size: usize, nodes: &[Endpoint]) -> Result<Duration, String> {
         let firsts = (self.size()..size).step_by(REGISTERED_AT_ONCE);
         // The bodies are made and the answers parsed outside of the measured time.
-        let batches: Vec<Request> =
-            firsts.map(|first| registrations(first..size.min(first + REGISTERED_AT_ONCE))).collect();
+        let batches: Vec<Request> = firsts
+            .map(|first| registrations(first..size.min(first + REGISTERED_AT_ONCE)))
+            .collect();
         let batches = Mutex::new(batches.into_iter());
         let next = || batches.lock().next();
         let begun = Instant::now();
