@@ -1,4 +1,4 @@
-//! The errors that clients get. This file maps each error to its HTTP status.
+//! The errors that clients get. This file maps each error to its code.
 //!
 //! An [`ApiError`] first becomes a response without a body. The middleware in `conventions` then
 //! adds the body, an RFC 9457 problem document, because the body needs the request id, the leader
@@ -16,151 +16,11 @@ use roster_registry::names::{
     Incarnation, InstanceId, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision,
     SessionId, ShardSetName,
 };
-use serde::Serialize;
-use utoipa::ToSchema;
-use utoipa::openapi::Ref;
+use roster_wire::error::{self, FieldError};
+pub(crate) use roster_wire::error::{Code, ProblemDocument, sets};
 
 use crate::http::access::PREFIX;
 use crate::registry::{HeartbeatError, NodeRefusal, SubscribeError, Unavailable};
-
-macro_rules! codes {
-    ($(#[doc = $meaning:literal] $name:ident $($set:ident)? = $word:literal, $status:ident;)*) => {
-        /// The machine-readable code of an error. This table is the only list of them: both error
-        /// answers and the OpenAPI document are generated from it.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Code {
-            $(#[doc = $meaning] $name,)*
-        }
-
-        /// One bit mask per code. A handler's OpenAPI annotation combines the masks with `|` to
-        /// declare the errors that the handler can return.
-        pub(crate) mod sets {
-            use super::Code;
-
-            $($(pub(crate) const $set: u64 = 1 << Code::$name as u64;)?)*
-        }
-
-        impl Code {
-            pub const ALL: &[Self] = &[$(Self::$name),*];
-
-            /// The code as it appears in answers. In `invalid-<field>`, the name of the invalid
-            /// field replaces `<field>`.
-            pub fn as_str(self) -> &'static str {
-                match self {
-                    $(Self::$name => $word,)*
-                }
-            }
-
-            /// Returns the human-readable explanation of the code.
-            pub fn meaning(self) -> &'static str {
-                match self {
-                    $(Self::$name => $meaning.trim_ascii(),)*
-                }
-            }
-
-            pub fn status(self) -> StatusCode {
-                match self {
-                    $(Self::$name => StatusCode::$status,)*
-                }
-            }
-        }
-    };
-}
-
-codes! {
-    /// The body could not be parsed as its content type, or did not arrive completely.
-    Malformed MALFORMED = "malformed", BAD_REQUEST;
-    /// The request has an unknown field or query parameter.
-    UnknownField UNKNOWN_FIELD = "unknown-field", BAD_REQUEST;
-    /// A field, parameter or header has an invalid value; `errors` says which and why.
-    Invalid INVALID = "invalid-<field>", BAD_REQUEST;
-    /// The request has no token, or one that is not valid.
-    Unauthenticated UNAUTHENTICATED = "unauthenticated", UNAUTHORIZED;
-    /// The token lacks a grant, which `detail` names.
-    Forbidden FORBIDDEN = "forbidden", FORBIDDEN;
-    /// The app does not exist.
-    UnknownApp UNKNOWN_APP = "unknown-app", NOT_FOUND;
-    /// No live instance has this id.
-    UnknownInstance UNKNOWN_INSTANCE = "unknown-instance", NOT_FOUND;
-    /// The session does not exist, or was created automatically for a single instance.
-    UnknownSession UNKNOWN_SESSION = "unknown-session", NOT_FOUND;
-    /// The instance has no override that sets it to `draining` or `maintenance`.
-    UnknownOverride UNKNOWN_OVERRIDE = "unknown-override", NOT_FOUND;
-    /// The app has no such document.
-    UnknownDocument UNKNOWN_DOCUMENT = "unknown-document", NOT_FOUND;
-    /// The app has no ring.
-    NoRing NO_RING = "no-ring", NOT_FOUND;
-    /// The shard set does not exist.
-    UnknownShardSet UNKNOWN_SHARD_SET = "unknown-shard-set", NOT_FOUND;
-    /// The shard set has no scaling policy.
-    NoScaling NO_SCALING = "no-scaling", NOT_FOUND;
-    /// The lock has neither a holder nor waiters.
-    UnknownLock UNKNOWN_LOCK = "unknown-lock", NOT_FOUND;
-    /// The election has neither a leader nor candidates.
-    UnknownElection UNKNOWN_ELECTION = "unknown-election", NOT_FOUND;
-    /// The cluster has no node with this id.
-    UnknownNode UNKNOWN_NODE = "unknown-node", NOT_FOUND;
-    /// There is no token with this name.
-    UnknownToken UNKNOWN_TOKEN = "unknown-token", NOT_FOUND;
-    /// No route matches this path.
-    UnknownRoute UNKNOWN_ROUTE = "unknown-route", NOT_FOUND;
-    /// The path does not support this method; the `Allow` header lists the supported ones.
-    MethodNotAllowed = "method-not-allowed", METHOD_NOT_ALLOWED;
-    /// The app has instances or documents, and `cascade=true` is not set.
-    AppNotEmpty APP_NOT_EMPTY = "app-not-empty", CONFLICT;
-    /// The app provides the workers of a shard set, which `detail` names.
-    AppInUse APP_IN_USE = "app-in-use", CONFLICT;
-    /// The instance was replaced by a newer incarnation, given in `incarnation`.
-    StaleIncarnation STALE_INCARNATION = "stale-incarnation", CONFLICT;
-    /// Only the instance itself may send its heartbeats: another app has registered its address.
-    AddressReused ADDRESS_REUSED = "address-reused", CONFLICT;
-    /// The ring is not at the requested epoch (revision of its last change), but at `epoch`.
-    StaleEpoch STALE_EPOCH = "stale-epoch", CONFLICT;
-    /// The fencing token is outdated; `fencing_token` has the current one, if there is one.
-    StaleToken STALE_TOKEN = "stale-fencing-token", CONFLICT;
-    /// Another owner holds the lock (`fencing_token` is its token), or the request left the queue.
-    LockHeld LOCK_HELD = "lock-held", CONFLICT;
-    /// The change would leave no working majority, at once or if one more node fails; see `detail`.
-    QuorumAtRisk QUORUM_AT_RISK = "quorum-at-risk", CONFLICT;
-    /// The chosen node is a non-voter, drained, stopping or catching up, or its disk is full.
-    CannotLead CANNOT_LEAD = "cannot-lead", CONFLICT;
-    /// Install this node's version of Roster on all nodes, then run `roster cluster upgrade`.
-    NeedsUpgrade NEEDS_UPGRADE = "needs-upgrade", CONFLICT;
-    /// The requested revisions are no longer kept; continue from `restart_from`.
-    Compacted COMPACTED = "compacted", GONE;
-    /// The object has changed since the revision in `If-Match`, or does not exist.
-    PreconditionFailed PRECONDITION_FAILED = "precondition-failed", PRECONDITION_FAILED;
-    /// The app already exists.
-    AppExists APP_EXISTS = "app-exists", PRECONDITION_FAILED;
-    /// The instance already exists.
-    InstanceExists INSTANCE_EXISTS = "instance-exists", PRECONDITION_FAILED;
-    /// The document already exists.
-    DocumentExists DOCUMENT_EXISTS = "document-exists", PRECONDITION_FAILED;
-    /// The app already has a ring.
-    RingExists RING_EXISTS = "ring-exists", PRECONDITION_FAILED;
-    /// The shard set already exists.
-    ShardSetExists SHARD_SET_EXISTS = "shard-set-exists", PRECONDITION_FAILED;
-    /// The token already exists.
-    TokenExists TOKEN_EXISTS = "token-exists", PRECONDITION_FAILED;
-    /// The body or the requested result is over a size limit, which `detail` names.
-    TooLarge TOO_LARGE = "too-large", PAYLOAD_TOO_LARGE;
-    /// This operation does not accept the body's content type.
-    ContentType CONTENT_TYPE = "invalid-content-type", UNSUPPORTED_MEDIA_TYPE;
-    /// The idempotency key was already used for a different request.
-    KeyReused KEY_REUSED = "key-reused", UNPROCESSABLE_ENTITY;
-    /// A limit is reached, such as a quota of the token; `detail` says which.
-    RateLimited RATE_LIMITED = "rate-limited", TOO_MANY_REQUESTS;
-    /// No leader is known or reachable.
-    NoLeader NO_LEADER = "no-leader", SERVICE_UNAVAILABLE;
-    /// This node cannot serve the request yet, or is shutting down.
-    NotReady NOT_READY = "not-ready", SERVICE_UNAVAILABLE;
-    /// Too many requests are waiting, or too many connections are open.
-    Overloaded OVERLOADED = "overloaded", SERVICE_UNAVAILABLE;
-    /// The disk of this node or of too many nodes is nearly full, so writes are refused.
-    ReadOnly READ_ONLY = "read-only", SERVICE_UNAVAILABLE;
-    /// No answer in time; for a write, `outcome` says whether it may still take effect.
-    Timeout TIMEOUT = "timeout", GATEWAY_TIMEOUT;
-}
 
 /// An error answer.
 #[derive(Clone, Debug)]
@@ -222,15 +82,6 @@ fn invalid_code(field: &str) -> String {
     Code::Invalid.as_str().replace("<field>", field)
 }
 
-#[derive(Clone, Debug, Serialize, ToSchema)]
-pub(crate) struct FieldError {
-    #[schema(value_type = String)]
-    field: Cow<'static, str>,
-    #[schema(value_type = String)]
-    code: Cow<'static, str>,
-    detail: String,
-}
-
 /// Minimum length of the secret in a token's text, `rst_NAME_SECRET`. A shorter one is taken for
 /// part of an ordinary name. `roster token create` makes secrets of 43 characters.
 const SECRET_CHARS_MIN: usize = 32;
@@ -276,8 +127,8 @@ impl ApiError {
     }
 
     fn field(self, field: Cow<'static, str>, why: String) -> Self {
-        let (field, detail) = (without_secrets(&field).into(), without_secrets(&why));
-        self.with(|p| p.fields.push(FieldError { field, code: p.code.clone(), detail }))
+        let (field, detail) = (without_secrets(&field), without_secrets(&why));
+        self.with(|p| p.fields.push(FieldError { field, code: p.code.to_string(), detail }))
     }
 
     /// Adds an invalid field, and puts the field's name into the error's code.
@@ -572,8 +423,8 @@ impl ApiError {
         self.0.code == Code::NotReady.as_str()
     }
 
-    pub fn outcome(&self) -> &'static str {
-        if self.0.unknown { "unknown" } else { "none" }
+    pub fn outcome(&self) -> error::Outcome {
+        if self.0.unknown { error::Outcome::Unknown } else { error::Outcome::Nothing }
     }
 
     /// Sets the revision at which the refusal was decided.
@@ -594,80 +445,24 @@ impl ApiError {
     pub fn body(&self, request_id: &str, leader: Option<NodeId>, revision: Revision) -> Vec<u8> {
         let p = &*self.0;
         let document = ProblemDocument {
-            kind: format_args!("urn:roster:problem:{}", p.code),
+            kind: format!("urn:roster:problem:{}", p.code),
             title: p.code.replace('-', " "),
             status: p.status.as_u16(),
-            detail: &p.detail,
-            code: &p.code,
+            detail: p.detail.clone(),
+            code: p.code.to_string(),
             outcome: self.outcome(),
             retryable: self.is_temporary() || p.status == StatusCode::GATEWAY_TIMEOUT,
             leader: leader.map(|id| id.to_string()),
-            revision: revision.0,
-            request_id,
-            incarnation: p.incarnation.map(|i| i.0),
-            epoch: p.epoch.map(|epoch| epoch.0),
-            fencing_token: p.fencing_token.map(|fencing_token| fencing_token.0),
-            restart_from: p.restart_from.map(|r| r.0),
-            errors: &p.fields,
+            revision,
+            request_id: request_id.to_owned(),
+            incarnation: p.incarnation,
+            epoch: p.epoch,
+            fencing_token: p.fencing_token,
+            restart_from: p.restart_from,
+            errors: p.fields.clone(),
         };
         serde_json::to_vec(&document).unwrap_or_default()
     }
-}
-
-/// An error, as an RFC 9457 problem document with additional members.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Problem, examples(json!({
-    "type": "urn:roster:problem:unknown-app", "title": "unknown app", "status": 404,
-    "detail": "there is no app \"pay\"", "code": "unknown-app", "outcome": "none", "retryable": false,
-    "leader": "2", "revision": 812, "request_id": "7c1f0e", "errors": [],
-})))]
-pub(crate) struct ProblemDocument<'a> {
-    #[serde(rename = "type")]
-    #[schema(value_type = String)]
-    kind: std::fmt::Arguments<'a>,
-    title: String,
-    /// The HTTP status.
-    status: u16,
-    /// A human-readable description of the error and of what to do about it.
-    detail: &'a str,
-    #[schema(schema_with = any_code)]
-    code: &'a str,
-    #[schema(schema_with = outcome_schema)]
-    outcome: &'static str,
-    /// True if the same request may succeed later.
-    retryable: bool,
-    /// The leader's node id, null if none is known.
-    #[schema(required)]
-    leader: Option<String>,
-    /// The revision at which the request was refused or the state was read; otherwise the last
-    /// revision that this node applied.
-    revision: u64,
-    request_id: &'a str,
-    /// The instance's current incarnation (the revision at which its registration began). Only in
-    /// the errors `stale-incarnation` and `instance-exists`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    incarnation: Option<u64>,
-    /// The ring's current epoch (the revision of its last change). Only with `stale-epoch`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    epoch: Option<u64>,
-    /// The current fencing token. Only in errors about locks and elections.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    fencing_token: Option<u64>,
-    /// The revision from which to continue. Only in the error `compacted`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    restart_from: Option<u64>,
-    /// The fields, parameters or headers that are invalid.
-    errors: &'a [FieldError],
-}
-
-/// Returns a reference to the OpenAPI schema that lists all error codes. `openapi::finish` defines
-/// that schema.
-fn any_code() -> Ref {
-    Ref::from_schema_name("Code")
-}
-
-fn outcome_schema() -> Ref {
-    Ref::from_schema_name("WriteOutcome")
 }
 
 impl IntoResponse for ApiError {

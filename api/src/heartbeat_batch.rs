@@ -6,16 +6,17 @@ use std::fmt;
 
 use roster_registry::limits::HEARTBEATS_MAX;
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision};
+use roster_wire::heartbeat::HeartbeatsView;
+use roster_wire::instance::heartbeat_interval;
+use roster_wire::scalar::Integer;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
 
+use crate::convert::heartbeat::{failed_instance, failed_session};
 pub use crate::http::access::{GivenSession, SessionIds};
 use crate::http::extract::is_msgpack_array;
 use crate::registry::HeartbeatError;
 pub use crate::registry::{BodyAnswer, Encoding, HeartbeatBatchBody};
-use crate::wire::heartbeat::{FailedHeartbeat, HeartbeatsView};
-use crate::wire::instance::heartbeat_interval;
-use crate::wire::scalar::Integer;
 
 /// Maximum size in bytes of a `POST /v1/heartbeats` body. It fits [`HEARTBEATS_MAX`] instances,
 /// each with all fields set and 240 bytes of names. The limit is this low because the leader parses
@@ -158,20 +159,18 @@ impl Summary {
         &mut self,
         stable_epochs: impl IntoIterator<Item = (AppName, Revision)>,
     ) {
-        self.view
-            .stable_epochs
-            .extend(stable_epochs.into_iter().map(|(app, epoch)| (app, epoch.0)));
+        self.view.stable_epochs.extend(stable_epochs);
     }
 
     pub fn session_failed(&mut self, session: GivenSession, why: HeartbeatError) {
-        self.view.failed.push(FailedHeartbeat::of_session(session, why));
+        self.view.failed.push(failed_session(session, why));
     }
 
     pub fn instance_failed(&mut self, app: &str, id: &str, why: HeartbeatError) {
         if let HeartbeatError::Forbidden(missing) = &why {
             self.forbidden.get_or_insert_with(|| missing.clone());
         }
-        self.view.failed.push(FailedHeartbeat::of_instance(app, id, why));
+        self.view.failed.push(failed_instance(app, id, why));
     }
 
     pub fn write(self, encoding: Encoding) -> BodyAnswer {

@@ -7,9 +7,11 @@
 //! [`service`] is the entry point. `routes` holds the handlers, one file per resource, and `compat`
 //! those for the protocols of other systems. `http` has the middleware and the extractors, `reads`
 //! the lists, filters, long polls and watches, and `openapi` completes the API's description.
+//! `convert` makes commands of the messages in `roster_wire`, and answers of what the node reports.
 //! `state` is what the handlers share, and `error` maps errors to status codes.
 
 mod compat;
+mod convert;
 mod error;
 pub mod heartbeat_batch;
 mod http;
@@ -19,7 +21,6 @@ mod reads;
 pub mod registry;
 mod routes;
 mod state;
-mod wire;
 
 use std::sync::Arc;
 

@@ -8,9 +8,9 @@
 mod finish;
 pub(crate) mod parameters;
 pub(crate) mod refusals;
-pub(crate) mod schemas;
 pub(crate) mod shapes;
 
+pub(crate) use roster_wire::schemas;
 use utoipa::OpenApi;
 
 use crate::error::ProblemDocument;
@@ -49,7 +49,7 @@ use shapes::WatchLine;
     ),
     components(schemas(
         Name, Number, ReasonText, Replicas, SessionText, ShardText, Tag, TokenText, ProblemDocument, WatchLine,
-        crate::wire::scalar::Millis,
+        roster_wire::scalar::Millis,
     )),
 )]
 struct Head;

@@ -13,6 +13,7 @@ use roster_registry::names::{
     AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
 };
 use roster_storage::version::Version;
+pub use roster_wire::cluster::Role;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
 
@@ -510,18 +511,6 @@ pub struct ResponseHeader {
     pub term: u64,
     /// The last applied revision. Clients see it as `Roster-Revision`.
     pub applied: Revision,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Role {
-    Leader,
-    Follower,
-    Candidate,
-    /// Has all data, but does not vote.
-    Standby,
-    /// Raft is not running: the node is joining, loading its state, or stopped.
-    Outside,
 }
 
 /// An operator's change to a node's role or membership.

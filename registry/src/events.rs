@@ -650,12 +650,15 @@ impl Change {
     }
 
     /// The serialized form of a notification. `make` creates it and is only called the first time.
+    /// There are two forms: `is_last` says whether the notification is the last one of this change
+    /// that the watcher gets.
     pub fn serialized(
         &self,
         notification: Notification<'_>,
+        is_last: bool,
         make: impl FnOnce() -> Bytes,
     ) -> Bytes {
-        self.serialized.get(&self.events, notification, make)
+        self.serialized.get(&self.events, notification, is_last, make)
     }
 
     /// The approximate memory use in bytes, including the serialized forms.
@@ -692,11 +695,12 @@ pub struct NotificationPosition {
 struct SerializedEvents(OnceLock<Box<[SerializedEvent]>>);
 
 /// The cached bytes of one event's notifications: `own` for the event itself, and `shard` for the
-/// additional one if the event creates a shard or changes its address.
+/// additional one if the event creates a shard or changes its address. Each has the two forms of
+/// [`Change::serialized`]; both are filled only for watchers with different filters.
 #[derive(Default)]
 struct SerializedEvent {
-    own: OnceLock<Bytes>,
-    shard: OnceLock<Bytes>,
+    own: [OnceLock<Bytes>; 2],
+    shard: [OnceLock<Bytes>; 2],
 }
 
 impl SerializedEvents {
@@ -705,13 +709,14 @@ impl SerializedEvents {
         &self,
         of: &[Event],
         notification: Notification<'_>,
+        is_last: bool,
         make: impl FnOnce() -> Bytes,
     ) -> Bytes {
         let each = self.0.get_or_init(|| of.iter().map(|_| SerializedEvent::default()).collect());
         let Some(serialized) = each.get(notification.position.event) else { return make() };
         let serialized =
             if notification.position.shard { &serialized.shard } else { &serialized.own };
-        serialized.get_or_init(make).clone()
+        serialized[usize::from(is_last)].get_or_init(make).clone()
     }
 }
 

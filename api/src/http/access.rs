@@ -31,6 +31,7 @@ use smol_str::{SmolStr, ToSmolStr};
 use crate::compat::foreign_paths::{
     MACHINE, is_changed_by_get, is_consul_request, is_eureka_route,
 };
+use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::budget::{Accounts, Budget};
 use crate::http::conventions::AUDIT;
@@ -42,7 +43,6 @@ use crate::registry::{
     BodyAnswer, Consistency, Feed, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget,
     HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewed, SubscribeError,
 };
-use crate::wire::scalar::unix_ms;
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
 /// (`same-origin`) or to another site.

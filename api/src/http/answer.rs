@@ -8,10 +8,10 @@ use http::{HeaderMap, StatusCode};
 use roster_registry::names::Revision;
 use serde::Serialize;
 
+use crate::convert::event::Format;
 use crate::error::ApiError;
 use crate::http::conventions::{CONSISTENCY, REVISION, revision_header};
 use crate::registry::{Consistency, Encoding};
-use crate::wire::event::Format;
 
 pub(crate) type HandlerResult = Result<Answer, ApiError>;
 

@@ -12,12 +12,15 @@ use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::version::Version;
+pub(crate) use roster_wire::headers::{CONSISTENCY, REVISION};
+use roster_wire::headers::{NODE, REQUEST_ID, TERM};
 use tracing::{Instrument, Span};
 
+use crate::convert::scalar::unix_ms;
 use crate::error::ApiError;
 use crate::http::budget::Budget;
 use crate::http::in_flight::InFlight;
@@ -26,13 +29,6 @@ use crate::http::retry_after::RetryAfter;
 use crate::http::traffic::{AccessIssue, CountedRequest, RequestOutcome, Traffic};
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{Consistency, Registry, ResponseHeader, Unavailable};
-use crate::wire::scalar::unix_ms;
-
-pub(crate) const REVISION: HeaderName = HeaderName::from_static("roster-revision");
-pub(crate) const CONSISTENCY: HeaderName = HeaderName::from_static("roster-consistency");
-const NODE: HeaderName = HeaderName::from_static("roster-node");
-const TERM: HeaderName = HeaderName::from_static("roster-term");
-const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 
 /// Maximum length of a client's own request id, which is echoed if it is printable.
 const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -323,7 +319,7 @@ impl FailureLog {
         let Some(suppressed_lines) = self.admit(unix_ms() / 1_000) else { return };
         let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let status = error.status().as_u16();
-        let (code, detail, outcome) = (error.code(), error.detail(), error.outcome());
+        let (code, detail, outcome) = (error.code(), error.detail(), error.outcome().as_str());
         let (term, revision) = (header.term, header.applied.0);
         tracing::warn!(
             request_id,

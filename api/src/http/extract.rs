@@ -31,11 +31,11 @@ use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 use tokio::time::timeout;
 use twox_hash::XxHash64;
 
+use crate::convert::document::DocumentBody;
+use crate::convert::scalar::short_text;
 use crate::error::{ApiError, Invalid};
 use crate::http::in_flight::InFlight;
 use crate::registry::{Consistency, Encoding};
-use crate::wire::document::DocumentBody;
-use crate::wire::scalar::short_text;
 
 /// `{app}` of the path.
 pub(crate) struct App(pub AppName);
@@ -450,7 +450,10 @@ where
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let kind = kind_of(request.headers());
-        let key = request.headers().get("idempotency-key").map(|key| key.as_bytes().to_vec());
+        let key = request
+            .headers()
+            .get(roster_wire::headers::IDEMPOTENCY_KEY)
+            .map(|key| key.as_bytes().to_vec());
         // The path is only needed with an idempotency key, for the digest of the request.
         let path = key.as_ref().map(|_| request.uri().to_string()).unwrap_or_default();
         let (mut parts, body) = request.into_parts();

@@ -2,9 +2,9 @@
 
 use roster_registry::access::Access;
 use roster_registry::names::TokenName;
+use roster_wire::scalar::Moment;
 
 use crate::registry::Alarm;
-use crate::wire::scalar::Moment;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 

@@ -15,8 +15,8 @@ use parking_lot::RwLock;
 use roster_registry::histogram::{Distribution, Histogram};
 
 use crate::compat::sentinel::machine_refusals::{MachineRefusal, MachineRefusals};
+use crate::convert::scalar::unix_ms;
 use crate::http::conventions::FailureLog;
-use crate::wire::scalar::unix_ms;
 
 const MS: u64 = 1_000_000;
 

@@ -4,6 +4,7 @@
 
 use roster_registry::catalog::State;
 use roster_registry::events::{Kind, Reason};
+use roster_wire::scalar::Millis;
 use serde_json::Value;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
@@ -19,7 +20,6 @@ use crate::http::extract::{
 use crate::reads::filter::STATES;
 use crate::reads::lists::{LIMIT_DEFAULT, LIMIT_MAX, Paging};
 use crate::reads::long_poll::Poll;
-use crate::wire::scalar::Millis;
 
 macro_rules! parameters {
     ($($(#[$doc:meta])* $name:ident [$($parameter:expr),* $(,)?])*) => {

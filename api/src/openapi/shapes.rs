@@ -2,48 +2,33 @@
 //! bodies piece by piece, so there is no other type to derive their schemas from.
 #![expect(dead_code, reason = "these types exist only for their schemas")]
 
+use roster_wire::event::{EventView, MarkView};
+use roster_wire::heartbeat::RenewedView;
+use roster_wire::instance::RegisteredView;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::compat::sentinel::messages::MachineInfo;
-use crate::wire::event::{EventView, MarkView};
-use crate::wire::heartbeat::RenewedView;
-use crate::wire::instance::RegisteredView;
 
 /// A document: any JSON value.
 #[derive(ToSchema)]
 #[schema(value_type = Value)]
 pub(crate) struct AnyDocument(Value);
 
-/// A page of events from the history.
-#[derive(ToSchema)]
-pub(crate) struct EventList<'a> {
-    events: Vec<EventView<'a>>,
-    /// Null on the last page.
-    #[schema(required)]
-    next_cursor: Option<String>,
-    /// The ranges of revisions, each as `[first, last]`, for which this node has stored every
-    /// event.
-    covered: Vec<(u64, u64)>,
-    /// The cluster's first revision. If the first range in `covered` begins with it, no older
-    /// events are missing.
-    first_revision: u64,
-}
-
 /// A line of a watch: an event, or a marker such as a bookmark.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
-pub(crate) enum WatchLine<'a> {
-    Event(Box<EventLine<'a>>),
+pub(crate) enum WatchLine {
+    Event(Box<EventLine>),
     Mark(MarkView),
 }
 
 /// An event in a watch.
 #[derive(Serialize, ToSchema)]
-pub(crate) struct EventLine<'a> {
+pub(crate) struct EventLine {
     #[serde(flatten)]
-    event: EventView<'a>,
+    event: EventView,
     /// True if more events of this revision follow.
     #[serde(skip_serializing_if = "Option::is_none")]
     more: Option<bool>,
@@ -53,8 +38,8 @@ pub(crate) struct EventLine<'a> {
 /// if it is unknown, and then gets the answer of a registration.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
-pub(crate) enum RenewedOrRegistered<'a> {
-    Registered(RegisteredView<'a>),
+pub(crate) enum RenewedOrRegistered {
+    Registered(RegisteredView),
     Renewed(RenewedView),
 }
 

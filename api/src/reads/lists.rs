@@ -1,6 +1,7 @@
 //! Pagination of lists, and the cache of encoded instance lists. A cursor pins a version of the
 //! state in memory, so that all pages of a list show the same revision.
 
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -20,8 +21,10 @@ use roster_registry::names::{
     TokenName,
 };
 use roster_storage::version::Version;
-use serde::Serialize;
+use roster_wire::instance::InstanceView;
+use serde::{Serialize, Serializer};
 
+use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
@@ -30,8 +33,6 @@ use crate::reads::background::YieldTimer;
 use crate::reads::filter::Wanted;
 use crate::reads::kept_versions::{KeptVersion, KeptVersions};
 use crate::registry::Consistency;
-use crate::wire::instance::InstanceView;
-use crate::wire::scalar::unix_ms;
 
 /// Default page size.
 pub(crate) const LIMIT_DEFAULT: usize = 500;
@@ -217,13 +218,22 @@ impl Page {
 
     /// Builds the JSON response. `list` creates the body from the items, the cursor for the next
     /// page and the revision.
-    pub fn answer<V, L: Serialize>(
+    pub fn answer<I: IntoIterator, L: Serialize>(
         &self,
-        list: impl FnOnce(Vec<V>, Option<String>, Revision) -> L,
-        items: impl IntoIterator<Item = V>,
+        list: impl FnOnce(Streamed<I>, Option<String>, Revision) -> L,
+        items: I,
         next_cursor: Option<String>,
     ) -> Answer {
-        Answer::json(&list(items.into_iter().collect(), next_cursor, self.version.revision()))
+        Answer::json(&list(Streamed(Cell::new(Some(items))), next_cursor, self.version.revision()))
+    }
+}
+
+/// The items of a page, each of which is made when it is encoded. Can be encoded only once.
+pub(crate) struct Streamed<I>(Cell<Option<I>>);
+
+impl<I: IntoIterator<Item: Serialize>> Serialize for Streamed<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.take().into_iter().flatten())
     }
 }
 

@@ -10,7 +10,10 @@ use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, SessionId, ShardSetName,
 };
 use roster_storage::version::Version;
+use roster_wire::scalar::parse_millis;
 
+use crate::convert::event::matching;
+use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::extract::Params;
@@ -18,8 +21,6 @@ use crate::reads::background::YieldTimer;
 use crate::reads::filter::Wanted;
 use crate::registry::{FeedItem, SubscribeError};
 use crate::state::Api;
-use crate::wire::event::matching;
-use crate::wire::scalar::{self, parse_millis};
 
 /// Default wait of a long poll.
 const WAIT: Duration = Duration::from_secs(30);

@@ -20,6 +20,7 @@ use roster_registry::names::{
 };
 use smol_str::SmolStr;
 
+use crate::convert::event::{Format, Frames, Mark, MatchedEvent, filter_event};
 use crate::error::ApiError;
 use crate::http::budget::{Budget, Claim, Resource};
 use crate::http::extract::Reading;
@@ -29,7 +30,6 @@ use crate::reads::filter::Wanted;
 use crate::reads::kept_versions::KeptVersion;
 use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
-use crate::wire::event::{Format, Frames, Mark, MatchedEvent, filter_event, unclosed_event_json};
 
 /// Maximum time between bookmarks. A bookmark is a line with the revision up to which the watcher
 /// has all changes.
@@ -658,9 +658,8 @@ impl ChangeStream {
         let Some(FilteredChange { change, events }) = &self.current else { return true };
         while let Some(matched) = events.get(self.sent) {
             self.sent += 1;
-            let Some((open, name)) = unclosed_event_json(change, matched) else { continue };
             let last = self.sent == events.len();
-            frames.event(&open, name, change.at.revision, last);
+            frames.event(change, matched, last);
             if frames.len() >= CHUNK_BYTES {
                 return last;
             }

@@ -5,8 +5,11 @@ use roster_registry::command::{Command, DeleteApp, PutApp, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
 use roster_storage::version::Version;
+use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
+use roster_wire::list::AppList;
 use utoipa_axum::routes;
 
+use crate::convert::app::policy;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Params, Reading, When};
@@ -21,8 +24,6 @@ use crate::reads::filter::states;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, app_changed, changes_app, in_app};
 use crate::state::{Api, ApiRouter};
-use crate::wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
-use crate::wire::list::AppList;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(list)).routes(routes!(read, put, delete))
@@ -160,7 +161,7 @@ pub(super) async fn put(
     content: Content,
 ) -> HandlerResult {
     params.end()?;
-    let policy = content.json_or_default::<PolicyBody>()?.into_policy()?;
+    let policy = policy(content.json_or_default::<PolicyBody>()?)?;
     let command = PutApp { app: app.clone(), policy: policy.clone(), condition };
     let (revision, reply) = api.propose(Command::PutApp(command)).await?;
     let Reply::AppPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
@@ -194,6 +195,6 @@ pub(super) async fn delete(
     let command = DeleteApp { app: app.clone(), cascade, condition };
     let (revision, reply) = api.propose(Command::DeleteApp(command)).await?;
     let Reply::AppDeleted { instances } = reply else { return Err(ApiError::unexpected(&reply)) };
-    let view = AppDeleted { app: app.as_str(), instances, revision: revision.0 };
+    let view = AppDeleted { app: app.to_string(), instances, revision };
     Ok(Answer::json(&view).at(revision))
 }

@@ -10,10 +10,13 @@ use roster_registry::names::{
 };
 use roster_registry::shards::ShardTable;
 use roster_storage::version::Version;
+use roster_wire::assignment::{ReleaseBody, ReleaseView, SetShardView, WorkerLine, WorkerView};
+use roster_wire::list::{SetShardList, WorkerList};
 use utoipa_axum::routes;
 
 use super::batch::propose_sequentially;
 use super::shard_sets::known;
+use crate::convert::assignment::released_view;
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Params, Reading, Set, SetWorker};
@@ -26,10 +29,6 @@ use crate::reads::background::YieldTimer;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, changes_worker, in_app, worker_changed};
 use crate::state::{Api, ApiRouter};
-use crate::wire::assignment::{
-    ReleaseBody, ReleaseView, ReleasedView, SetShardView, WorkerLine, WorkerView,
-};
-use crate::wire::list::{SetShardList, WorkerList};
 
 /// Bytes to reserve in each log entry for the fields other than the shards, such as the names of
 /// the shard set and of the worker.
@@ -257,11 +256,7 @@ fn render_workers(page: &Page, name: &ShardSetName) -> HandlerResult {
     Ok(page.answer(WorkerList::new, workers, next_cursor))
 }
 
-fn worker_line<'a>(
-    catalog: &'a Catalog,
-    set: &ShardSet,
-    id: &InstanceId,
-) -> Option<WorkerLine<'a>> {
+fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<WorkerLine> {
     let app = catalog.app(&set.record.config.workers)?;
     let (id, instance) = app.instances.get_key_value(id)?;
     let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
@@ -413,9 +408,9 @@ async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody
     let (revision, results) = propose_sequentially(api, commands.collect(), results).await?;
     let revision = revision.unwrap_or_default();
     let results = shards.iter().zip(results);
-    let results = results
-        .map(|(shard, result)| ReleasedView::new(shard, result.map(|(_, released)| released)));
-    let view = ReleaseView { results: results.collect(), revision: revision.0 };
+    let results =
+        results.map(|(shard, result)| released_view(shard, result.map(|(_, released)| released)));
+    let view = ReleaseView { results: results.collect(), revision };
     Ok(Answer::json(&view).at(revision))
 }
 

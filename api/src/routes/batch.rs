@@ -7,8 +7,10 @@ use std::iter::repeat_n;
 use roster_registry::command::{Batch, BatchItem, Command, Reply, Request};
 use roster_registry::limits::COMMAND_BYTES_MAX;
 use roster_registry::names::{InstanceKey, Revision};
+use roster_wire::batch::{BatchBody, BatchView, ItemFailed, ItemView};
 use utoipa_axum::routes;
 
+use crate::convert::batch::{item_view, items};
 use crate::error::{ApiError, decided};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::conventions::record_denial;
@@ -16,7 +18,6 @@ use crate::http::extract::{Content, Params};
 use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{BODY, ONCE, Refused, WRITE};
 use crate::state::{Api, ApiRouter};
-use crate::wire::batch::{BatchBody, BatchView, ItemFailed, ItemView, items};
 
 /// Bytes to reserve in each log entry for the fields other than the items, including the longest
 /// possible idempotency key.
@@ -95,13 +96,13 @@ pub(super) async fn batch(api: Api, params: Params, content: Content) -> Handler
         Ok(key) => match results.next() {
             Some(Ok((revision, result))) => {
                 let result = result.map_err(|why| ApiError::refused(why, &newest.catalog));
-                ItemView::new(key, revision, result, session_ids, &newest.catalog)
+                item_view(key, revision, result, session_ids, &newest.catalog)
             }
             Some(Err(failed)) => ItemView::Failed(failed),
             None => ItemView::Failed(ItemFailed::missing()),
         },
     });
-    let view = BatchView { results: results.collect(), revision: revision.0 };
+    let view = BatchView { results: results.collect(), revision };
     Ok(Answer::json(&view).at(revision))
 }
 

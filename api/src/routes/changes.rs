@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
+use roster_wire::event::{Changed, ChangesView};
 use utoipa_axum::routes;
 
+use crate::convert::event::{changed, changed_bytes};
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -17,7 +19,6 @@ use crate::openapi::parameters::{EventFilterParams, SinceIndex};
 use crate::openapi::refusals::{LIST, Refused};
 use crate::registry::FeedItem;
 use crate::state::{Api, ApiRouter};
-use crate::wire::event::{Changed, ChangesView};
 
 /// Maximum number of changed objects in an answer. If more have changed, the request fails, and the
 /// client has to fetch the full lists again.
@@ -62,7 +63,7 @@ pub(super) async fn changes(api: Api, mut params: Params) -> HandlerResult {
     let (changed, revision) = collect(&api, interest.clone(), index, upto, wait).await?;
     // The caller's token may have been revoked during the wait.
     api.registry.authorize(Subject::from(&interest))?;
-    let view = ChangesView { revision: revision.0, changed };
+    let view = ChangesView { revision, changed };
     Ok(Answer::json(&view).at(revision))
 }
 
@@ -101,7 +102,7 @@ async fn collect(
                 let mut new_bytes = 0;
                 for change in &changes {
                     for object in of_interest(change, &interest) {
-                        let bytes = object.bytes();
+                        let bytes = changed_bytes(&object);
                         new_bytes += if changed.insert(object) { bytes } else { 0 };
                     }
                     revision = change.at.revision;
@@ -125,5 +126,5 @@ async fn collect(
 }
 
 fn of_interest(change: &Change, interest: &EventFilter) -> impl Iterator<Item = Changed> {
-    change.notifications().filter(|notice| interest.wants(*notice)).filter_map(Changed::of)
+    change.notifications().filter(|notice| interest.wants(*notice)).filter_map(changed)
 }

@@ -8,8 +8,14 @@ use axum::response::{IntoResponse, Response};
 use roster_registry::access::Level;
 use roster_registry::command::{LEVEL, Reply};
 use roster_registry::names::Revision;
+use roster_wire::cluster::{
+    ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
+};
+use roster_wire::scalar::Moment;
 use utoipa_axum::routes;
 
+use crate::convert::cluster::{cluster_view, hide_names};
+use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, ProblemDocument, decided};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -21,10 +27,6 @@ use crate::openapi::refusals::{
 };
 use crate::registry::{Check, ClusterNode, Consistency};
 use crate::state::{Api, ApiRouter, ApiState};
-use crate::wire::cluster::{
-    ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
-};
-use crate::wire::scalar::{Moment, unix_ms};
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new()
@@ -63,9 +65,9 @@ pub(super) async fn cluster(api: Api, params: Params) -> HandlerResult {
         let may_list = api.registry.authorize(Subject::Tokens).is_ok();
         status.alarms.extend(token_expiry::alarm(catalog.access(), unix_ms(), may_list));
     }
-    let mut view = ClusterView::new(status, catalog, api.registry.self_preservation_settings());
+    let mut view = cluster_view(status, catalog, api.registry.self_preservation_settings());
     if api.registry.authorize(Subject::Everything).is_err() {
-        view.hide_names();
+        hide_names(&mut view);
     }
     Ok(Answer::json(&view).read(Consistency::Stale))
 }
@@ -121,7 +123,7 @@ pub(super) async fn upgrade(api: Api, params: Params) -> HandlerResult {
     }
     let (revision, reply) = decided(api.registry.raise_level(LEVEL).await?)?;
     let Reply::LevelRaised { level } = reply else { return Err(ApiError::unexpected(&reply)) };
-    Ok(Answer::json(&UpgradedView { level, revision: revision.0 }).at(revision))
+    Ok(Answer::json(&UpgradedView { level, revision }).at(revision))
 }
 
 /// Returns why `node` blocks an upgrade of the cluster to this binary's level (its version of the
@@ -175,7 +177,7 @@ pub(super) async fn node(api: Api, params: Params) -> HandlerResult {
 pub(super) async fn diagnostics(api: Api, params: Params) -> HandlerResult {
     params.end()?;
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
-    let (settings, log) = (&api.options.settings, (api.options.log)());
+    let (settings, log) = (api.options.settings.clone(), (api.options.log)());
     Ok(Answer::json(&DiagnosticsView { time: Moment(unix_ms()), settings, log }))
 }
 

@@ -5,6 +5,8 @@ use roster_registry::command::{Command, DeleteDocument, PutDocument, Refusal, Re
 use roster_registry::events::{Event, Kind};
 use roster_registry::names::DocumentName;
 use roster_storage::version::Version;
+use roster_wire::document::{DocumentChanged, DocumentView};
+use roster_wire::list::DocumentList;
 use utoipa_axum::routes;
 
 use crate::error::ApiError;
@@ -21,8 +23,6 @@ use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::{Poll, changes_list, document_changed, in_app};
 use crate::state::{Api, ApiRouter};
-use crate::wire::document::{DocumentChanged, DocumentView};
-use crate::wire::list::DocumentList;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(list)).routes(routes!(read, put, delete))

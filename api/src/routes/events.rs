@@ -8,20 +8,20 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use roster_registry::events::{Change, EventFilter, Kind, Kinds, Reason};
 use roster_registry::names::{InstanceId, Revision, TokenName};
+use roster_wire::event::EventList;
+use roster_wire::scalar::Moment;
 use utoipa_axum::routes;
 
+use crate::convert::event::{HistoryView, reason_code};
+use crate::convert::scalar::parse_time;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Params, Reading};
 use crate::openapi::parameters::{EventFilterParams, WhichEvents};
 use crate::openapi::refusals::{READ, Refused};
-use crate::openapi::shapes::EventList;
-use crate::reads::filter::Wanted;
 use crate::reads::lists::Paging;
 use crate::registry::{HistoryPage, HistoryQuery};
 use crate::state::{Api, ApiRouter};
-use crate::wire::event::{HistoryView, filter_event, reason_code};
-use crate::wire::scalar::{Moment, parse_time};
 
 /// Size of one read of the history, see [`HistoryQuery::count`].
 const STEP: usize = 256;
@@ -229,8 +229,7 @@ impl Page {
                 if self.view.len() == self.limit || self.view.bytes() >= PAGE_BYTES {
                     return Some(Next { revision, ordinal });
                 }
-                let matched = filter_event(notice, &Wanted::default());
-                matched.iter().for_each(|event| self.view.add(change, event));
+                self.view.add(change, notice);
             }
         }
         None

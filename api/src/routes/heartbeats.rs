@@ -5,9 +5,14 @@ use roster_registry::command::Condition;
 use roster_registry::events::Address;
 use roster_registry::limits::{ACKED_EPOCHS_MAX, HEARTBEATS_MAX};
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
+use roster_wire::heartbeat::{HeartbeatsBody, HeartbeatsView, RenewedView};
+use roster_wire::instance::{InstanceBody, RegisteredView};
+use roster_wire::session::SessionHeartbeatBody;
 use utoipa_axum::routes;
 
 use super::instances;
+use crate::convert::heartbeat::{problem, renewed_view};
+use crate::convert::instance::RegisterHow;
 use crate::error::{ApiError, Invalid};
 use crate::heartbeat_batch::HEARTBEATS_BYTES_MAX;
 use crate::http::access::Subject;
@@ -26,9 +31,6 @@ use crate::registry::{
     BodyAnswer, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget, Renewed,
 };
 use crate::state::{Api, ApiRouter};
-use crate::wire::heartbeat::{HeartbeatsBody, HeartbeatsView, RenewedView};
-use crate::wire::instance::{InstanceBody, RegisterHow, RegisteredView};
-use crate::wire::session::SessionHeartbeatBody;
 
 /// Size in bytes of a failed heartbeat in the answer to a batch, in which it may take as few as four.
 const FAILURE_BYTES: usize = 100;
@@ -201,7 +203,7 @@ fn answered(
     match (answer, key) {
         (Ok(renewed), key) => {
             let changed = key.and_then(|key| Some(newest.catalog.instance(key)?.revision));
-            let view = RenewedView::new(renewed, revision, acks_epochs).of_record(changed);
+            let view = renewed_view(renewed, revision, changed, acks_epochs);
             Ok(Answer::json(&view).at(revision))
         }
         (Err(refused), Some(key)) => {
@@ -253,6 +255,6 @@ pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerR
         BodyAnswer::Renewed { answer, .. } => {
             Ok(Answer::encoded_body(encoding, answer.into()).at(revision))
         }
-        BodyAnswer::NotRead => Err(content.json_or_msgpack::<HeartbeatsBody>()?.problem()),
+        BodyAnswer::NotRead => Err(problem(&content.json_or_msgpack()?)),
     }
 }

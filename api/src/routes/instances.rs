@@ -7,8 +7,12 @@ use roster_registry::command::{Command, Deregister, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey};
 use roster_storage::version::Version;
+use roster_wire::instance::{ChangedView, InstanceBody, InstanceView, PatchBody, RegisteredView};
+use roster_wire::list::InstanceList;
 use utoipa_axum::routes;
 
+use crate::convert::instance::{self, RegisterHow, registered_view, with_last_heartbeat};
+use crate::convert::scalar::reason;
 use crate::error::{ApiError, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Key, Params, Reading, When};
@@ -25,11 +29,6 @@ use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, LastHeartbeat};
 use crate::state::{Api, ApiRouter};
-use crate::wire::instance::{
-    ChangedView, InstanceBody, InstanceView, PatchBody, RegisterHow, RegisteredView,
-};
-use crate::wire::list::InstanceList;
-use crate::wire::scalar::reason;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new()
@@ -92,18 +91,18 @@ pub(super) async fn register(
 pub(super) async fn propose(
     api: &Api,
     key: InstanceKey,
-    body: InstanceBody<'_>,
+    body: InstanceBody,
     how: RegisterHow,
 ) -> HandlerResult {
     let command =
-        Command::Register(body.into_register(key.clone(), how, api.registry.session_ids())?);
+        Command::Register(instance::register(body, key.clone(), how, api.registry.session_ids())?);
     let outcome = api.registry.propose(command).await?;
     let newest = api.registry.newest();
     let decided = decided_with_session(outcome, &newest.catalog);
     match decided.map_err(|refused| refused.with_current_owner(&newest.catalog, &key))? {
         (revision, Reply::Registered(registered)) => {
             let (session_ids, catalog) = (api.registry.session_ids(), &newest.catalog);
-            let view = RegisteredView::new(&key, registered, revision, session_ids, catalog);
+            let view = registered_view(&key, registered, revision, session_ids, catalog);
             Ok(Answer::json(&view).created(registered.created).at(revision).etag(revision))
         }
         (_, other) => Err(ApiError::unexpected(&other)),
@@ -145,9 +144,8 @@ pub(super) async fn read(api: Api, Key(key): Key, mut params: Params) -> Handler
             fetch_last_heartbeats(&api, [instance].into_iter()).await?.pop().flatten()
         }
     };
-    let view =
-        InstanceView::new(&version.catalog, &key.app, &key.id, instance).with_last_heartbeat(heard);
-    Ok(Answer::json(&view).etag(instance.revision))
+    let view = InstanceView::new(&version.catalog, &key.app, &key.id, instance);
+    Ok(Answer::json(&with_last_heartbeat(view, heard)).etag(instance.revision))
 }
 
 fn live<'a>(catalog: &'a Catalog, key: &InstanceKey) -> Result<&'a Arc<Instance>, Refusal> {
@@ -197,7 +195,7 @@ pub(super) async fn patch(
     let incarnation = params.number("incarnation")?.map(Incarnation);
     params.end()?;
     let body: PatchBody = content.json()?;
-    let command = Command::Patch(body.into_patch(key.clone(), incarnation, condition)?);
+    let command = Command::Patch(instance::patch(body, key.clone(), incarnation, condition)?);
     let (revision, reply) = api.propose(command).await?;
     let Reply::Patched { incarnation } = reply else { return Err(ApiError::unexpected(&reply)) };
     let view = ChangedView::new(&key, incarnation, revision);
@@ -375,16 +373,14 @@ async fn render_in_background(
 /// Renders a page of instances. `heard` is given if the client asked for heartbeats. It has the
 /// last heartbeat of each instance, in the order in which [`found`] returns the instances.
 fn render(page: &Page, matches: &Matches, heard: Option<Vec<Option<LastHeartbeat>>>) -> Answer {
-    let mut instances: Vec<_> = found(page, matches)
-        .map(|(key, instance)| InstanceView::new(page.catalog(), &key.app, &key.id, instance))
-        .collect();
-    if let Some(heard) = heard {
-        instances = instances
-            .into_iter()
-            .zip(heard)
-            .map(|(view, at)| view.with_last_heartbeat(at))
-            .collect();
-    }
+    let mut heard = heard.into_iter().flatten();
+    let instances = found(page, matches).map(|(key, instance)| {
+        let view = InstanceView::new(page.catalog(), &key.app, &key.id, instance);
+        match heard.next() {
+            Some(last) => with_last_heartbeat(view, last),
+            None => view,
+        }
+    });
     page.answer(InstanceList::new, instances, page.cursor_after(matches))
 }
 

@@ -12,19 +12,18 @@ use roster_registry::events::{Change, Event, Reason};
 use roster_registry::lock::{LockOwner, LockQueue, LockRequest};
 use roster_registry::names::{LockKey, Revision};
 use roster_storage::version::Version;
+use roster_wire::lock::{BrokenView, CheckView, LockChanged, LockRequestView};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
+use crate::convert::lock::{AcquireRequest, lock_owner_if_named};
+use crate::convert::scalar::reason;
 use crate::error::{ApiError, Invalid, decided, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{LINEARIZABLE_READ, Params, Reading};
 use crate::reads::long_poll::{of_lock, of_lock_request};
 use crate::registry::{Consistency, FeedItem, SubscribeError};
 use crate::state::Api;
-use crate::wire::lock::{
-    AcquireRequest, BrokenView, CheckView, LockChanged, LockRequestView, lock_owner_if_named,
-};
-use crate::wire::scalar::reason;
 
 /// The error text for a lock request that has an idempotency key. Lock requests need no key,
 /// because repeating them is harmless.
@@ -96,7 +95,7 @@ impl Api {
     pub(super) async fn release_lock(&self, lock: &LockKey, command: Command) -> HandlerResult {
         match self.propose(command).await? {
             (revision, Reply::LockReleased | Reply::LeftQueue(QueueExit::Left)) => {
-                let view = LockChanged { name: &lock.name, revision: revision.0 };
+                let view = LockChanged { name: lock.name.to_string(), revision };
                 Ok(Answer::json(&view).at(revision))
             }
             (revision, Reply::LeftQueue(QueueExit::NotQueued)) => {
@@ -118,8 +117,8 @@ impl Api {
                 let broken = lock_requests
                     .iter()
                     .map(|lock_request| LockRequestView::new(lock.kind, lock_request));
-                let (name, broken) = (&lock.name, broken.collect());
-                let view = BrokenView { name, broken, revision: revision.0 };
+                let (name, broken) = (lock.name.to_string(), broken.collect());
+                let view = BrokenView { name, broken, revision };
                 Ok(Answer::json(&view).at(revision))
             }
             (_, other) => Err(ApiError::unexpected(&other)),
@@ -149,7 +148,7 @@ impl Api {
             version.catalog.lock(lock).into_iter().flat_map(|lock| lock.held_under(fencing_token));
         let holds = !is_unknown
             && held.any(|lock_request| by.as_ref().is_none_or(|by| *by == lock_request.by));
-        Ok(Answer::json(&CheckView { holds, revision: version.revision().0 }))
+        Ok(Answer::json(&CheckView { holds, revision: version.revision() }))
     }
 
     /// Reads a lock. A long poll first waits for the lock to change. Returns the error

@@ -1,9 +1,15 @@
 //! `/v1/locks` and `/v1/elections`. An election is a lock whose waiters are its candidates.
 
 use roster_registry::names::{LockKey, LockKind, LockName};
+use roster_wire::list::{ElectionList, LockList};
+use roster_wire::lock::{
+    AcquireBody, AcquiredView, BrokenView, CampaignBody, CampaignView, CheckView, ElectionView,
+    LockChanged, LockView, ReleaseBody, ResignBody,
+};
 use utoipa_axum::routes;
 
 use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
+use crate::convert::lock::{self, acquire_request, campaign_request};
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Lock, Params, Reading, Unconditional};
@@ -16,11 +22,6 @@ use crate::openapi::schemas::Tag;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::Poll;
 use crate::state::{Api, ApiRouter};
-use crate::wire::list::{ElectionList, LockList};
-use crate::wire::lock::{
-    AcquireBody, AcquiredView, BrokenView, CampaignBody, CampaignView, CheckView, ElectionView,
-    LockChanged, LockView, ReleaseBody, ResignBody,
-};
 
 /// Number of holders and waiters up to which a lock is rendered on the request's own thread.
 const INLINE_REQUESTS_MAX: usize = 64;
@@ -124,11 +125,8 @@ macro_rules! common_routes {
             params.end()?;
             let request = content.idempotency_key(api.registry.caller_name())?;
             let lock = LockKey::new(LockKind::$kind, name);
-            let command = content.json::<$body>()?.into_command(
-                lock.clone(),
-                request,
-                api.registry.session_ids(),
-            )?;
+            let body = content.json::<$body>()?;
+            let command = lock::$release(body, lock.clone(), request, api.registry.session_ids())?;
             api.release_lock(&lock, command).await
         }
 
@@ -228,12 +226,11 @@ pub(super) async fn acquire(
     content.reject_idempotency_key(REPEATABLE)?;
     let lock = LockKey::new(LockKind::Lock, name.clone());
     let acquire_request =
-        content.json::<AcquireBody>()?.into_acquire_request(lock, api.registry.session_ids())?;
-    let mode = acquire_request.command.mode.as_str();
+        acquire_request(content.json::<AcquireBody>()?, lock, api.registry.session_ids())?;
+    let mode = acquire_request.command.mode.into();
     match api.lock_request(acquire_request, AfterWait::Leaves).await? {
         AcquireOutcome::Won { fencing_token, at } => {
-            let view =
-                AcquiredView { name: &name, fencing_token: fencing_token.0, mode, revision: at.0 };
+            let view = AcquiredView { name: name.to_string(), fencing_token, mode, revision: at };
             Ok(Answer::json(&view).at(at))
         }
         // Should not happen: a request without a wait is never queued, and one with a wait leaves
@@ -270,12 +267,12 @@ pub(super) async fn campaign(
     content.reject_idempotency_key(REPEATABLE)?;
     let lock = LockKey::new(LockKind::Election, name.clone());
     let acquire_request =
-        content.json::<CampaignBody>()?.into_acquire_request(lock, api.registry.session_ids())?;
+        campaign_request(content.json::<CampaignBody>()?, lock, api.registry.session_ids())?;
     let (fencing_token, at) = match api.lock_request(acquire_request, AfterWait::Stays).await? {
-        AcquireOutcome::Won { fencing_token, at } => (Some(fencing_token.0), at),
+        AcquireOutcome::Won { fencing_token, at } => (Some(fencing_token), at),
         AcquireOutcome::Waits { at } => (None, at),
     };
     let leader = fencing_token.is_some();
-    let view = CampaignView { name: &name, leader, fencing_token, revision: at.0 };
+    let view = CampaignView { name: name.to_string(), leader, fencing_token, revision: at };
     Ok(Answer::json(&view).at(at))
 }

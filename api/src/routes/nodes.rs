@@ -3,6 +3,8 @@
 
 use roster_registry::command::{Command, Reply, SetVoters};
 use roster_registry::names::NodeId;
+use roster_wire::cluster::{NodeChanged, VotersBody, VotersChanged};
+use roster_wire::scalar::Integer;
 use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
@@ -14,8 +16,6 @@ use crate::openapi::refusals::{
 };
 use crate::registry::{NodeChange, NodeRefusal};
 use crate::state::{Api, ApiRouter};
-use crate::wire::cluster::{NodeChanged, VotersBody, VotersChanged};
-use crate::wire::scalar::Integer;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new()
@@ -56,7 +56,7 @@ pub(super) async fn set_voters(api: Api, mut params: Params, content: Content) -
     }
     let (revision, reply) = api.propose(Command::SetVoters(SetVoters { count })).await?;
     let Reply::VotersSet = reply else { return Err(ApiError::unexpected(&reply)) };
-    Ok(Answer::json(&VotersChanged { count, revision: revision.0 }).at(revision))
+    Ok(Answer::json(&VotersChanged { count, revision }).at(revision))
 }
 
 /// Makes a node the leader.

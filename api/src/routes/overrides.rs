@@ -1,16 +1,17 @@
 //! `/v1/apps/{app}/instances/{id}/override`
 
-use roster_registry::command::{ClearOverride, Command, OverrideState, Refusal, Reply};
+use roster_registry::command::{ClearOverride, Command, Refusal, Reply};
+use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
 use utoipa_axum::routes;
 
+use crate::convert::instance::put_override;
+use crate::convert::scalar::reason;
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Key, Params, Reading, Unconditional};
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE};
 use crate::openapi::schemas::{ReasonText, Tag};
 use crate::state::{Api, ApiRouter};
-use crate::wire::instance::{OverrideBody, OverrideChanged, OverrideView};
-use crate::wire::scalar::reason;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(read, put, clear))
@@ -65,15 +66,12 @@ pub(super) async fn put(
     content: Content,
 ) -> HandlerResult {
     params.end()?;
-    let command = content.json::<OverrideBody>()?.into_override(key.clone())?;
-    let state = match command.state {
-        OverrideState::Draining => "draining",
-        OverrideState::Maintenance => "maintenance",
-    };
+    let command = put_override(content.json::<OverrideBody>()?, key.clone())?;
+    let state = command.state.into();
     let (revision, reply) = api.propose(Command::PutOverride(command)).await?;
     let Reply::OverridePut = reply else { return Err(ApiError::unexpected(&reply)) };
-    let (app, id) = (key.app.as_str(), key.id.as_str());
-    let view = OverrideChanged { app, id, state: Some(state), revision: revision.0 };
+    let (app, id) = (key.app.to_string(), key.id.to_string());
+    let view = OverrideChanged { app, id, state: Some(state), revision };
     Ok(Answer::json(&view).at(revision).etag(revision))
 }
 
@@ -104,7 +102,7 @@ pub(super) async fn clear(
     let command = Command::ClearOverride(ClearOverride { key: key.clone(), reason });
     let (revision, reply) = api.propose(command).await?;
     let Reply::OverrideCleared = reply else { return Err(ApiError::unexpected(&reply)) };
-    let (app, id) = (key.app.as_str(), key.id.as_str());
-    let view = OverrideChanged { app, id, state: None, revision: revision.0 };
+    let (app, id) = (key.app.to_string(), key.id.to_string());
+    let view = OverrideChanged { app, id, state: None, revision };
     Ok(Answer::json(&view).at(revision))
 }

@@ -8,8 +8,17 @@ use roster_registry::events::Kind;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::ring::Ring;
 use roster_storage::version::Version;
+use roster_wire::keys::Keys;
+use roster_wire::ring::{
+    OwnerView, OwnersBody, OwnersList, OwnersOfKey, OwnersView, RingBody, RingChanged, RingView,
+    SimulateBody, SimulatedView,
+};
+use roster_wire::scalar::Integer;
 use utoipa_axum::routes;
 
+use crate::convert::ring::{
+    Side, key_within_limit, keys_within_limits, put_ring, replicas, ring_after, simulated_view,
+};
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{App, Content, Params, Reading, When};
@@ -23,12 +32,6 @@ use crate::reads::long_poll::{Poll, in_app};
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::Encoding;
 use crate::state::{Api, ApiRouter};
-use crate::wire::keys::{Keys, key_within_limit};
-use crate::wire::ring::{
-    OwnerView, Owners, OwnersBody, OwnersList, OwnersView, RingBody, RingChanged, RingView, Side,
-    SimulateBody, SimulatedView, replicas,
-};
-use crate::wire::scalar::Integer;
 
 /// Number of keys that `POST …/ring/simulate` generates if the request has no keys.
 const PROBES: usize = 10_000;
@@ -87,7 +90,7 @@ pub(super) async fn put(
 ) -> HandlerResult {
     params.end()?;
     let body: RingBody = content.json_or_default()?;
-    let command = Command::PutRing(body.into_command(app.clone(), condition)?);
+    let command = Command::PutRing(put_ring(body, app.clone(), condition)?);
     let (revision, reply) = api.propose(command).await?;
     let Reply::RingPut { created, epoch } = reply else { return Err(ApiError::unexpected(&reply)) };
     Ok(changed(&app, Some(epoch), revision).created(created))
@@ -150,8 +153,7 @@ pub(super) async fn compact(
 }
 
 fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer {
-    let view =
-        RingChanged { app: app.as_str(), epoch: epoch.map(|epoch| epoch.0), revision: revision.0 };
+    let view = RingChanged { app: app.to_string(), epoch, revision };
     let answer = Answer::json(&view).at(revision);
     match epoch {
         Some(epoch) => answer.etag(epoch),
@@ -218,7 +220,7 @@ fn known<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, Refus
 
 /// Returns the instances that are up but not on the ring, because adding them would exceed the
 /// ring's limit on total weight.
-fn left_out<'a>(catalog: &'a Catalog, app: &AppName, ring: &Ring) -> Vec<&'a str> {
+fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
     let Some(known) = catalog.app(app) else { return Vec::new() };
     let counts = catalog.counts(app);
     if counts.up + counts.suspect == ring.len() as u64 {
@@ -229,7 +231,7 @@ fn left_out<'a>(catalog: &'a Catalog, app: &AppName, ring: &Ring) -> Vec<&'a str
         let key = InstanceKey::new(app.clone(), (*id).clone());
         catalog.state_of(&key) == Seen::Up
     };
-    missing.filter(is_up).map(|id| id.as_str()).collect()
+    missing.filter(is_up).map(InstanceId::to_string).collect()
 }
 
 /// Looks up the owners of a key. The first one is responsible for it, the others hold copies.
@@ -299,7 +301,7 @@ pub(super) async fn owners_of_many(
     let reading = params.reading()?;
     params.end()?;
     let body: OwnersBody = content.json_or_msgpack()?;
-    body.keys.within_limits()?;
+    keys_within_limits(&body.keys)?;
     let named = body.replicas.map(|Integer(number)| replicas(number)).transpose()?;
     let version = api.read(&app, reading).await?;
     let ring = known(&version, &app)?.clone();
@@ -309,11 +311,12 @@ pub(super) async fn owners_of_many(
     let is_short = count * replicas <= INLINE_ITEMS_MAX && count * ring.slots() <= INLINE_STEPS_MAX;
     let answer = async move {
         let results = look_up(&ring, &body.keys, replicas).await?;
-        if results.each().flatten().map(|id| id.len()).sum::<usize>() > OWNERS_BYTES_MAX {
+        let ids = results.iter().flat_map(|of_key| &of_key.owners);
+        if ids.map(|id| id.as_str().len()).sum::<usize>() > OWNERS_BYTES_MAX {
             let detail = "the owners' ids take more than 8 MiB; use fewer keys or fewer replicas";
             return Err(ApiError::too_large(detail));
         }
-        Ok(Answer::encoded(encoding, &OwnersList { epoch: ring.epoch().0, results }))
+        Ok(Answer::encoded(encoding, &OwnersList { epoch: ring.epoch(), results }))
     };
     if is_short { answer.await } else { api.run_in_background(answer).await? }
 }
@@ -327,17 +330,21 @@ fn epoch_is(ring: &Ring, asked: Option<u64>) -> Result<(), ApiError> {
 
 /// Looks up the owners of many keys. This can take seconds if each key has several owners
 /// (`replicas`) and the ring has many instances of high weight.
-async fn look_up<'a>(ring: &'a Ring, keys: &Keys, replicas: usize) -> Result<Owners<'a>, ApiError> {
+async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<OwnersOfKey>, ApiError> {
     let mut timer = YieldTimer::new();
-    let mut owners = Owners::with_capacity(keys.len(), replicas.min(ring.len()));
+    let mut results = Vec::with_capacity(keys.len());
     for (n, key) in keys.iter().enumerate() {
-        owners.look_up(ring, key, replicas);
+        let owners = match replicas {
+            1 => ring.owner(key).into_iter().cloned().collect(),
+            _ => ring.owners(key, replicas).into_iter().cloned().collect(),
+        };
+        results.push(OwnersOfKey { owners });
         if n % LOOKUPS_PER_CHECK == 0 && timer.maybe_yield().await.is_err() {
             let detail = "looking up these keys takes too long; use fewer keys or fewer replicas";
             return Err(ApiError::too_large(detail));
         }
     }
-    Ok(owners)
+    Ok(results)
 }
 
 /// Simulates workers leaving and joining, and lists the keys that would move. Changes nothing.
@@ -372,14 +379,14 @@ pub(super) async fn simulate(
     let named = body.keys.take();
     let listed = named.is_some();
     let keys = named.unwrap_or_else(|| Keys::probes(PROBES));
-    keys.within_limits()?;
+    keys_within_limits(&keys)?;
     let version = api.read(&app, reading).await?;
     let answer = async move {
         let ring = known(&version, &app)?;
-        let after = body.after(ring)?;
+        let after = ring_after(&body, ring)?;
         let before = Side { ring, owners: look_up(ring, &keys, 1).await? };
         let after = Side { ring: &after, owners: look_up(&after, &keys, 1).await? };
-        let view = SimulatedView::new(&keys, listed, &before, &after);
+        let view = simulated_view(&keys, listed, &before, &after);
         Ok(Answer::encoded(encoding, &view))
     };
     api.run_in_background(answer).await?

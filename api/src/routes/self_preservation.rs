@@ -2,8 +2,12 @@
 //! instances expire together, and operators' overrides of it.
 
 use roster_registry::command::{ClearEvictionOverride, Command, Reply};
+use roster_wire::self_preservation::{
+    EvictionOverrideBody, EvictionOverrideChanged, SelfPreservationStatus,
+};
 use utoipa_axum::routes;
 
+use crate::convert::self_preservation::{put_eviction_override, scope_named, status};
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -11,9 +15,6 @@ use crate::http::extract::{Content, Params, Reading, Unconditional};
 use crate::openapi::parameters::WhichScope;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE};
 use crate::state::{Api, ApiRouter};
-use crate::wire::self_preservation::{
-    EvictionOverrideBody, EvictionOverrideChanged, SelfPreservationStatus, scope_named,
-};
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(read, put, clear))
@@ -36,7 +37,7 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
     params.end()?;
     let version = api.read(Subject::Everything, reading).await?;
     let settings = api.registry.self_preservation_settings();
-    let status = SelfPreservationStatus::new(&version.catalog, settings, version.revision().0);
+    let status = status(&version.catalog, settings, version.revision());
     Ok(Answer::json(&status))
 }
 
@@ -61,11 +62,11 @@ pub(super) async fn put(
     content: Content,
 ) -> HandlerResult {
     params.end()?;
-    let command = content.json::<EvictionOverrideBody>()?.into_override()?;
+    let command = put_eviction_override(content.json::<EvictionOverrideBody>()?)?;
     let (scope, mode) = (command.scope.clone(), command.mode);
     let (revision, reply) = api.propose(Command::PutEvictionOverride(command)).await?;
     let Reply::EvictionOverridePut = reply else { return Err(ApiError::unexpected(&reply)) };
-    let view = EvictionOverrideChanged::new(&scope, Some(mode), revision.0);
+    let view = EvictionOverrideChanged::new(&scope, Some(mode), revision);
     Ok(Answer::json(&view).at(revision))
 }
 
@@ -89,6 +90,6 @@ pub(super) async fn clear(api: Api, _: Unconditional, mut params: Params) -> Han
     let (Reply::EvictionOverrideCleared | Reply::Done) = reply else {
         return Err(ApiError::unexpected(&reply));
     };
-    let view = EvictionOverrideChanged::new(&scope, None, revision.0);
+    let view = EvictionOverrideChanged::new(&scope, None, revision);
     Ok(Answer::json(&view).at(revision))
 }

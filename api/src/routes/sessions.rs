@@ -7,8 +7,12 @@ use roster_registry::catalog::Catalog;
 use roster_registry::command::{CloseSession, Command, Refusal, Reply};
 use roster_registry::names::{Revision, SessionId};
 use roster_storage::version::Version;
+use roster_wire::list::SessionList;
+use roster_wire::scalar::Text;
+use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
 use utoipa_axum::routes;
 
+use crate::convert::session::open_session;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Params, Reading, Session};
@@ -19,9 +23,6 @@ use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::reads::long_poll::{Poll, of_session};
 use crate::state::{Api, ApiRouter};
-use crate::wire::list::SessionList;
-use crate::wire::scalar::Text;
-use crate::wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(list, open)).routes(routes!(read, close))
@@ -46,12 +47,13 @@ pub(super) fn router() -> ApiRouter {
 pub(super) async fn open(api: Api, params: Params, content: Content) -> HandlerResult {
     params.end()?;
     let request = content.idempotency_key(api.registry.caller_name())?;
-    let command = content.json_or_default::<SessionBody>()?.into_command(request)?;
+    let command = open_session(content.json_or_default::<SessionBody>()?, request)?;
     let (revision, reply) = api.propose(Command::OpenSession(command)).await?;
     let Reply::SessionOpened { session, ttl_ms } = reply else {
         return Err(ApiError::unexpected(&reply));
     };
-    let view = SessionOpened::new(api.registry.session_ids().full(session), ttl_ms, revision.0);
+    let view =
+        SessionOpened::new(api.registry.session_ids().full(session).into(), ttl_ms, revision);
     Ok(Answer::json(&view).created(true).at(revision))
 }
 
@@ -168,6 +170,6 @@ pub(super) async fn close(api: Api, Session(session): Session, params: Params) -
     let Reply::SessionClosed { instances } = reply else {
         return Err(ApiError::unexpected(&reply));
     };
-    let view = SessionClosed { session: Text(session), instances, revision: revision.0 };
+    let view = SessionClosed { session: Text(session), instances, revision };
     Ok(Answer::json(&view).at(revision))
 }

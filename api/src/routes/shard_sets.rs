@@ -7,8 +7,13 @@ use roster_registry::command::{Command, DeleteShardSet, Refusal, Reply};
 use roster_registry::names::{Revision, ShardSetName};
 use roster_registry::shards::scaling;
 use roster_storage::version::Version;
+use roster_wire::list::ShardSetList;
+use roster_wire::shard_set::{
+    PlanBody, PlanView, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView,
+};
 use utoipa_axum::routes;
 
+use crate::convert::shard_set::{put_shard_set, scaling_view, simulate};
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Content, Params, Reading, Set, When};
@@ -19,10 +24,6 @@ use crate::openapi::refusals::{
 use crate::openapi::schemas::Tag;
 use crate::reads::lists::{ListId, Paging};
 use crate::state::{Api, ApiRouter};
-use crate::wire::list::ShardSetList;
-use crate::wire::shard_set::{
-    PlanBody, PlanView, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView,
-};
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new()
@@ -124,7 +125,7 @@ pub(super) async fn put(
 ) -> HandlerResult {
     params.end()?;
     let body: ShardSetBody = content.json()?;
-    let command = Command::PutShardSet(body.into_command(set.clone(), condition)?);
+    let command = Command::PutShardSet(put_shard_set(body, set.clone(), condition)?);
     let (revision, reply) = api.propose(command).await?;
     let Reply::ShardSetPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
     Ok(changed(&set, revision).created(created).etag(revision))
@@ -156,7 +157,7 @@ pub(super) async fn delete(
 }
 
 fn changed(set: &ShardSetName, revision: Revision) -> Answer {
-    Answer::json(&ShardSetChanged { set: set.as_str(), revision: revision.0 }).at(revision)
+    Answer::json(&ShardSetChanged { set: set.to_string(), revision }).at(revision)
 }
 
 /// Reads the desired number of workers, for autoscalers.
@@ -181,7 +182,7 @@ pub(super) async fn scaling(api: Api, Set(name): Set, mut params: Params) -> Han
     let shards = table.counts().shards as u64;
     let state = record.scaling.unwrap_or_else(|| scaling::next(policy, None, shards, now_ms));
     let history = api.registry.desired_workers(&name);
-    Ok(Answer::json(&ScalingView::new(table, policy, &state, now_ms, history)))
+    Ok(Answer::json(&scaling_view(table, policy, &state, now_ms, history)))
 }
 
 /// Simulates workers joining and leaving, and lists the shards that would move. Changes nothing.
@@ -209,7 +210,7 @@ pub(super) async fn plan(
     let version = api.read(&name, reading).await?;
     let answer = async move {
         let table = &known(&version, &name)?.table;
-        let simulation = body.simulate(table)?;
+        let simulation = simulate(body, table)?;
         Ok(Answer::json(&PlanView::new(table.epoch(), &simulation)))
     };
     api.run_in_background(answer).await?

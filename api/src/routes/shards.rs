@@ -2,6 +2,8 @@
 
 use roster_registry::command::Refusal;
 use roster_registry::names::AppName;
+use roster_wire::list::ShardList;
+use roster_wire::shard::ShardView;
 use utoipa_axum::routes;
 
 use crate::http::answer::HandlerResult;
@@ -11,8 +13,6 @@ use crate::openapi::refusals::{LIST, Refused, UNKNOWN_APP};
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Page, Paging};
 use crate::state::{Api, ApiRouter};
-use crate::wire::list::ShardList;
-use crate::wire::shard::ShardView;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(list))

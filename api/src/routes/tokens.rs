@@ -6,8 +6,10 @@ use roster_registry::access;
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
 use roster_registry::names::TokenName;
+use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 use utoipa_axum::routes;
 
+use crate::convert::token::{put_token, usage};
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -18,7 +20,6 @@ use crate::openapi::refusals::{
 };
 use crate::openapi::schemas::Tag;
 use crate::state::{Api, ApiRouter};
-use crate::wire::token::{TokenBody, TokenChanged, TokenList, TokenView, UsageView, WhoamiView};
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new()
@@ -42,16 +43,11 @@ pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
     let version = api.read(Subject::Tokens, reading).await?;
     let tokens = version.catalog.access().tokens.iter();
     let tokens = tokens.map(|(name, token)| view(&api, &version.catalog, name, token)).collect();
-    Ok(Answer::json(&TokenList { tokens, revision: version.revision().0 }))
+    Ok(Answer::json(&TokenList { tokens, revision: version.revision() }))
 }
 
-fn view<'a>(
-    api: &Api,
-    catalog: &Catalog,
-    name: &'a TokenName,
-    token: &'a Arc<access::Token>,
-) -> TokenView<'a> {
-    let usage = UsageView::all(&api.accounts.of_token(name, token), catalog.usage_of(name));
+fn view(api: &Api, catalog: &Catalog, name: &TokenName, token: &Arc<access::Token>) -> TokenView {
+    let usage = usage(&api.accounts.of_token(name, token), catalog.usage_of(name));
     TokenView::new(name, token, usage)
 }
 
@@ -101,7 +97,7 @@ pub(super) async fn put(
     content: Content,
 ) -> HandlerResult {
     params.end()?;
-    let command = content.json::<TokenBody>()?.into_command(name.clone(), condition)?;
+    let command = put_token(content.json::<TokenBody>()?, name.clone(), condition)?;
     let (revision, reply) = api.propose(Command::PutToken(command)).await?;
     let Reply::TokenPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
     let view = TokenChanged::new(&name, revision);
@@ -147,7 +143,7 @@ pub(super) async fn whoami(api: Api, params: Params) -> HandlerResult {
     let name = api.registry.caller_name();
     let catalog = &api.registry.newest().catalog;
     let of_token = name.as_ref().filter(|name| catalog.access().tokens.contains_key(*name));
-    let usage = of_token.map(|name| UsageView::all(&api.registry.budget, catalog.usage_of(name)));
+    let usage = of_token.map(|name| usage(&api.registry.budget, catalog.usage_of(name)));
     let usage = usage.unwrap_or_default();
     let view = api.registry.check_grants(|grants| Ok(WhoamiView::new(name, grants, usage)))?;
     Ok(Answer::json(&view))

@@ -14,6 +14,7 @@ use roster_registry::names::{
 use smol_str::SmolStr;
 use utoipa_axum::routes;
 
+use crate::convert::event::Format;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::extract::{Params, Reading};
@@ -23,7 +24,6 @@ use crate::openapi::shapes::WatchLine;
 use crate::reads::filter::Wanted;
 use crate::reads::watch_stream::{WatchOptions, WatchStream};
 use crate::state::{Api, ApiRouter};
-use crate::wire::event::Format;
 
 /// Default time to wait for this node to catch up if a watch starts at a revision that the node has
 /// not applied yet.

@@ -20,6 +20,7 @@ use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
 use roster_storage::version::Version;
+use roster_wire::scalar::{Millis, parse_millis};
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 use utoipa_axum::routes;
@@ -33,6 +34,7 @@ use crate::compat::discovery::{
 };
 use crate::compat::foreign_paths::is_consul_path;
 use crate::compat::sentinel::messages::is_machine;
+use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
@@ -46,7 +48,6 @@ use crate::reads::lists::ListCache;
 use crate::reads::long_poll::Poll;
 use crate::reads::shared_answers::{Compression, Question};
 use crate::state::{Api, ApiRouter};
-use crate::wire::scalar::{Millis, parse_millis, unix_ms};
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");

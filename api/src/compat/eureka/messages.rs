@@ -16,8 +16,8 @@ use serde_json::{Map, Value, json};
 use smol_str::{SmolStr, ToSmolStr};
 
 use crate::compat::discovery::{Member, OWN_STATUS, own_status};
+use crate::convert::scalar::{address, is_wildcard, metadata_within, short_text};
 use crate::error::{ApiError, Invalid};
-use crate::wire::scalar::{address, is_wildcard, metadata_within, short_text};
 
 /// Texts of a Eureka registration that Roster's instance record lacks. They are stored as JSON in
 /// the instance's payload, together with a few other fields, so that lists can return them.

@@ -33,6 +33,7 @@ use crate::compat::eureka::messages::{
     status, status_named, vips, write_xml,
 };
 use crate::compat::sentinel::messages::is_machine;
+use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid, decided};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
@@ -49,7 +50,6 @@ use crate::reads::lists::ListCache;
 use crate::reads::shared_answers::{Compression, Question};
 use crate::registry::{Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy};
 use crate::state::{Api, ApiRouter, ApiState};
-use crate::wire::scalar::unix_ms;
 
 /// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
 /// clients fetch every 30 s to update their copy of the registry.

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use roster_wire::scalar::Text;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
 use crate::compat::discovery::{Endpoint, Member};
-use crate::wire::scalar::Text;
 
 /// An instance as a target for Prometheus. Prometheus refuses the whole list if an item has any
 /// field besides these two.

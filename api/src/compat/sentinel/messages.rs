@@ -4,13 +4,14 @@ use std::fmt::Display;
 
 use roster_registry::catalog::{App, Instance};
 use roster_registry::instance_profile::PackedProfile;
+use roster_wire::scalar::Moment;
 use serde::Serialize;
 use smol_str::{SmolStr, format_smolstr};
 use utoipa::ToSchema;
 
+use crate::convert::scalar::unix_ms;
 use crate::options::SentinelSettings;
 use crate::registry::LastHeartbeat;
-use crate::wire::scalar::{Moment, unix_ms};
 
 /// The metadata key that stores the `app_type` parameter of a Sentinel client's heartbeats.
 pub(crate) const APP_TYPE: &str = "app_type";

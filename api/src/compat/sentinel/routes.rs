@@ -36,6 +36,7 @@ use crate::compat::sentinel::messages::{
     APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
     machine_process, process,
 };
+use crate::convert::scalar::{is_wildcard, unix_ms};
 use crate::error::{ApiError, ProblemDocument, decided};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
@@ -51,7 +52,6 @@ use crate::registry::{
     Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewed, Sender,
 };
 use crate::state::{Api, ApiRouter};
-use crate::wire::scalar::{is_wildcard, unix_ms};
 
 /// Length limits of Sentinel's dashboard, in UTF-16 code units.
 const APP_UNITS_MAX: usize = 256;

@@ -1,14 +1,8 @@
 //! Documents: JSON values written by clients.
 
-use roster_registry::catalog::Document;
 use roster_registry::limits::DOCUMENT_DEPTH_MAX;
-use roster_registry::names::{AppName, DocumentName, Revision};
-use serde::Serialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
-use utoipa::ToSchema;
 
-use super::scalar::Moment;
 use crate::error::{ApiError, Invalid};
 
 /// The body of a `PUT`: a JSON value that common parsers accept. Lists and watch streams embed
@@ -73,47 +67,6 @@ impl Strings {
         }
         self.escaped = inside && next == '\\' && !self.escaped;
         inside
-    }
-}
-
-/// A document with its author and revision.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct DocumentView<'a> {
-    app: &'a str,
-    name: &'a str,
-    #[schema(value_type = Value)]
-    value: &'a RawValue,
-    /// The author of the last change.
-    by: &'a str,
-    changed_at: Moment,
-    revision: u64,
-}
-
-impl<'a> DocumentView<'a> {
-    pub fn new(app: &'a AppName, name: &'a DocumentName, document: &'a Document) -> Self {
-        Self {
-            app: app.as_str(),
-            name: name.as_str(),
-            // Documents were validated as JSON when they were written.
-            value: serde_json::from_str(&document.value).unwrap_or(RawValue::NULL),
-            by: &document.by,
-            changed_at: Moment(document.changed_at_ms),
-            revision: document.revision.0,
-        }
-    }
-}
-
-/// The answer to writing or deleting a document.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct DocumentChanged<'a> {
-    app: &'a str,
-    name: &'a str,
-    revision: u64,
-}
-
-impl<'a> DocumentChanged<'a> {
-    pub fn new(app: &'a AppName, name: &'a DocumentName, revision: Revision) -> Self {
-        Self { app: app.as_str(), name: name.as_str(), revision: revision.0 }
     }
 }
 

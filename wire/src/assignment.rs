@@ -1,64 +1,63 @@
 //! Assignments in a shard set: its shards, its workers, and the release of shards.
 
 use roster_registry::catalog::{Catalog, Instance, State};
-use roster_registry::command::Refusal;
-use roster_registry::names::{AppName, InstanceId, InstanceKey, ShardId};
+use roster_registry::names::{InstanceId, InstanceKey, Revision, ShardId};
 use roster_registry::shards::{Shard, ShardTable, Share};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::batch::ItemFailed;
-use super::scalar::Integer;
-use crate::error::ApiError;
-use crate::openapi::schemas::{InstanceState, Name, ShardText, WriteOutcome};
+use crate::error::Outcome;
+use crate::scalar::{Integer, present};
+use crate::schemas::{InstanceState, Name, ShardText};
 
 /// A shard of a set with its assignment. A deleted shard has no address.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct SetShardView<'a> {
-    shard: &'a str,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SetShardView {
+    pub shard: String,
     #[schema(required)]
-    app: Option<&'a str>,
+    pub app: Option<String>,
     #[schema(required)]
-    instance: Option<&'a str>,
+    pub instance: Option<String>,
     #[schema(required)]
-    ip: Option<&'a str>,
+    pub ip: Option<String>,
     #[schema(required)]
-    port: Option<u32>,
+    pub port: Option<u32>,
     /// The worker that holds the shard.
     #[schema(required)]
-    holder: Option<&'a str>,
+    pub holder: Option<String>,
     /// The fencing token of the assignment; 0 if the shard was never assigned.
-    fencing_token: u64,
+    #[schema(value_type = u64)]
+    pub fencing_token: Revision,
     /// The worker that gets the shard after the holder has released it.
     #[schema(required)]
-    next: Option<&'a str>,
+    pub next: Option<String>,
     /// True if the shard is deleted and its holder has not released it yet.
-    deleted: bool,
+    pub deleted: bool,
     /// Workers that should take the shard over if its holder fails, best first.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<Name>>)]
     pub standbys: Option<Vec<InstanceId>>,
 }
 
-impl<'a> SetShardView<'a> {
+impl SetShardView {
     /// Creates the view. `key` names the instance that the shard stands for, and `instance` is that
     /// instance's record if it is live.
     pub fn new(
-        shard: &'a ShardId,
-        key: Option<&'a InstanceKey>,
-        instance: Option<&'a Instance>,
-        record: &'a Shard,
+        shard: &ShardId,
+        key: Option<&InstanceKey>,
+        instance: Option<&Instance>,
+        record: &Shard,
     ) -> Self {
         let profile = instance.filter(|_| !record.deleted).map(|instance| &instance.profile);
         Self {
-            shard: shard.as_str(),
-            app: key.map(|key| key.app.as_str()),
-            instance: key.map(|key| key.id.as_str()),
-            ip: profile.map(|profile| profile.ip()),
+            shard: shard.as_str().into(),
+            app: key.map(|key| key.app.as_str().into()),
+            instance: key.map(|key| key.id.as_str().into()),
+            ip: profile.map(|profile| profile.ip().into()),
             port: profile.map(|profile| profile.port()),
-            holder: record.holder.as_ref().map(|holder| holder.as_str()),
-            fencing_token: record.fencing_token.0,
-            next: record.next.as_ref().map(|next| next.as_str()),
+            holder: record.holder.as_ref().map(ToString::to_string),
+            fencing_token: record.fencing_token,
+            next: record.next.as_ref().map(ToString::to_string),
             deleted: record.deleted,
             standbys: None,
         }
@@ -66,35 +65,35 @@ impl<'a> SetShardView<'a> {
 }
 
 /// A worker with the number of its shards.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct WorkerLine<'a> {
-    id: &'a str,
-    ip: &'a str,
-    port: u32,
-    weight: u16,
-    zone: &'a str,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct WorkerLine {
+    pub id: String,
+    pub ip: String,
+    pub port: u32,
+    pub weight: u16,
+    pub zone: String,
     #[schema(value_type = InstanceState)]
-    state: &'static str,
+    pub state: String,
     /// Number of shards that the worker holds, including those being revoked.
-    held: usize,
+    pub held: usize,
     /// Number of shards that the worker gets as soon as their current holders have released them.
-    incoming: usize,
+    pub incoming: usize,
     /// Number of shards being revoked, which the worker has to release.
-    revoking: usize,
+    pub revoking: usize,
     /// Number of shards that the worker will hold once all pending moves are complete.
-    load: usize,
+    pub load: usize,
 }
 
-impl<'a> WorkerLine<'a> {
-    pub fn new(id: &'a InstanceId, instance: &'a Instance, state: State, share: Share) -> Self {
+impl WorkerLine {
+    pub fn new(id: &InstanceId, instance: &Instance, state: State, share: Share) -> Self {
         let profile = &instance.profile;
         Self {
-            id: id.as_str(),
-            ip: profile.ip(),
+            id: id.as_str().into(),
+            ip: profile.ip().into(),
             port: profile.port(),
             weight: profile.weight(),
-            zone: profile.zone(),
-            state: state.as_str(),
+            zone: profile.zone().into(),
+            state: state.as_str().into(),
             held: share.held,
             incoming: share.incoming,
             revoking: share.revoking,
@@ -104,68 +103,68 @@ impl<'a> WorkerLine<'a> {
 }
 
 /// The shards that a worker holds, including those that it has to release.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct WorkerView<'a> {
-    epoch: u64,
-    worker: &'a str,
-    shards: Vec<HeldShard<'a>>,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct WorkerView {
+    #[schema(value_type = u64)]
+    pub epoch: Revision,
+    pub worker: String,
+    pub shards: Vec<HeldShard>,
 }
 
 /// A shard that a worker holds.
-#[derive(Serialize, ToSchema)]
-struct HeldShard<'a> {
-    shard: &'a str,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct HeldShard {
+    pub shard: String,
     #[schema(required)]
-    #[schema(value_type = Option<String>)]
-    app: Option<AppName>,
+    pub app: Option<String>,
     #[schema(required)]
-    #[schema(value_type = Option<String>)]
-    instance: Option<InstanceId>,
+    pub instance: Option<String>,
     /// The address of the instance; null if the shard is deleted.
     #[schema(required)]
-    ip: Option<&'a str>,
+    pub ip: Option<String>,
     #[schema(required)]
-    port: Option<u32>,
+    pub port: Option<u32>,
     /// The fencing token of the assignment.
-    fencing_token: u64,
+    #[schema(value_type = u64)]
+    pub fencing_token: Revision,
     /// True if the shard is being revoked: the worker has to stop using it and release it.
-    revoking: bool,
+    pub revoking: bool,
 }
 
-impl<'a> WorkerView<'a> {
-    pub fn new(worker: &'a InstanceId, table: &'a ShardTable, catalog: &'a Catalog) -> Self {
+impl WorkerView {
+    pub fn new(worker: &InstanceId, table: &ShardTable, catalog: &Catalog) -> Self {
         let held = table.of_worker(worker).into_iter().filter_map(|shard| {
             let record = table.shard(shard)?;
             let revoking = record.next.is_some() || record.deleted;
             let key = shard.key();
             let live = key.as_ref().filter(|_| !record.deleted);
             let profile = live.and_then(|key| catalog.instance(key)).map(|live| &live.profile);
-            let (app, instance) = key.map(|key| (key.app, key.id)).unzip();
+            let (app, instance) = key.map(|key| (key.app.to_string(), key.id.to_string())).unzip();
             Some(HeldShard {
-                shard: shard.as_str(),
+                shard: shard.as_str().into(),
                 app,
                 instance,
-                ip: profile.map(|profile| profile.ip()),
+                ip: profile.map(|profile| profile.ip().into()),
                 port: profile.map(|profile| profile.port()),
-                fencing_token: record.fencing_token.0,
+                fencing_token: record.fencing_token,
                 revoking,
             })
         });
-        Self { epoch: table.epoch().0, worker: worker.as_str(), shards: held.collect() }
+        Self { epoch: table.epoch(), worker: worker.as_str().into(), shards: held.collect() }
     }
 }
 
 /// The shards to release, at most 10,000.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ReleaseBody {
+pub struct ReleaseBody {
     pub shards: Vec<Releasing>,
 }
 
 /// A shard to release, with the fencing token under which it is held.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Releasing {
+pub struct Releasing {
     #[schema(value_type = ShardText)]
     pub shard: ShardId,
     #[schema(value_type = u64)]
@@ -173,51 +172,31 @@ pub(crate) struct Releasing {
 }
 
 /// The results of a request to release shards, in the order of the shards in the request.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct ReleaseView<'a> {
-    pub results: Vec<ReleasedView<'a>>,
-    pub revision: u64,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ReleaseView {
+    pub results: Vec<ReleasedView>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
 }
 
 /// The result for one shard. `code` is absent if the shard was released.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Released)]
-pub(crate) struct ReleasedView<'a> {
-    shard: &'a str,
+pub struct ReleasedView {
+    pub shard: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    code: Option<String>,
+    pub code: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    detail: Option<String>,
+    pub detail: Option<String>,
     /// The effect of a failed release: `none`, or `unknown` if it may still take effect.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<WriteOutcome>)]
-    outcome: Option<&'static str>,
+    pub outcome: Option<Outcome>,
     /// The current holder, if the fencing token was not the current one.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    holder: Option<Option<InstanceId>>,
+    pub holder: Option<Option<String>>,
     /// The current fencing token, if the request named another one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    fencing_token: Option<u64>,
-}
-
-impl<'a> ReleasedView<'a> {
-    pub fn new(shard: &'a ShardId, result: Result<Result<(), Refusal>, ItemFailed>) -> Self {
-        let mut view = Self { shard: shard.as_str(), ..Self::default() };
-        let failed = match result {
-            Ok(Ok(())) => return view,
-            Ok(Err(refusal)) => {
-                if let Refusal::StaleToken { current, holder } = &refusal {
-                    view.holder = Some(holder.clone());
-                    view.fencing_token = Some(current.0);
-                }
-                ItemFailed::from(&ApiError::from(refusal))
-            }
-            Err(failed) => failed,
-        };
-        view.code = Some(failed.code);
-        view.detail = Some(failed.detail);
-        view.outcome = Some(failed.outcome);
-        view
-    }
+    #[schema(value_type = Option<u64>)]
+    pub fencing_token: Option<Revision>,
 }

@@ -1,4 +1,4 @@
-//! Values that JSON represents as strings: durations, times, bytes and numeric ids.
+//! Checks of the values in requests.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -13,74 +13,13 @@ use roster_registry::limits::{
     METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, REASON_BYTES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX,
     TTL_MS_MIN, WEIGHT_MAX,
 };
+use roster_wire::scalar::{Integer, Millis, Moment, WAIT_MAX};
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{Error, MapAccess, Unexpected, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use smol_str::{SmolStr, SmolStrBuilder};
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use smol_str::SmolStr;
 
 use crate::error::Invalid;
-
-/// A duration as a string: `"10s"`, `"500ms"`, `"1m30s"`. Numbers are refused, since their unit
-/// would be ambiguous.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Millis(pub u64);
-
-impl Millis {
-    /// Returns the duration as text. Does not use `fmt`, which is slower: every answer to a
-    /// heartbeat contains two durations.
-    fn text(self) -> SmolStr {
-        let (seconds, ms) = (self.0 / 1000, self.0 % 1000);
-        let parts =
-            [(seconds / 3600, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s"), (ms, "ms")];
-        let mut text = SmolStrBuilder::new();
-        for (count, unit) in parts.into_iter().filter(|(count, _)| *count > 0) {
-            text.push_str(itoa::Buffer::new().format(count));
-            text.push_str(unit);
-        }
-        if self.0 == 0 { SmolStr::new_static("0s") } else { text.finish() }
-    }
-}
-
-impl fmt::Display for Millis {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text())
-    }
-}
-
-impl Serialize for Millis {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.text())
-    }
-}
-
-impl<'de> Deserialize<'de> for Millis {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl Visitor<'_> for Text {
-            type Value = Millis;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a duration as text, such as \"10s\" or \"500ms\"")
-            }
-
-            fn visit_str<E: Error>(self, text: &str) -> Result<Millis, E> {
-                parse_millis(text).map_err(E::custom)
-            }
-        }
-        deserializer.deserialize_str(Text)
-    }
-}
-
-/// Parses a duration, within the limits of [`duration::parse`].
-pub(crate) fn parse_millis(text: &str) -> Result<Millis, String> {
-    let span = duration::parse(text)
-        .map_err(|e| format!("must be a duration such as \"10s\" or \"500ms\": {e}"))?;
-    Ok(Millis(span.as_millis() as u64))
-}
-
-/// Maximum time that a long poll or a lock request may wait. A longer `wait` fails with
-/// `invalid-wait`.
-const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
 /// Checks a request's `wait` time against [`WAIT_MAX`].
 pub(crate) fn wait(wait: Millis) -> Result<Duration, Invalid> {
@@ -103,18 +42,11 @@ pub(crate) fn ttl(field: &'static str, named: Option<Millis>) -> Result<Option<u
     }
 }
 
-/// A time in milliseconds since 1970, written as RFC 3339.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Moment(pub u64);
-
 /// Returns the wall-clock time in milliseconds since 1970.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
-
-/// The latest time that RFC 3339 can represent (the end of the year 9999), in Unix milliseconds.
-const LAST_MS: u64 = 253_402_300_799_999;
 
 /// Parses a time (RFC 3339), in UTC (`Z`) or with an offset such as `+08:00`.
 pub(crate) fn parse_time(text: &str) -> Option<Moment> {
@@ -125,80 +57,8 @@ pub(crate) fn parse_time(text: &str) -> Option<Moment> {
     u64::try_from(time.timestamp_millis()).ok().map(Moment)
 }
 
-impl fmt::Display for Moment {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let at = SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.min(LAST_MS));
-        write!(f, "{}", humantime::format_rfc3339_millis(at))
-    }
-}
-
-impl Serialize for Moment {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-/// Bytes, written as base64.
-pub(crate) struct Base64<'a>(pub &'a [u8]);
-
-impl Serialize for Base64<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&base64::display::Base64Display::new(self.0, &STANDARD))
-    }
-}
-
 pub(crate) fn from_base64(field: &'static str, text: &str) -> Result<Vec<u8>, Invalid> {
     STANDARD.decode(text).map_err(|e| Invalid::new(field, format!("is not base64: {e}")))
-}
-
-/// A numeric id, written as a string because many JSON parsers lose digits of large numbers.
-pub(crate) struct Text<T>(pub T);
-
-impl<T: fmt::Display> Serialize for Text<T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&self.0)
-    }
-}
-
-/// 2^53 - 1. An `f64` represents every integer up to this one exactly.
-const EXACT_MAX: f64 = 9_007_199_254_740_991.0;
-
-/// An integer in a request. `5.0` is accepted as well: JSON has only one type of number, and some
-/// libraries write all numbers with a decimal point.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Integer<T>(pub T);
-
-impl<'de, T: TryFrom<i128>> Deserialize<'de> for Integer<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Number;
-
-        impl Visitor<'_> for Number {
-            type Value = i128;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an integer")
-            }
-
-            fn visit_u64<E>(self, number: u64) -> Result<i128, E> {
-                Ok(number.into())
-            }
-
-            fn visit_i64<E>(self, number: i64) -> Result<i128, E> {
-                Ok(number.into())
-            }
-
-            fn visit_f64<E: Error>(self, number: f64) -> Result<i128, E> {
-                if number.fract() == 0.0 && number.abs() <= EXACT_MAX {
-                    return Ok(number as i128);
-                }
-                Err(E::invalid_type(Unexpected::Float(number), &self))
-            }
-        }
-
-        let number = deserializer.deserialize_any(Number)?;
-        let out_of_range = |_| D::Error::custom(format_args!("{number} is out of range"));
-        T::try_from(number).map(Self).map_err(out_of_range)
-    }
 }
 
 /// A struct that must be given as a JSON object. A derived `Deserialize` would also accept an array
@@ -222,15 +82,6 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
         }
 
         deserializer.deserialize_map(Fields(PhantomData)).map(Object)
-    }
-}
-
-/// A hash, written as 16 hexadecimal digits.
-pub(crate) struct Hex(pub u64);
-
-impl Serialize for Hex {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&format_args!("{:016x}", self.0))
     }
 }
 
@@ -345,26 +196,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_written_as_they_are_read() {
-        for (ms, text) in [
-            (15_000, "15s"),
-            (500, "500ms"),
-            (90_000, "1m30s"),
-            (86_400_000, "24h"),
-            (1_333, "1s333ms"),
-            (0, "0s"),
-        ] {
-            assert_eq!(Millis(ms).to_string(), text);
-            assert_eq!(parse_millis(text), Ok(Millis(ms)));
-        }
-        for wrong in
-            ["", "10", "ten", "-1s", "10 bananas", "000000000001s", "99999999999999999999h"]
-        {
-            assert!(parse_millis(wrong).is_err(), "{wrong:?}");
-        }
-    }
-
-    #[test]
     fn addresses_are_ip_addresses_or_host_names() {
         for right in [
             "",
@@ -426,27 +257,5 @@ mod tests {
             assert_eq!(parse_time(wrong), None, "{wrong}");
         }
         assert_eq!(parse_time("1969-12-31T23:59:59Z"), None);
-    }
-
-    #[test]
-    fn integers_may_have_a_decimal_point() {
-        let read = |text: &str| serde_json::from_str::<Integer<u16>>(text).map(|number| number.0);
-        for (text, number) in
-            [("5", 5), ("5.0", 5), ("0", 0), ("-0.0", 0), ("65535.00", 65_535), ("1e3", 1_000)]
-        {
-            assert_eq!(read(text).expect(text), number);
-        }
-        for wrong in ["5.5", "-1", "-1.0", "65536", "65536.0", "1e300", "\"5\"", "null", "true"] {
-            assert!(read(wrong).is_err(), "{wrong}");
-        }
-        // Above 2^53, a number with a decimal point may have lost digits.
-        assert!(serde_json::from_str::<Integer<u64>>("9007199254740993.0").is_err());
-    }
-
-    #[test]
-    fn times_after_the_year_9999_are_clamped() {
-        let text = |ms| serde_json::to_string(&Moment(ms)).expect("encodes");
-        assert_eq!(text(1_795_293_377_350), "\"2026-11-21T20:36:17.350Z\"");
-        assert_eq!(text(u64::MAX), "\"9999-12-31T23:59:59.999Z\"");
     }
 }

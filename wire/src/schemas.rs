@@ -11,8 +11,9 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::wire::keys::Keys;
-use crate::wire::scalar::{Base64, Hex, Millis, Moment};
+use crate::error::Outcome;
+use crate::keys::Keys;
+use crate::scalar::{Base64, Hex, Millis, Moment};
 
 /// Strings without control characters.
 const NO_CONTROLS: &str = r"^[^\u0000-\u001f\u007f-\u009f]*$";
@@ -46,7 +47,7 @@ macro_rules! schemas {
 
 macro_rules! described {
     ($($(#[doc = $doc:literal])+ $name:ident = $schema:expr;)*) => {
-        $($(#[doc = $doc])+ pub(crate) enum $name {})*
+        $($(#[doc = $doc])+ pub enum $name {})*
         schemas! { $($(#[doc = $doc])+ $name as stringify!($name), $schema;)* }
     };
 }
@@ -127,9 +128,6 @@ described! {
         words([State::Up, State::Suspect, State::Draining, State::Maintenance].map(State::as_str));
     /// The kind of object that an event is about.
     EventKind = words(Kind::VISIBLE.map(Kind::as_str));
-    /// The outcome of a failed write: `none` (it had no effect and never will) or `unknown` (it may
-    /// still take effect).
-    WriteOutcome = words(["none", "unknown"]);
     /// The scope of self-preservation: all instances, those of one app, or those that send their
     /// heartbeats to one node.
     EvictionScope = words(["all", "app", "node"]);
@@ -153,6 +151,9 @@ schemas! {
     Moment as "Moment", text()
         .pattern(Some(r"^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{3}Z$"))
         .examples(["2026-11-21T20:36:17.351Z"]);
+    /// The outcome of a failed write: `none` (it had no effect and never will) or `unknown` (it may
+    /// still take effect).
+    Outcome as "WriteOutcome", words([Outcome::Nothing, Outcome::Unknown].map(Outcome::as_str));
     /// A 64-bit hash as 16 hexadecimal digits.
     Hex as "Hash", text().pattern(Some("^[0-9a-f]{16}$")).examples(["00000000000004d2"]);
     /// Keys of a ring: at most 10,000, each of at most 65,536 bytes. In MessagePack, strings or
@@ -162,13 +163,13 @@ schemas! {
         .max_items(Some(RING_KEYS_MAX));
 }
 
-impl PartialSchema for Base64<'_> {
+impl PartialSchema for Base64 {
     fn schema() -> RefOr<Schema> {
         Payload::schema()
     }
 }
 
-impl ToSchema for Base64<'_> {
+impl ToSchema for Base64 {
     fn name() -> std::borrow::Cow<'static, str> {
         Payload::name()
     }

@@ -4,56 +4,46 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use roster_registry::catalog::{Catalog, Session};
-use roster_registry::command::OpenSession;
 use roster_registry::lock::LockRequest;
-use roster_registry::names::{AppName, InstanceId, InstanceKey, LockKey, LockKind, SessionId};
+use roster_registry::names::{
+    AppName, Incarnation, InstanceKey, LockKey, LockKind, Revision, SessionId,
+};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use utoipa::ToSchema;
 
-use super::instance::heartbeat_interval;
-use super::lock::{CandidacyView, HeldLockView};
-use super::scalar::{Integer, Millis, Text, short_text, ttl};
-use crate::error::Invalid;
-use crate::openapi::schemas::{SessionText, ShortText};
+use crate::instance::heartbeat_interval;
+use crate::lock::{CandidacyView, HeldLockView};
+use crate::scalar::{Integer, Millis, Text};
+use crate::schemas::{SessionText, ShortText};
 
 /// The settings of a new session.
-#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({"ttl": "15s", "name": "worker on host-1"})))]
-pub(crate) struct SessionBody {
-    ttl: Option<Millis>,
+pub struct SessionBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<Millis>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<ShortText>)]
-    name: Option<SmolStr>,
-}
-
-impl SessionBody {
-    pub fn into_command(
-        self,
-        request: Option<roster_registry::command::Request>,
-    ) -> Result<OpenSession, Invalid> {
-        Ok(OpenSession {
-            ttl_ms: ttl("ttl", self.ttl)?,
-            name: short_text("name", self.name.unwrap_or_default())?,
-            request,
-        })
-    }
+    pub name: Option<SmolStr>,
 }
 
 /// The answer to opening a session.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct SessionOpened {
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SessionOpened {
     #[schema(value_type = SessionText)]
-    session: SmolStr,
-    ttl: Millis,
-    heartbeat_interval: Millis,
-    revision: u64,
+    pub session: String,
+    pub ttl: Millis,
+    pub heartbeat_interval: Millis,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
 }
 
 impl SessionOpened {
     /// Creates the answer. `session` is the full id, including the secret code that proves
     /// ownership.
-    pub fn new(session: SmolStr, ttl_ms: u64, revision: u64) -> Self {
+    pub fn new(session: String, ttl_ms: u64, revision: Revision) -> Self {
         Self {
             session,
             ttl: Millis(ttl_ms),
@@ -64,62 +54,63 @@ impl SessionOpened {
 }
 
 /// A session with its instances, locks and candidacies.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct SessionView<'a> {
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SessionView {
     #[schema(value_type = SessionText)]
-    session: Text<SessionId>,
-    name: &'a str,
-    ttl: Millis,
-    instances: Vec<Held>,
-    locks: Vec<HeldLockView<'a>>,
-    elections: Vec<CandidacyView<'a>>,
+    pub session: Text<SessionId>,
+    pub name: String,
+    pub ttl: Millis,
+    pub instances: Vec<Held>,
+    pub locks: Vec<HeldLockView>,
+    pub elections: Vec<CandidacyView>,
     /// Number of instances, locks and candidacies that are left out. Only present in a list of
     /// sessions, which shows just the first few for each session.
     #[serde(skip_serializing_if = "Option::is_none")]
-    left_off: Option<usize>,
+    pub left_off: Option<usize>,
 }
 
 /// An instance that belongs to a session.
-#[derive(Serialize, ToSchema)]
-struct Held {
-    #[schema(value_type = String)]
-    app: AppName,
-    #[schema(value_type = String)]
-    id: InstanceId,
-    #[schema(required)]
-    incarnation: Option<u64>,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Held {
+    pub app: String,
+    pub id: String,
+    #[schema(value_type = Option<u64>, required)]
+    pub incarnation: Option<Incarnation>,
 }
 
-impl<'a> SessionView<'a> {
-    pub fn new(
+impl SessionView {
+    pub fn new<'a>(
         id: SessionId,
-        session: &'a Session,
-        held: impl Iterator<Item = (InstanceKey, Option<u64>)>,
+        session: &Session,
+        held: impl Iterator<Item = (InstanceKey, Option<Incarnation>)>,
         lock_requests: impl Iterator<Item = (&'a LockKey, &'a Arc<LockRequest>)>,
     ) -> Self {
         let (mut locks, mut elections) = (Vec::new(), Vec::new());
         for (LockKey { kind, name }, lock_request) in lock_requests {
-            let fencing_token = lock_request.fencing_token.map(|fencing_token| fencing_token.0);
+            let (name, fencing_token) = (name.to_string(), lock_request.fencing_token);
             match kind {
                 LockKind::Lock => {
                     let (owner, mode) =
-                        (lock_request.by.owner.as_str(), lock_request.mode.as_str());
+                        (lock_request.by.owner.to_string(), lock_request.mode.into());
                     locks.push(HeldLockView { name, owner, mode, fencing_token });
                 }
                 LockKind::Election => {
                     elections.push(CandidacyView {
                         name,
-                        value: &lock_request.value,
+                        value: lock_request.value.to_string(),
                         fencing_token,
                     });
                 }
             }
         }
-        let instances =
-            held.map(|(InstanceKey { app, id }, incarnation)| Held { app, id, incarnation });
+        let instances = held.map(|(InstanceKey { app, id }, incarnation)| Held {
+            app: app.to_string(),
+            id: id.to_string(),
+            incarnation,
+        });
         Self {
             session: Text(id),
-            name: session.name(),
+            name: session.name().into(),
             ttl: Millis(session.ttl_ms()),
             instances: instances.collect(),
             locks,
@@ -133,9 +124,9 @@ impl<'a> SessionView<'a> {
 /// same number of the session's requests for locks and elections.
 const SHOWN_IN_LIST: usize = 10;
 
-impl<'a> SessionView<'a> {
-    /// Creates the shortened view of a session for a list, see [`SHOWN_IN_LIST`].
-    pub fn in_list(catalog: &'a Catalog, id: SessionId, session: &'a Session) -> Self {
+impl SessionView {
+    /// Creates the shortened view of a session for a list.
+    pub fn in_list(catalog: &Catalog, id: SessionId, session: &Session) -> Self {
         let instances = instances(catalog, id).take(SHOWN_IN_LIST);
         let lock_requests = catalog.lock_requests_of(id).take(SHOWN_IN_LIST);
         let mut view = Self::new(id, session, instances, lock_requests);
@@ -146,32 +137,34 @@ impl<'a> SessionView<'a> {
 }
 
 /// Returns the instances of a session with their incarnations.
-pub(crate) fn instances(
+pub fn instances(
     catalog: &Catalog,
     session: SessionId,
-) -> impl Iterator<Item = (InstanceKey, Option<u64>)> {
+) -> impl Iterator<Item = (InstanceKey, Option<Incarnation>)> {
     catalog.instances_of_session(session).map(|key| {
-        let incarnation = catalog.instance(&key).map(|instance| instance.incarnation.0);
+        let incarnation = catalog.instance(&key).map(|instance| instance.incarnation);
         (key, incarnation)
     })
 }
 
 /// The answer to closing a session.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct SessionClosed {
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SessionClosed {
     #[schema(value_type = SessionText)]
     pub session: Text<SessionId>,
     /// Number of instances that were removed with the session.
     pub instances: u64,
-    pub revision: u64,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
 }
 
 /// The body of a session's heartbeat. For each app, it can acknowledge a version (epoch) of the
 /// app's ring: the client has stopped work on all keys that it does not own in that version.
-#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct SessionHeartbeatBody {
+pub struct SessionHeartbeatBody {
     /// The acknowledged ring epoch, by app. An entry whose value is null is ignored.
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<BTreeMap<String, Option<u64>>>)]
     pub acked_epochs: Option<BTreeMap<AppName, Option<Integer<u64>>>>,
 }

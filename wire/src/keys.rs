@@ -2,17 +2,16 @@
 
 use std::fmt::Write as _;
 
-use roster_registry::limits::{RING_KEY_BYTES_MAX, RING_KEYS_MAX};
 use serde::de::{DeserializeSeed, Error, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::ser::SerializeSeq;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
-use super::scalar::Base64;
-use crate::error::{ApiError, Invalid};
+use crate::scalar::Base64;
 
 /// Keys in the order of the request, stored in one buffer.
-#[derive(Debug, Default)]
-pub(crate) struct Keys {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Keys {
     bytes: Vec<u8>,
     /// The end of each key in the buffer.
     ends: Vec<usize>,
@@ -36,33 +35,43 @@ impl Keys {
         self.ends.len()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let begins = std::iter::once(0).chain(self.ends.iter().copied());
         begins.zip(&self.ends).map(|(begin, end)| &self.bytes[begin..*end])
     }
 
-    /// Checks the number of keys and the length of each.
-    pub fn within_limits(&self) -> Result<(), ApiError> {
-        if self.len() > RING_KEYS_MAX {
-            let detail = format!("{} keys are over the limit of {RING_KEYS_MAX}", self.len());
-            return Err(ApiError::too_large(detail));
-        }
-        self.iter().try_for_each(key_within_limit).map_err(ApiError::from)
-    }
-
-    fn push(&mut self, key: &[u8]) {
+    /// Appends a key.
+    pub fn push(&mut self, key: &[u8]) {
         self.bytes.extend_from_slice(key);
         self.ends.push(self.bytes.len());
     }
 }
 
-/// Checks the length of a key.
-pub(crate) fn key_within_limit(key: &[u8]) -> Result<(), Invalid> {
-    if key.len() > RING_KEY_BYTES_MAX {
-        let why = format!("is {} bytes long; the limit is {RING_KEY_BYTES_MAX}", key.len());
-        return Err(Invalid::new("key", why));
+impl<K: AsRef<[u8]>> FromIterator<K> for Keys {
+    fn from_iter<I: IntoIterator<Item = K>>(each: I) -> Self {
+        let mut keys = Self::default();
+        each.into_iter().for_each(|key| keys.push(key.as_ref()));
+        keys
     }
-    Ok(())
+}
+
+/// Writes an array of strings. A key that is not UTF-8 is written as a byte string, which only
+/// MessagePack has.
+impl Serialize for Keys {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut array = serializer.serialize_seq(Some(self.len()))?;
+        for key in self.iter() {
+            match str::from_utf8(key) {
+                Ok(text) => array.serialize_element(text)?,
+                Err(_) => array.serialize_element(serde_bytes::Bytes::new(key))?,
+            }
+        }
+        array.end()
+    }
 }
 
 /// Parses an array of strings. In MessagePack, the elements may also be byte strings.
@@ -116,19 +125,19 @@ impl Visitor<'_> for Next<'_> {
 }
 
 /// A key in an answer: `key` if it is UTF-8, else `key_base64`.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct KeyView<'a> {
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct KeyView {
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<&'a str>,
+    pub key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<Base64<'a>>,
+    pub key_base64: Option<Base64>,
 }
 
-impl<'a> KeyView<'a> {
-    pub fn new(key: &'a [u8]) -> Self {
+impl KeyView {
+    pub fn new(key: &[u8]) -> Self {
         match str::from_utf8(key) {
-            Ok(text) => Self { key: Some(text), key_base64: None },
-            Err(_) => Self { key: None, key_base64: Some(Base64(key)) },
+            Ok(text) => Self { key: Some(text.into()), key_base64: None },
+            Err(_) => Self { key: None, key_base64: Some(Base64(key.into())) },
         }
     }
 }

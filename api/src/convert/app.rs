@@ -1,0 +1,29 @@
+//! Policies of apps.
+
+use roster_registry::command::AppPolicy;
+use roster_registry::limits::{TTL_MS_MAX, TTL_MS_MIN};
+use roster_wire::app::PolicyBody;
+
+use super::scalar::ttl;
+use crate::error::Invalid;
+
+pub(crate) fn policy(body: PolicyBody) -> Result<AppPolicy, Invalid> {
+    let policy = AppPolicy {
+        kind: body.kind.unwrap_or_default().0,
+        ttl_ms: ttl("ttl", body.ttl)?,
+        ttl_min_ms: ttl("ttl_min", body.ttl_min)?,
+        ttl_max_ms: ttl("ttl_max", body.ttl_max)?,
+        remove_when_empty_after_ms: body.remove_when_empty_after.map(|ms| ms.0),
+        metrics: body.metrics.unwrap_or_default(),
+        self_preservation: body.self_preservation,
+    };
+    let (min, max) =
+        (policy.ttl_min_ms.unwrap_or(TTL_MS_MIN), policy.ttl_max_ms.unwrap_or(TTL_MS_MAX));
+    if min > max {
+        return Err(Invalid::new("ttl_min", "must not be over ttl_max"));
+    }
+    if policy.ttl_ms.is_some_and(|ttl| !(min..=max).contains(&ttl)) {
+        return Err(Invalid::new("ttl", "must be between ttl_min and ttl_max"));
+    }
+    Ok(policy)
+}

@@ -1,0 +1,123 @@
+//! The status of the cluster and its nodes.
+
+use roster_registry::catalog::Catalog;
+use roster_wire::cluster::{
+    AlarmView, ClusterView, MemberView, NodeView, SampleView, TtlScaleView,
+};
+use roster_wire::scalar::{Hex, Moment};
+
+use super::{self_preservation, shard_set};
+use crate::registry::{
+    Alarm, ClusterNode, ClusterStatus, NodeStatus, Sample, SelfPreservationSettings,
+};
+
+impl From<NodeStatus> for NodeView {
+    fn from(node: NodeStatus) -> Self {
+        Self {
+            id: node.id.to_string(),
+            cluster_id: node.cluster_id,
+            role: node.role,
+            leader: node.leader.map(|id| id.to_string()),
+            term: node.term,
+            commit: node.commit,
+            applied: node.applied,
+            state_hash: Hex(node.state_hash),
+            state_hashes: node.state_hashes.into_iter().map(|(i, h)| (i, Hex(h))).collect(),
+            version: node.version.into(),
+            cpu_seconds: node.cpu_seconds,
+            memory_bytes: node.memory_bytes,
+            loading: node.loading,
+        }
+    }
+}
+
+/// Creates the view. `catalog` is `None` until this node has loaded its state, and all counts
+/// are then zero.
+pub(crate) fn cluster_view(
+    cluster: ClusterStatus,
+    catalog: Option<&Catalog>,
+    settings: SelfPreservationSettings,
+) -> ClusterView {
+    let without_workers = catalog.into_iter().flat_map(shard_set::alarms);
+    let preserved_scopes = catalog.into_iter().flat_map(self_preservation::alarms);
+    let ttl_scale = catalog.map(Catalog::ttl_scale).unwrap_or_default();
+    let answers = cluster.nodes.iter().filter_map(|node| node.answer.as_ref());
+    let commit = answers.map(|answer| answer.commit).max().unwrap_or(0);
+    let levels = cluster.nodes.iter().map(|node| node.answer.as_ref().map_or(0, |a| a.level));
+    let lowest = levels.min().unwrap_or(0);
+    let view = |node: &ClusterNode| member_view(node, commit, cluster.may_stop(node.id));
+    let nodes = cluster.nodes.iter().map(view).collect();
+    let alarms = cluster.alarms.into_iter().chain(without_workers).chain(preserved_scopes);
+    let alarms = alarms.chain(catalog.and_then(grace_period_alarm));
+    ClusterView {
+        cluster_id: cluster.cluster_id,
+        leader: cluster.leader.map(|id| id.to_string()),
+        term: cluster.term,
+        level: cluster.level,
+        can_upgrade: cluster.level < lowest,
+        voters: cluster.voters,
+        nodes,
+        alarms: alarms.map(AlarmView::from).collect(),
+        self_preservation: catalog
+            .and_then(|catalog| self_preservation::view(catalog, settings).unless_idle()),
+        counts: catalog.map(|catalog| catalog.total_counts().into()).unwrap_or_default(),
+        heartbeats_per_second: cluster.heartbeats_per_second,
+        ttl_scale: TtlScaleView {
+            advertised: ttl_scale.advertised_percent,
+            enforced: ttl_scale.enforced_percent,
+        },
+    }
+}
+
+/// Returns an alarm during the grace period after a restore.
+fn grace_period_alarm(catalog: &Catalog) -> Option<Alarm> {
+    let detail = format!(
+        "the cluster was restored from a backup, and grants no lock, election or shard for at most \
+         {} s more, so that the holders of the earlier cluster stop first. This ends by itself",
+        catalog.grace_left_ms()?.div_ceil(1_000)
+    );
+    // A cluster's revisions begin at the time of its creation in microseconds.
+    Some(Alarm::new("grace-period", catalog.clock().began_after.0 / 1_000, detail))
+}
+
+/// Removes all texts that contain names of apps, for callers who may not read all apps.
+pub(crate) fn hide_names(view: &mut ClusterView) {
+    view.self_preservation = None;
+    for alarm in &mut view.alarms {
+        alarm.detail = "to read the details, use a token with the grant \"read *\"".to_owned();
+    }
+}
+
+impl From<Sample> for SampleView {
+    fn from(Sample { at_ms, up, instances, heartbeats_per_second }: Sample) -> Self {
+        Self { time: Moment(at_ms), up, instances, heartbeats_per_second }
+    }
+}
+
+fn member_view(node: &ClusterNode, commit: u64, may_stop: bool) -> MemberView {
+    let answer = node.answer.as_ref();
+    MemberView {
+        id: node.id.to_string(),
+        api: node.api.clone(),
+        peer: node.peer.clone(),
+        role: answer.map(|answer| answer.role),
+        votes: node.votes,
+        drained: answer.is_some_and(|answer| answer.is_drained),
+        may_stop,
+        commit: answer.map(|answer| answer.commit),
+        applied: answer.map(|answer| answer.applied),
+        lag: answer
+            .filter(|answer| answer.applied > 0 || commit == 0)
+            .map(|answer| commit.saturating_sub(answer.applied)),
+        state_hash: answer.map(|answer| Hex(answer.state_hash)),
+        state_hash_at: answer.map(|answer| answer.applied),
+        version: answer.map(|answer| answer.version.clone()),
+        last_backup: answer.and_then(|answer| answer.backup_served_at_ms).map(Moment),
+    }
+}
+
+impl From<Alarm> for AlarmView {
+    fn from(alarm: Alarm) -> Self {
+        Self { code: alarm.code.into(), since: Moment(alarm.since_ms), detail: alarm.detail }
+    }
+}

@@ -1,0 +1,469 @@
+//! Events in watches and in the history, and the markers with which a watch reports its progress or
+//! its end.
+
+use std::borrow::Cow;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use roster_registry::catalog::State;
+use roster_registry::events::{
+    Change, Event, InstanceState, Kind, Notification, NotificationPosition, Reason,
+};
+use roster_registry::names::{AppName, InstanceKey, Revision, TokenName};
+use roster_wire::app::AppView;
+use roster_wire::document::DocumentView;
+use roster_wire::event::{
+    Action, AssignmentView, Changed, EventList, EventValue, EventView, GrantedView, HeldView,
+    MarkKind, MarkView,
+};
+use roster_wire::instance::InstanceView;
+use roster_wire::lock::LockRequestView;
+use roster_wire::scalar::Moment;
+use roster_wire::self_preservation::AlarmView;
+use roster_wire::shard::ShardView;
+use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
+
+use crate::reads::filter::Wanted;
+
+/// Renders an event, or returns `None` if it is an internal event that clients never see.
+/// `wall_ms` is the time of the change, or `None` in a watch's initial state. A single
+/// `InstancePut` stands for the change of both an instance and its shard, and `kind` selects
+/// which of the two to render.
+fn event_view(
+    revision: Revision,
+    wall_ms: Option<u64>,
+    kind: Kind,
+    event: &Event,
+) -> Option<EventView> {
+    let mut view = EventView {
+        event: action(event),
+        kind: kind.as_str().into(),
+        revision,
+        time: wall_ms.map(Moment),
+        app: event.app().map(ToString::to_string),
+        id: id(event, kind)?.into(),
+        reason: reason_code_of(event, kind).map(Into::into),
+        detail: reason(event).map(|reason| reason.detail().into()),
+        ..EventView::default()
+    };
+    let mut value = None;
+    match event {
+        Event::AppPut { app, policy, .. } => {
+            value = Some(EventValue::App(AppView::new(app, policy, None, revision)));
+        }
+        Event::InstancePut { key, now, .. } if kind == Kind::Shard => {
+            view.incarnation = Some(now.instance.incarnation);
+            let shard = ShardView::new(&key.app, &key.id, &now.instance);
+            value = Some(EventValue::Shard(shard));
+        }
+        Event::InstancePut { key, now, ttl_ms, before, override_reason } => {
+            let InstanceState { instance, state } = now;
+            view.incarnation = Some(instance.incarnation);
+            let instance = InstanceView::from_parts(&key.app, &key.id, instance, *state, *ttl_ms);
+            value = Some(EventValue::Instance(Box::new(instance)));
+            let was = before.as_ref().map(|before| before.state).filter(|was| was != state);
+            view.detail = explain_state(*state, was, override_reason);
+        }
+        Event::InstanceDeleted { last, .. } => {
+            view.incarnation = Some(last.instance.incarnation);
+        }
+        Event::ShardDeleted { incarnation, held, .. } => {
+            view.incarnation = Some(*incarnation);
+            let mut held = held.iter().map(|held| HeldView {
+                set: held.set.as_str().into(),
+                holder: held.holder.as_ref().map(ToString::to_string),
+            });
+            if let Some(HeldView { set, holder }) = held.next() {
+                (view.set, view.holder) = (Some(set), holder);
+            }
+            view.also_held = held.collect();
+        }
+        Event::DocumentPut { app, name, document } => {
+            value = Some(EventValue::Document(DocumentView::new(app, name, document)));
+        }
+        Event::DocumentDeleted { by, .. } => {
+            view.by = Some(by.to_string()).filter(|by| !by.is_empty());
+        }
+        Event::RingPut { app, ring } => {
+            value = Some(EventValue::Ring(ring.description(app.as_str())));
+        }
+        Event::AssignmentPut { set, worker, shard, fencing_token, revoking, address, .. } => {
+            let (app, instance) =
+                shard.key().map(|key| (key.app.to_string(), key.id.to_string())).unzip();
+            let assignment = AssignmentView {
+                set: set.as_str().into(),
+                worker: worker.as_str().into(),
+                shard: shard.as_str().into(),
+                app,
+                instance,
+                ip: address.as_ref().map(|address| address.ip.as_str().into()),
+                port: address.as_ref().map(|address| address.port),
+                fencing_token: *fencing_token,
+                revoking: *revoking,
+            };
+            (view.set, view.shard) = (Some(set.to_string()), Some(shard.to_string()));
+            value = Some(EventValue::Work(assignment));
+        }
+        Event::AssignmentEnded { set, shard, fencing_token, .. } => {
+            (view.set, view.shard) = (Some(set.to_string()), Some(shard.to_string()));
+            view.fencing_token = Some(*fencing_token);
+        }
+        Event::LockRequestPut { lock, lock_request }
+        | Event::LockRequestEnded { lock, lock_request, .. } => {
+            let lock_request = LockRequestView::new(lock.kind, lock_request);
+            value = Some(EventValue::LockRequest(lock_request));
+        }
+        Event::AlarmPut { scope, self_preservation }
+        | Event::AlarmEnded { scope, self_preservation, .. } => {
+            value = Some(EventValue::Alarm(AlarmView::new(scope, self_preservation)));
+        }
+        Event::TokenPut { name, grants } => {
+            let grants = grants.0.iter().map(ToString::to_string).collect();
+            value = Some(EventValue::Token(GrantedView { name: name.to_string(), grants }));
+        }
+        Event::Audited { what, .. } => view.detail = Some(what.to_string()),
+        Event::AppDeleted { .. }
+        | Event::RingDeleted { .. }
+        | Event::TokenDeleted { .. }
+        | Event::SessionPut { .. }
+        | Event::SessionEnded { .. } => {}
+    }
+    view.value = value.and_then(|value| to_raw_value(&value).ok());
+    Some(view)
+}
+
+/// Returns an explanation of an instance's state. `was` is the previous state if the
+/// state has changed, and `override_reason` is the reason that the operator gave, or empty.
+fn explain_state(state: State, was: Option<State>, override_reason: &str) -> Option<String> {
+    if was.is_none() && override_reason.is_empty() {
+        return None;
+    }
+    let was_suffix = was.map_or_else(String::new, |was| format!(", was {}", was.as_str()));
+    let override_reason =
+        if override_reason.is_empty() { String::new() } else { format!(": {override_reason}") };
+    Some(format!("{}{was_suffix}{override_reason}", state.as_str()))
+}
+
+fn action(event: &Event) -> Action {
+    if reason(event).is_some() { Action::Delete } else { Action::Put }
+}
+
+/// Encodes a line of a watch. Encoding cannot fail, since all keys are strings.
+fn json(line: &impl Serialize) -> Bytes {
+    serde_json::to_vec(line).unwrap_or_default().into()
+}
+
+/// Returns the reason why something ended or was deleted; `None` for other events.
+fn reason(event: &Event) -> Option<&Reason> {
+    match event {
+        Event::AppDeleted { reason, .. }
+        | Event::InstanceDeleted { reason, .. }
+        | Event::ShardDeleted { reason, .. }
+        | Event::DocumentDeleted { reason, .. }
+        | Event::RingDeleted { reason, .. }
+        | Event::AssignmentEnded { reason, .. }
+        | Event::LockRequestEnded { reason, .. }
+        | Event::AlarmEnded { reason, .. }
+        | Event::TokenDeleted { reason, .. }
+        | Event::SessionEnded { reason, .. } => Some(reason),
+        _ => None,
+    }
+}
+
+/// Returns the one-word reason that clients see in an event. Only deletions and an operator's
+/// changes to an instance's state have one.
+pub(crate) fn reason_code(notification: Notification<'_>) -> Option<&'static str> {
+    reason_code_of(notification.event, notification.kind())
+}
+
+fn reason_code_of(event: &Event, kind: Kind) -> Option<&'static str> {
+    let Event::InstancePut { now, before, override_reason, .. } = event else {
+        return reason(event).map(Reason::code);
+    };
+    // Changes between `up` and `suspect` (expired but not evicted yet) are caused by heartbeats or
+    // their absence. All other changes of state are made by operators.
+    let by_heartbeats = |state| matches!(state, State::Up | State::Suspect);
+    let was = before.as_ref().map(|before| before.state).filter(|was| *was != now.state);
+    let by_operator = match was {
+        Some(was) => !(by_heartbeats(now.state) && by_heartbeats(was)),
+        None => !override_reason.is_empty(),
+    };
+    (by_operator && kind == Kind::Instance).then(|| Reason::Operator.code())
+}
+
+/// Returns the id or name, within its app, of the object that an event is about.
+fn id(event: &Event, kind: Kind) -> Option<Cow<'_, str>> {
+    match event {
+        Event::InstancePut { key, .. } | Event::ShardDeleted { key, .. } if kind == Kind::Shard => {
+            Some(key.shard_id().into())
+        }
+        _ => event.id().or(event.app().map(AppName::as_str)).map(Cow::Borrowed),
+    }
+}
+
+/// An event that passed a watcher's filter: its position among the events of its log entry, and how
+/// it matched.
+#[derive(Clone, Copy)]
+pub(crate) struct MatchedEvent {
+    pub position: NotificationPosition,
+    matching: Matching,
+}
+
+/// The result of matching an event against a filter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Matching {
+    Now,
+    /// The instance matched before the event and no longer does.
+    Before,
+}
+
+/// Applies a watcher's filter to an event.
+pub(crate) fn filter_event(
+    notification: Notification<'_>,
+    wanted: &Wanted,
+) -> Option<MatchedEvent> {
+    let matching = matching(notification.event, wanted)?;
+    Some(MatchedEvent { position: notification.position, matching })
+}
+
+/// Matches an event against a filter on instances. Returns `None` if the instance matched neither
+/// before nor after the change. Events about anything other than instances always match.
+pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
+    let matches = |key: &InstanceKey, seen: &InstanceState| {
+        wanted.matches(&key.app, &key.id, &seen.instance, seen.state.as_str())
+    };
+    match event {
+        _ if wanted.is_all() => Some(Matching::Now),
+        Event::InstancePut { key, now, .. } | Event::InstanceDeleted { key, last: now, .. }
+            if matches(key, now) =>
+        {
+            Some(Matching::Now)
+        }
+        Event::InstancePut { key, before: Some(before), .. } if matches(key, before) => {
+            Some(Matching::Before)
+        }
+        Event::InstancePut { .. } | Event::InstanceDeleted { .. } => None,
+        _ => Some(Matching::Now),
+    }
+}
+
+/// Renders one of the events of a change.
+fn view_in(change: &Change, notification: Notification<'_>) -> Option<EventView> {
+    let (revision, wall_ms) = (change.at.revision, Some(change.at.stamp.wall_ms));
+    let view = event_view(revision, wall_ms, notification.kind(), notification.event)?;
+    let by = view.by.or_else(|| change.by.as_ref().map(TokenName::to_string));
+    Some(EventView { by, ..view })
+}
+
+/// The format of a watch's stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// Server-Sent Events.
+    Sse,
+    /// One JSON object per line.
+    Lines,
+}
+
+/// A buffer that formats a watch's events and markers as SSE or NDJSON, and collects them into the
+/// next chunk of the response body.
+pub(crate) struct Frames {
+    format: Format,
+    bytes: BytesMut,
+}
+
+impl Frames {
+    pub fn new(format: Format) -> Self {
+        Self { format, bytes: BytesMut::new() }
+    }
+
+    pub fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub fn take(&mut self) -> Bytes {
+        self.bytes.split().freeze()
+    }
+
+    /// Writes an event of a watch's initial state, with the revision of the object's last change.
+    /// The event gets no SSE id, because clients cannot resume in the middle of the initial state.
+    pub fn initial_event(&mut self, revision: Revision, kind: Kind, put: &Event) {
+        if let Some(view) = event_view(revision, None, kind, put) {
+            self.frame(view.event.as_str(), Id::Keep, &json(&view));
+        }
+    }
+
+    /// Writes an event that follows the initial state. Only a revision's last event gets an SSE id,
+    /// so a client cannot resume in the middle of a revision. The other events get `"more":true`.
+    pub fn event(&mut self, change: &Change, matched: &MatchedEvent, last: bool) {
+        let Some(notification) = change.notification_at(matched.position) else { return };
+        let id = if last { Id::Set(change.at.revision) } else { Id::Keep };
+        let view = || Some(EventView { more: !last, ..view_in(change, notification)? });
+        if matched.matching == Matching::Now {
+            let encode = || view().map_or_else(Bytes::new, |view| json(&view));
+            let line = change.serialized(notification, last, encode);
+            self.frame(action(notification.event).as_str(), id, &line);
+        } else if let Some(view) = view() {
+            let reason = Some("unmatched".into());
+            let detail = Some("no longer matches the filter".into());
+            let view = EventView { event: Action::Delete, value: None, reason, detail, ..view };
+            self.frame(view.event.as_str(), id, &json(&view));
+        }
+    }
+
+    pub fn mark(&mut self, mark: &Mark) {
+        self.frame(mark.kind().as_str(), mark.id(), &json(&mark.view()));
+    }
+
+    fn frame(&mut self, name: &str, id: Id, json: &[u8]) {
+        /// Upper bound on the bytes of SSE framing around the JSON: field names, newlines, and the
+        /// longest possible revision as the id.
+        const OVERHEAD: usize = 64;
+        self.bytes.reserve(json.len() + name.len() + OVERHEAD);
+        if self.format == Format::Sse {
+            self.bytes.put_slice(b"event: ");
+            self.bytes.put_slice(name.as_bytes());
+            match id {
+                Id::Set(revision) => self.bytes.put_slice(format!("\nid: {revision}").as_bytes()),
+                Id::Reset => self.bytes.put_slice(b"\nid:"),
+                Id::Keep => {}
+            }
+            self.bytes.put_slice(b"\ndata: ");
+        }
+        self.bytes.put_slice(json);
+        self.bytes.put_slice(if self.format == Format::Sse { b"\n\n" } else { b"\n" });
+    }
+}
+
+/// The effect of a line on the `Last-Event-ID` that an `EventSource` sends when it reconnects.
+#[derive(Clone, Copy)]
+enum Id {
+    Set(Revision),
+    Keep,
+    /// Clears the id, so that the client gets the initial state again.
+    Reset,
+}
+
+/// A line of a watch that reports its progress or the reason for its end.
+pub(crate) enum Mark {
+    InitialStateBegin(Revision),
+    InitialStateEnd(Revision),
+    Bookmark(Revision),
+    Lagging(Revision),
+    Compacted { restart_from: Revision },
+    Bye(Revision),
+    Forbidden,
+}
+
+impl Mark {
+    fn kind(&self) -> MarkKind {
+        match self {
+            Self::InitialStateBegin(_) => MarkKind::InitialStateBegin,
+            Self::InitialStateEnd(_) => MarkKind::InitialStateEnd,
+            Self::Bookmark(_) => MarkKind::Bookmark,
+            Self::Lagging(_) => MarkKind::Lagging,
+            Self::Compacted { .. } => MarkKind::Compacted,
+            Self::Bye(_) => MarkKind::Bye,
+            Self::Forbidden => MarkKind::Forbidden,
+        }
+    }
+
+    /// Returns the effect of this marker on the SSE id, the revision from which a client resumes.
+    /// The id is cleared while the initial state is incomplete, because a client that resumed from
+    /// a revision would never get the rest of that state.
+    fn id(&self) -> Id {
+        match self {
+            Self::InitialStateEnd(at) | Self::Bookmark(at) | Self::Lagging(at) | Self::Bye(at) => {
+                Id::Set(*at)
+            }
+            Self::InitialStateBegin(_) | Self::Compacted { .. } => Id::Reset,
+            Self::Forbidden => Id::Keep,
+        }
+    }
+
+    fn view(&self) -> MarkView {
+        let (revision, restart_from, detail) = match self {
+            Self::InitialStateBegin(at) | Self::InitialStateEnd(at) | Self::Bookmark(at) => {
+                (Some(at), None, None)
+            }
+            Self::Lagging(at) => {
+                let detail = "this watch was read too slowly and is closed; resume with \
+                              from=<restart_from>";
+                (Some(at), Some(at), Some(detail))
+            }
+            Self::Bye(at) => {
+                let detail =
+                    "this node is shutting down or its disk is full; resume on another one";
+                (Some(at), None, Some(detail))
+            }
+            Self::Compacted { restart_from } => {
+                let detail = "the next changes are no longer kept on this node; list again, or \
+                              watch without from=, and continue from there";
+                (None, Some(restart_from), Some(detail))
+            }
+            Self::Forbidden => {
+                let detail = "the token was revoked or lost the grant for this watch; resume with \
+                              another one after the last revision that you got";
+                (None, None, Some(detail))
+            }
+        };
+        let (revision, restart_from) = (revision.copied(), restart_from.copied());
+        MarkView { event: self.kind(), revision, restart_from, detail: detail.map(Into::into) }
+    }
+}
+
+/// The events for a page of `GET /v1/events`. They are encoded one by one, so that the size of the
+/// page is known while it is filled.
+#[derive(Default)]
+pub(crate) struct HistoryView {
+    events: Vec<Box<RawValue>>,
+    bytes: usize,
+}
+
+impl HistoryView {
+    /// Returns the number of events so far.
+    pub fn len(&self) -> usize {
+        self.events.len()
+    }
+
+    /// Returns the size of the events so far.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn add(&mut self, change: &Change, notification: Notification<'_>) {
+        let view = view_in(change, notification);
+        if let Some(event) = view.and_then(|view| to_raw_value(&view).ok()) {
+            self.bytes += event.get().len();
+            self.events.push(event);
+        }
+    }
+
+    /// Returns the complete JSON body. `covered` lists the ranges of revisions for which this
+    /// node's history has every change, and `first` is the cluster's first revision.
+    pub fn body(
+        self,
+        next_cursor: Option<String>,
+        covered: &[(Revision, Revision)],
+        first: Revision,
+    ) -> Bytes {
+        let (events, covered) = (self.events, covered.to_vec());
+        json(&EventList { events, next_cursor, covered, first_revision: first })
+    }
+}
+
+/// Returns the object that an event is about; `None` only for internal events, which clients never
+/// see.
+pub(crate) fn changed(notification: Notification<'_>) -> Option<Changed> {
+    let (event, kind) = (notification.event, notification.kind());
+    let app = event.app().map(AppName::to_string);
+    Some(Changed { kind: kind.as_str().into(), app, id: id(event, kind)?.into() })
+}
+
+/// Returns the memory that an object takes in a set, in bytes.
+pub(crate) fn changed_bytes(object: &Changed) -> usize {
+    2 * size_of::<Changed>() + object.app.as_ref().map_or(0, String::len) + object.id.len()
+}

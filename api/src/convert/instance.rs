@@ -1,0 +1,168 @@
+//! Registrations, patches and overrides of instances.
+
+use std::collections::BTreeMap;
+
+use roster_registry::catalog::Catalog;
+use roster_registry::command::{
+    Condition, MetadataPatch, Patch, PutOverride, Register, Registered,
+};
+use roster_registry::instance_profile::{Fields, PackedProfile};
+use roster_registry::limits::PAYLOAD_BYTES_MAX;
+use roster_registry::names::{Incarnation, InstanceKey, Revision};
+use roster_wire::instance::{
+    InstanceBody, InstanceView, OverrideBody, PatchBody, RegisteredView, heartbeat_interval,
+};
+use roster_wire::metadata::Metadata;
+use roster_wire::scalar::{Millis, Moment, parse_millis};
+use smol_str::SmolStr;
+
+use super::scalar::{
+    address, from_base64, metadata_within, parse_time, reason, ttl, unix_ms, weight,
+    within_short_text,
+};
+use crate::error::{ApiError, Invalid};
+use crate::http::access::SessionIds;
+use crate::registry::LastHeartbeat;
+
+/// Options of a registration that are not fields of the instance itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RegisterHow {
+    pub create_app: bool,
+    pub takeover: bool,
+    pub condition: Condition,
+}
+
+pub(crate) fn register(
+    body: InstanceBody,
+    key: InstanceKey,
+    how: RegisterHow,
+    session_ids: SessionIds,
+) -> Result<Register, ApiError> {
+    let session = body.session.as_deref().map(|text| session_ids.read(text)).transpose()?;
+    if session.is_some() && body.ttl.is_some() {
+        return Err(
+            Invalid::new("ttl", "cannot be combined with session, which has its own TTL").into()
+        );
+    }
+    Ok(Register {
+        key,
+        session,
+        ttl_ms: ttl("ttl", body.ttl)?,
+        profile: packed(&body)?,
+        takeover: how.takeover,
+        create_app: how.create_app.then_some(0),
+        condition: how.condition,
+    })
+}
+
+/// Validates the instance's fields and encodes them as a [`PackedProfile`], without making
+/// intermediate copies of the strings.
+fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
+    let no_metadata = Metadata::default();
+    let metadata = body.metadata.as_ref().unwrap_or(&no_metadata);
+    metadata_within(metadata.iter())?;
+    Ok(PackedProfile::from(Fields {
+        ip: address(text(&body.ip))?,
+        port: body.port.unwrap_or_default().0.into(),
+        hostname: within_short_text("hostname", text(&body.hostname))?,
+        version: within_short_text("version", text(&body.version))?,
+        zone: within_short_text("zone", text(&body.zone))?,
+        weight: weight(body.weight)?,
+        metadata: metadata.iter(),
+        payload: &payload(body.payload.as_deref().unwrap_or_default())?,
+    }))
+}
+
+fn text(text: &Option<SmolStr>) -> &str {
+    text.as_deref().unwrap_or_default()
+}
+
+fn payload(text: &str) -> Result<Vec<u8>, Invalid> {
+    let bytes = from_base64("payload", text)?;
+    if bytes.len() > PAYLOAD_BYTES_MAX {
+        let why = format!("is {} bytes; the limit is {PAYLOAD_BYTES_MAX}", bytes.len());
+        return Err(Invalid::new("payload", why));
+    }
+    Ok(bytes)
+}
+
+pub(crate) fn patch(
+    body: PatchBody,
+    key: InstanceKey,
+    incarnation: Option<Incarnation>,
+    condition: Condition,
+) -> Result<Patch, Invalid> {
+    let metadata = match body.metadata {
+        None => MetadataPatch::default(),
+        Some(None) => MetadataPatch { clear: true, entries: BTreeMap::new() },
+        Some(Some(entries)) => MetadataPatch { clear: false, entries },
+    };
+    let entries = metadata.entries.iter();
+    metadata_within(entries.map(|(k, v)| (k.as_str(), v.as_deref().unwrap_or_default())))?;
+    Ok(Patch {
+        key,
+        incarnation,
+        metadata,
+        weight: body.weight.map(weight).transpose()?,
+        payload: body
+            .payload
+            .map(|to| payload(&to.unwrap_or_default()).map(serde_bytes::ByteBuf::from))
+            .transpose()?,
+        condition,
+    })
+}
+
+/// Creates the answer to a registration.
+pub(crate) fn registered_view(
+    key: &InstanceKey,
+    registered: Registered,
+    revision: Revision,
+    session_ids: SessionIds,
+    catalog: &Catalog,
+) -> RegisteredView {
+    let session = catalog.session(registered.session);
+    let is_own = registered.created || session.is_some_and(|session| session.is_private());
+    RegisteredView {
+        app: key.app.as_str().into(),
+        id: key.id.as_str().into(),
+        incarnation: registered.incarnation,
+        // The full session id includes a secret code that proves ownership. A caller may update
+        // an instance on someone else's shared session, and then gets the id without the code.
+        session: if is_own {
+            session_ids.full(registered.session).into()
+        } else {
+            registered.session.to_string()
+        },
+        ttl: Millis(registered.ttl_ms),
+        heartbeat_interval: heartbeat_interval(registered.ttl_ms),
+        revision,
+    }
+}
+
+pub(crate) fn put_override(body: OverrideBody, key: InstanceKey) -> Result<PutOverride, Invalid> {
+    Ok(PutOverride {
+        key,
+        state: body.state.into(),
+        reason: reason(body.reason.unwrap_or_default())?,
+        expires_in_ms: body.expires.as_deref().map(expires_in).transpose()?,
+    })
+}
+
+pub(crate) fn expires_in(text: &str) -> Result<u64, Invalid> {
+    let wrong = || Invalid::new("expires", "must be a duration (\"2h\") or a time in the future");
+    let ms = match parse_time(text) {
+        Some(Moment(at)) => at.saturating_sub(unix_ms()),
+        None => parse_millis(text).map_err(|_| wrong())?.0,
+    };
+    if ms == 0 { Err(wrong()) } else { Ok(ms) }
+}
+
+/// Adds the time of the instance's last heartbeat, and `observed`: whether it stays registered only
+/// because other processes send heartbeats on its behalf.
+pub(crate) fn with_last_heartbeat(view: InstanceView, last: Option<LastHeartbeat>) -> InstanceView {
+    InstanceView {
+        last_heartbeat: Some(last.map(|last| Moment(last.wall_ms))),
+        observed: last.map(|last| last.is_observed),
+        ..view
+    }
+}

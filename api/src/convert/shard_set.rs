@@ -1,0 +1,163 @@
+//! Shard sets: configuration, distribution of the shards, and the desired number of workers.
+
+use std::collections::BTreeSet;
+
+use roster_registry::catalog::Catalog;
+use roster_registry::command::{Condition, CoveredApps, PutShardSet, ShardSetConfig};
+use roster_registry::limits::{SHARD_COPIES_MAX, SHARD_SET_APPS_MAX};
+use roster_registry::names::{AppName, InstanceId, ShardSetName};
+use roster_registry::shards::scaling::{ScalingPolicy, ScalingState, reason};
+use roster_registry::shards::{Counts, ShardTable, Simulation, Worker};
+use roster_wire::scalar::{Integer, Millis, Moment};
+use roster_wire::shard_set::{
+    ALL, DesiredView, JoiningWorker, PlanBody, ScalingBody, ScalingView, ShardSetBody,
+};
+use smol_str::SmolStr;
+
+use super::ring::SIMULATED_MAX;
+use super::scalar::{metadata_within, short_text, weight};
+use crate::error::{ApiError, Invalid};
+use crate::registry::{Alarm, DesiredWorkers};
+
+/// Default cooldown: the desired number of workers drops only after fewer workers would have
+/// sufficed for this long.
+const COOLDOWN: Millis = Millis(5 * 60 * 1000);
+
+pub(crate) fn put_shard_set(
+    body: ShardSetBody,
+    set: ShardSetName,
+    condition: Condition,
+) -> Result<PutShardSet, Invalid> {
+    let metadata = body.metadata.unwrap_or_default();
+    let texts = metadata.iter();
+    metadata_within(texts.map(|(k, v)| (k.as_str(), v.as_deref().unwrap_or_default())))?;
+    let config = ShardSetConfig {
+        workers: body.workers,
+        apps: covered(body.apps)?,
+        copies: copies(body.copies.map_or(1, |Integer(copies)| copies))?,
+        scaling: body.scaling.map(scaling_policy).transpose()?,
+        metadata,
+    };
+    Ok(PutShardSet { set, config, condition })
+}
+
+fn covered(apps: Vec<SmolStr>) -> Result<CoveredApps, Invalid> {
+    let invalid = |why: String| Err(Invalid::new("apps", why));
+    let all = apps.iter().any(|app| app == ALL);
+    match apps.len() {
+        0 => invalid("must not be empty; use [\"*\"] for all apps but the workers' own".into()),
+        1 if all => Ok(CoveredApps::All),
+        _ if all => invalid("has \"*\" besides other names; use it alone, for all apps".into()),
+        count if count > SHARD_SET_APPS_MAX => {
+            invalid(format!("names {count} apps; the limit is {SHARD_SET_APPS_MAX}"))
+        }
+        _ => {
+            let apps = apps.into_iter().map(AppName::new).collect::<Result<BTreeSet<_>, _>>();
+            apps.map(CoveredApps::Apps).map_err(Invalid::name("apps"))
+        }
+    }
+}
+
+fn copies(number: u64) -> Result<u8, Invalid> {
+    u8::try_from(number)
+        .ok()
+        .filter(|copies| (1..=SHARD_COPIES_MAX).contains(copies))
+        .ok_or_else(|| Invalid::new("copies", format!("must be 1 to {SHARD_COPIES_MAX}")))
+}
+
+fn scaling_policy(body: ScalingBody) -> Result<ScalingPolicy, Invalid> {
+    let invalid = |why| Invalid::new("scaling", why);
+    let policy = ScalingPolicy {
+        shards_per_worker: body.shards_per_worker.ok_or(invalid("needs shards_per_worker"))?.0,
+        min: body.min.unwrap_or(Integer(1)).0,
+        max: body.max.ok_or(invalid("needs max, the maximum number of workers"))?.0,
+        cooldown_ms: body.cooldown.unwrap_or(COOLDOWN).0,
+    };
+    if policy.shards_per_worker == 0 {
+        return Err(invalid("needs a shards_per_worker of 1 or more"));
+    }
+    if policy.max == 0 || policy.min > policy.max {
+        return Err(invalid("needs a max of 1 or more, and not below min"));
+    }
+    Ok(policy)
+}
+
+/// Returns an alarm for each set with shards that nobody works on.
+pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
+    catalog.shard_sets().filter_map(|(name, set)| {
+        let since_ms = set.record.without_workers_since_ms?;
+        let Counts { unassigned, suspect, available_workers, .. } = set.table.counts();
+        let workers = &set.record.config.workers;
+        let mut causes = Vec::new();
+        if unassigned > 0 && available_workers == 0 {
+            causes.push(format!(
+                "(unassigned: {unassigned}), because no instance of app {workers} is up. Start one, \
+                 or put one that is draining or in maintenance back into service (roster instance \
+                 resume)"
+            ));
+        }
+        if suspect > 0 {
+            causes.push(format!(
+                "(suspect: {suspect}), because their holders send no heartbeats, but are not evicted \
+                 yet. If those are really gone, run `roster cluster evictions allow --app {workers}`"
+            ));
+        }
+        let causes = causes.iter().map(|why| format!("shards of shard set {name} {why}"));
+        let causes = causes.reduce(|first, second| format!("{first}. Nor on {second}"))?;
+        Some(Alarm::new("no-workers", since_ms, format!("nobody works on {causes}")))
+    })
+}
+
+/// Creates the view. `now_ms` is the cluster time, a clock that advances only while there is a
+/// leader. It is not the wall-clock time.
+pub(crate) fn scaling_view(
+    table: &ShardTable,
+    policy: &ScalingPolicy,
+    state: &ScalingState,
+    now_ms: u64,
+    history: Vec<DesiredWorkers>,
+) -> ScalingView {
+    let Counts { shards, workers, available_workers: current, .. } = table.counts();
+    let too_many = current.saturating_sub(state.desired as usize);
+    // `ShardTable::victims` begins with the workers that are not up. They are skipped, because
+    // `current` does not count them.
+    let unavailable = workers - current;
+    let victims = match too_many {
+        0 => Vec::new(),
+        _ => table.victims(unavailable + too_many).split_off(unavailable),
+    };
+    ScalingView {
+        desired: state.desired,
+        current,
+        min: policy.min,
+        max: policy.max,
+        reason: reason(policy, state, shards as u64, now_ms),
+        victims,
+        shards,
+        history: history
+            .into_iter()
+            .map(|DesiredWorkers { at_ms, desired }| DesiredView { since: Moment(at_ms), desired })
+            .collect(),
+    }
+}
+
+pub(crate) fn simulate(body: PlanBody, table: &ShardTable) -> Result<Simulation, ApiError> {
+    let (join, leave) = (body.join.unwrap_or_default(), body.leave.unwrap_or_default());
+    let named = join.len() + leave.len();
+    if named > SIMULATED_MAX {
+        let detail = format!("{named} workers are over the limit of {SIMULATED_MAX}");
+        return Err(ApiError::too_large(detail));
+    }
+    if let Some(id) = leave.iter().find(|id| table.worker(id).is_none()) {
+        let why = format!("names {id:?}, which is not a worker of the set");
+        return Err(Invalid::new("leave", why).into());
+    }
+    let join = join.into_iter().map(worker);
+    let join = join.collect::<Result<Vec<_>, _>>()?;
+    Ok(table.simulate(&join, &leave))
+}
+
+fn worker(body: JoiningWorker) -> Result<(InstanceId, Worker), Invalid> {
+    let zone = short_text("zone", body.zone.unwrap_or_default())?;
+    Ok((body.id, Worker { weight: weight(body.weight)?, zone, available: true, suspect: false }))
+}

@@ -1,0 +1,89 @@
+//! Tokens and their grants.
+
+use roster_registry::access::{Digest, Grants, LOCAL};
+use roster_registry::command::{Condition, PutToken};
+use roster_registry::limits::GRANTS_MAX;
+use roster_registry::names::TokenName;
+use roster_registry::quota::{Quota, Usage};
+use roster_wire::scalar::Millis;
+use roster_wire::token::{TokenBody, UsageView};
+
+use super::instance::expires_in;
+use super::scalar::short_text;
+use crate::error::Invalid;
+use crate::http::budget::{Budget, Resource};
+
+pub(crate) fn put_token(
+    body: TokenBody,
+    name: TokenName,
+    condition: Condition,
+) -> Result<PutToken, Invalid> {
+    if name.as_str() == LOCAL {
+        let why = "cannot be local, which stands for callers through the admin socket";
+        return Err(Invalid::new("name", why));
+    }
+    if body.grants.len() > GRANTS_MAX {
+        let why = format!("has {} items; the limit is {GRANTS_MAX}", body.grants.len());
+        return Err(Invalid::new("grants", why));
+    }
+    let grants = body.grants.iter().map(|grant| grant.parse()).collect::<Result<_, _>>();
+    let grants = grants.map_err(|why| Invalid::new("grants", format!("is not valid: {why}")))?;
+    let secret = body.sha256.as_deref().map(digest).transpose()?;
+    if name.is_anonymous() && secret.is_some() {
+        let why = "cannot be set for anonymous, which holds the grants of callers without a \
+                   token";
+        return Err(Invalid::new("sha256", why));
+    }
+    let of_secret = [("expires", body.expires.is_some()), ("overlap", body.overlap.is_some())];
+    if let Some((field, _)) = of_secret.iter().find(|(_, is_given)| *is_given && secret.is_none()) {
+        return Err(Invalid::new(*field, "is only for a new secret; give its sha256, too"));
+    }
+    Ok(PutToken {
+        name,
+        grants: Grants(grants),
+        quotas: body
+            .quotas
+            .into_iter()
+            .flatten()
+            .filter_map(|(quota, limit)| Some((quota, limit?.0)))
+            .collect(),
+        note: short_text("note", body.note.unwrap_or_default())?,
+        secret,
+        expires_in_ms: body.expires.as_deref().map(expires_in).transpose()?,
+        overlap_ms: body.overlap.map_or(0, |Millis(ms)| ms),
+        condition,
+    })
+}
+
+/// Parses 64 hexadecimal digits.
+fn digest(text: &str) -> Result<Digest, Invalid> {
+    let wrong = || Invalid::new("sha256", "must be 64 hexadecimal digits");
+    let mut digest = [0; 32];
+    if text.len() != 2 * digest.len() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(wrong());
+    }
+    for (byte, digits) in digest.iter_mut().zip(text.as_bytes().chunks(2)) {
+        let digits = str::from_utf8(digits).map_err(|_| wrong())?;
+        *byte = u8::from_str_radix(digits, 16).map_err(|_| wrong())?;
+    }
+    Ok(Digest(digest))
+}
+
+/// Returns all quotas of the token that has this `budget` and has `stored` this much.
+pub(crate) fn usage(budget: &Budget, stored: Usage) -> Vec<UsageView> {
+    let used = |quota| match quota {
+        Quota::Objects => stored.objects,
+        Quota::Bytes => stored.bytes,
+        Quota::ShardSets => stored.shard_sets,
+        Quota::Connections => budget.used(Resource::Connections),
+        Quota::Watches => budget.used(Resource::Watches),
+        Quota::BytesInFlight => budget.used(Resource::Traffic),
+        Quota::BackgroundPercent => budget.used_background_percent(),
+    };
+    let view = |quota: Quota| UsageView {
+        quota: quota.as_str().into(),
+        used: used(quota),
+        limit: budget.quota(quota),
+    };
+    Quota::ALL.map(view).into()
+}

@@ -1,0 +1,134 @@
+//! Apps and their policies.
+
+use roster_registry::catalog::{App, Catalog, Counts};
+use roster_registry::command::AppPolicy;
+use roster_registry::names::{AppName, Revision};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::scalar::{Integer, Millis};
+use crate::schemas::AppKind;
+
+/// The policy of an app. Fields that are left out get their default values.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({
+    "kind": 0, "ttl": "15s", "ttl_min": "5s", "ttl_max": "1m", "remove_when_empty_after": "1h",
+})))]
+pub struct PolicyBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<AppKind>)]
+    pub kind: Option<Integer<i32>>,
+    /// Default TTL of the app's instances.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<Millis>,
+    /// Minimum TTL that an instance may choose.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_min: Option<Millis>,
+    /// Maximum TTL that an instance may choose.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_max: Option<Millis>,
+    /// Time without instances after which the app is deleted; never if left out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remove_when_empty_after: Option<Millis>,
+    /// Makes every node export the app's instance counts as the metric `roster_app_instances`. At
+    /// most 200 apps can enable this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<bool>,
+    /// Whether evictions of the app's instances slow down when many expire at once. If left out,
+    /// they do, except for workers of shard sets and for instances whose session holds or waits for
+    /// a lock or an election.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub self_preservation: Option<bool>,
+}
+
+/// An app with its policy and the number of its instances.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AppView {
+    pub app: String,
+    pub kind: i32,
+    #[schema(required)]
+    pub ttl: Option<Millis>,
+    #[schema(required)]
+    pub ttl_min: Option<Millis>,
+    #[schema(required)]
+    pub ttl_max: Option<Millis>,
+    #[schema(required)]
+    pub remove_when_empty_after: Option<Millis>,
+    pub metrics: bool,
+    #[schema(required)]
+    pub self_preservation: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub counts: Option<CountsView>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+impl AppView {
+    pub fn new(
+        app: &AppName,
+        policy: &AppPolicy,
+        counts: Option<Counts>,
+        revision: Revision,
+    ) -> Self {
+        Self {
+            app: app.as_str().into(),
+            kind: policy.kind,
+            ttl: policy.ttl_ms.map(Millis),
+            ttl_min: policy.ttl_min_ms.map(Millis),
+            ttl_max: policy.ttl_max_ms.map(Millis),
+            remove_when_empty_after: policy.remove_when_empty_after_ms.map(Millis),
+            metrics: policy.metrics,
+            self_preservation: policy.self_preservation,
+            counts: counts.map(CountsView::from),
+            revision,
+        }
+    }
+}
+
+/// Number of live instances by state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CountsView {
+    pub up: u64,
+    pub suspect: u64,
+    pub draining: u64,
+    pub maintenance: u64,
+}
+
+impl From<Counts> for CountsView {
+    fn from(counts: Counts) -> Self {
+        let Counts { up, suspect, draining, maintenance } = counts;
+        Self { up, suspect, draining, maintenance }
+    }
+}
+
+/// An app in a list.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AppLine {
+    pub app: String,
+    pub kind: i32,
+    pub counts: CountsView,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+impl AppLine {
+    pub fn of(catalog: &Catalog, name: &AppName, app: &App) -> Self {
+        Self {
+            app: name.as_str().into(),
+            kind: app.record.policy.kind,
+            counts: catalog.counts(name).into(),
+            revision: app.record.revision,
+        }
+    }
+}
+
+/// The answer to the deletion of an app.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AppDeleted {
+    pub app: String,
+    /// Number of instances that were deleted with the app.
+    pub instances: u64,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}

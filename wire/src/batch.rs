@@ -1,0 +1,147 @@
+//! `POST /v1/instances:batch`: many registrations and deregistrations, each with its own result.
+
+use roster_registry::names::{AppName, InstanceId, Revision};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use utoipa::ToSchema;
+
+use crate::error::{Code, Outcome};
+use crate::instance::{ChangedView, RegisteredView};
+use crate::metadata::Metadata;
+use crate::scalar::{Integer, Millis};
+use crate::schemas::{Address, Name, Payload, Port, SessionText, ShortText, Weight};
+
+/// Up to 5,000 registrations and deregistrations. An invalid item does not affect the others.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"items": [
+    {"op": "register", "app": "pay", "id": "10.0.0.1:8719", "ip": "10.0.0.1", "port": 8719, "ttl": "30s"},
+    {"op": "deregister", "app": "pay", "id": "10.0.0.2:8719"},
+]})))]
+#[schema(bound = "")]
+pub struct BatchBody<I = Vec<ItemBody>> {
+    // A node parses the items one by one, so that an invalid one does not affect the others.
+    #[schema(value_type = Vec<ItemBody>)]
+    pub items: I,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Op {
+    Register,
+    Deregister,
+}
+
+/// An item of a batch: the operation, the instance, and for registrations its record.
+//
+// Repeats the fields of `InstanceBody`, since serde cannot reject unknown fields of a flattened
+// struct.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ItemBody {
+    pub op: Op,
+    #[schema(value_type = Name)]
+    pub app: AppName,
+    #[schema(value_type = Name)]
+    pub id: InstanceId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    pub incarnation: Option<Integer<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub create_app: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Address>)]
+    pub ip: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Port>)]
+    pub port: Option<Integer<u16>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ShortText>)]
+    pub hostname: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ShortText>)]
+    pub version: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ShortText>)]
+    pub zone: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Weight>)]
+    pub weight: Option<Integer<u64>>,
+    /// A key whose value is null counts as absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    pub metadata: Option<Metadata>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Payload>)]
+    pub payload: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<Millis>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<SessionText>)]
+    pub session: Option<SmolStr>,
+}
+
+impl ItemBody {
+    /// Creates an item whose other fields are left out.
+    pub fn new(op: Op, app: AppName, id: InstanceId) -> Self {
+        Self {
+            op,
+            app,
+            id,
+            incarnation: None,
+            takeover: None,
+            create_app: None,
+            ip: None,
+            port: None,
+            hostname: None,
+            version: None,
+            zone: None,
+            weight: None,
+            metadata: None,
+            payload: None,
+            ttl: None,
+            session: None,
+        }
+    }
+}
+
+/// The results of a batch, in the order of its items.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BatchView {
+    pub results: Vec<ItemView>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum ItemView {
+    Registered(RegisteredView),
+    Deregistered(ChangedView),
+    Failed(ItemFailed),
+}
+
+/// The error of an item that had no effect, or whose outcome is unknown.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ItemFailed {
+    pub code: String,
+    pub detail: String,
+    pub outcome: Outcome,
+}
+
+impl ItemFailed {
+    /// Sets the outcome to `none` (no effect), for an item that was never proposed. A large batch
+    /// takes several log entries. If one fails, the later entries are not proposed, and their items
+    /// get a copy of its error.
+    pub fn never_sent(self) -> Self {
+        Self { outcome: Outcome::Nothing, ..self }
+    }
+
+    /// The error for an item without a result from the leader, which would be a bug.
+    pub fn missing() -> Self {
+        let detail = "the leader returned no result for this item".to_owned();
+        Self { code: Code::Timeout.as_str().to_owned(), detail, outcome: Outcome::Unknown }
+    }
+}

@@ -1,0 +1,215 @@
+//! The status of the cluster and its nodes.
+
+use roster_registry::names::Revision;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use utoipa::ToSchema;
+
+use crate::app::CountsView;
+use crate::scalar::{Hex, Integer, Moment};
+use crate::self_preservation::SelfPreservationView;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    Leader,
+    Follower,
+    Candidate,
+    /// Has all data, but does not vote.
+    Standby,
+    /// Raft is not running: the node is joining, loading its state, or stopped.
+    Outside,
+}
+
+impl Role {
+    /// Returns the word that stands for it in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Follower => "follower",
+            Self::Candidate => "candidate",
+            Self::Standby => "standby",
+            Self::Outside => "outside",
+        }
+    }
+}
+
+/// The status of a node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct NodeView {
+    pub id: String,
+    #[schema(required)]
+    pub cluster_id: Option<String>,
+    pub role: Role,
+    #[schema(required)]
+    pub leader: Option<String>,
+    pub term: u64,
+    /// The highest log index that the node knows to be committed.
+    pub commit: u64,
+    /// The last log index that the node has applied.
+    pub applied: u64,
+    pub state_hash: Hex,
+    /// Pairs of a log index and the hash of the whole replicated state at that index, for comparing
+    /// nodes. Covers the most recent indexes that are divisible by 1,024, oldest first.
+    pub state_hashes: Vec<(u64, Hex)>,
+    pub version: String,
+    /// CPU time in seconds that the process has used.
+    pub cpu_seconds: f64,
+    /// Resident memory of the process in bytes.
+    pub memory_bytes: u64,
+    /// Progress of loading the state after a start; absent once it is loaded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loading: Option<String>,
+}
+
+/// Settings and log lines of a node, to find out why it does not work as expected.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DiagnosticsView {
+    /// The time by the node's clock.
+    pub time: Moment,
+    /// The node's settings, including those left at their defaults.
+    #[schema(value_type = HashMap<String, Value>)]
+    pub settings: Map<String, Value>,
+    /// The node's most recent log messages, oldest first.
+    pub log: Vec<String>,
+}
+
+/// The cluster as seen by the node that answers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterView {
+    #[schema(required)]
+    pub cluster_id: Option<String>,
+    #[schema(required)]
+    pub leader: Option<String>,
+    pub term: u64,
+    /// The cluster's level: the newest version of commands that it may write to its log. Operators
+    /// raise the level after upgrading all nodes.
+    pub level: u32,
+    /// True if all nodes have answered and their software versions allow raising `level`.
+    pub can_upgrade: bool,
+    /// Number of nodes that should vote. The others are standbys, which have all data but no vote.
+    pub voters: usize,
+    pub nodes: Vec<MemberView>,
+    pub alarms: Vec<AlarmView>,
+    /// The state of self-preservation, including operators' orders to allow or suspend evictions.
+    /// Null if it is inactive and there are no such orders.
+    #[schema(required)]
+    pub self_preservation: Option<SelfPreservationView>,
+    pub counts: CountsView,
+    /// Number of successful heartbeats in the last second; null if the leader did not answer.
+    #[schema(required)]
+    pub heartbeats_per_second: Option<u64>,
+    pub ttl_scale: TtlScaleView,
+}
+
+/// The cluster's load in the last day.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SamplesView {
+    /// The samples, oldest first. They are 5 seconds apart for the last 10 minutes, and 2 minutes
+    /// apart before that.
+    pub samples: Vec<SampleView>,
+}
+
+/// The load of the cluster at one time.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SampleView {
+    pub time: Moment,
+    /// Number of instances that are up.
+    pub up: u64,
+    pub instances: u64,
+    /// Number of successful heartbeats in the second before `time`; null if the leader did not
+    /// answer.
+    #[schema(required)]
+    pub heartbeats_per_second: Option<u64>,
+}
+
+/// The answer to an upgrade. `level` is the newest command version that the cluster may write to
+/// its Raft log from now on.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct UpgradedView {
+    pub level: u32,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The number of nodes that should vote.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"count": 5})))]
+pub struct VotersBody {
+    /// The number of voters: 1, 3, 5 or 7.
+    #[schema(value_type = u32)]
+    pub count: Integer<u32>,
+}
+
+/// The answer to setting the number of voters.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct VotersChanged {
+    pub count: u32,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The answer to draining, resuming or removing a node, or to making it the leader.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct NodeChanged {
+    pub node: String,
+    /// The current leader.
+    #[schema(required)]
+    pub leader: Option<String>,
+}
+
+/// The factors, in percent, by which TTLs and heartbeat intervals are scaled while there are too
+/// many heartbeats. 100 means no scaling.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct TtlScaleView {
+    /// The factor applied to the TTLs and heartbeat intervals in answers to clients.
+    pub advertised: u32,
+    /// The factor that the leader applies to TTLs when it checks for expiry. Stays higher than
+    /// `advertised` while clients may still rely on an earlier, longer TTL.
+    pub enforced: u32,
+}
+
+/// A node of the cluster. Fields that only the node itself knows are null if it did not answer.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct MemberView {
+    pub id: String,
+    pub api: String,
+    pub peer: String,
+    #[schema(required)]
+    pub role: Option<Role>,
+    /// True for a Raft voter. False for a standby, which has all data but no vote.
+    pub votes: bool,
+    /// True while an operator keeps the node from leading.
+    pub drained: bool,
+    /// True if a majority of the voters would remain available if this node stopped now.
+    pub may_stop: bool,
+    #[schema(required)]
+    pub commit: Option<u64>,
+    #[schema(required)]
+    pub applied: Option<u64>,
+    /// Number of log entries by which the node lags behind the highest commit index of all nodes;
+    /// null until the node has applied a snapshot or a log entry.
+    #[schema(required)]
+    pub lag: Option<u64>,
+    #[schema(required)]
+    pub state_hash: Option<Hex>,
+    /// The log index at which the node's state had the hash `state_hash`.
+    #[schema(required)]
+    pub state_hash_at: Option<u64>,
+    #[schema(required)]
+    pub version: Option<String>,
+    /// The time at which the node last sent a complete backup; null if it has sent none since its
+    /// start.
+    #[schema(required)]
+    pub last_backup: Option<Moment>,
+}
+
+/// An alarm of the cluster.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AlarmView {
+    pub code: String,
+    pub since: Moment,
+    /// A human-readable description of the cause, the affected part of the cluster, and the remedy.
+    pub detail: String,
+}

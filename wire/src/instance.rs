@@ -1,0 +1,312 @@
+//! Instances, their registrations and the overrides on them.
+
+use std::collections::BTreeMap;
+
+use roster_registry::catalog::{Catalog, Instance, Override, State};
+use roster_registry::command::OverrideState;
+use roster_registry::limits::HEARTBEATS_PER_TTL;
+use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, Revision, SessionId};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use utoipa::ToSchema;
+
+use crate::metadata::Metadata;
+use crate::scalar::{Base64, Integer, Millis, Moment, Text, present};
+use crate::schemas::{
+    Address, Expires, InstanceState, MetadataText, Payload, Port, ReasonText, SessionText,
+    ShortText, Weight,
+};
+
+/// The full record of an instance, for its registration.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({
+    "ip": "10.0.0.1", "port": 8719, "hostname": "host-1", "version": "1.8.9", "zone": "a",
+    "metadata": {"build": "47"}, "ttl": "30s",
+})))]
+pub struct InstanceBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Address>)]
+    pub ip: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Port>)]
+    pub port: Option<Integer<u16>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ShortText>)]
+    pub hostname: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ShortText>)]
+    pub version: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ShortText>)]
+    pub zone: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Weight>)]
+    pub weight: Option<Integer<u64>>,
+    /// A key whose value is null counts as absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    pub metadata: Option<Metadata>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Payload>)]
+    pub payload: Option<String>,
+    /// TTL of the instance. If left out, the instance gets the default TTL of its app. Cannot be
+    /// combined with `session`, because a session has its own TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<Millis>,
+    /// The session that owns the instance. If left out, a private session is created for this
+    /// instance alone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<SessionText>)]
+    pub session: Option<SmolStr>,
+}
+
+/// A JSON merge patch, in which null resets a field.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PatchBody {
+    /// Metadata to change. A key whose value is null is removed. Null instead of the object removes
+    /// all keys.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    pub metadata: Option<Option<BTreeMap<SmolStr, Option<SmolStr>>>>,
+    /// Null resets the weight to 1.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Weight>)]
+    pub weight: Option<Option<Integer<u64>>>,
+    /// Null removes the payload.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Payload>)]
+    pub payload: Option<Option<String>>,
+}
+
+/// The answer to a registration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({
+    "app": "pay", "id": "10.0.0.1:8719", "incarnation": 812, "session": "1", "ttl": "30s",
+    "heartbeat_interval": "10s", "revision": 812,
+})))]
+pub struct RegisteredView {
+    pub app: String,
+    pub id: String,
+    #[schema(value_type = u64)]
+    pub incarnation: Incarnation,
+    #[schema(value_type = SessionText)]
+    pub session: String,
+    pub ttl: Millis,
+    pub heartbeat_interval: Millis,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// Returns the interval at which a client with this TTL should send heartbeats.
+pub fn heartbeat_interval(ttl_ms: u64) -> Millis {
+    Millis(ttl_ms / HEARTBEATS_PER_TTL)
+}
+
+/// The answer to a change or a deregistration.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ChangedView {
+    pub app: String,
+    pub id: String,
+    #[schema(value_type = u64)]
+    pub incarnation: Incarnation,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+impl ChangedView {
+    pub fn new(key: &InstanceKey, incarnation: Incarnation, revision: Revision) -> Self {
+        Self { app: key.app.as_str().into(), id: key.id.as_str().into(), incarnation, revision }
+    }
+}
+
+/// An instance with its record and state.
+//
+// Lists have thousands of these, so the texts are `SmolStr`s, which mostly need no allocation.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct InstanceView {
+    #[schema(value_type = String)]
+    pub app: SmolStr,
+    #[schema(value_type = String)]
+    pub id: SmolStr,
+    #[schema(value_type = u64)]
+    pub incarnation: Incarnation,
+    #[schema(value_type = String)]
+    pub ip: SmolStr,
+    pub port: u32,
+    #[schema(value_type = String)]
+    pub hostname: SmolStr,
+    #[schema(value_type = String)]
+    pub version: SmolStr,
+    #[schema(value_type = String)]
+    pub zone: SmolStr,
+    pub weight: u16,
+    #[schema(value_type = MetadataText)]
+    pub metadata: Metadata,
+    pub payload: Base64,
+    #[schema(value_type = InstanceState)]
+    pub state: SmolStr,
+    /// The override with which an operator has set `state` to `draining` or `maintenance`, if any.
+    /// Always absent in events.
+    #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
+    pub overridden: Option<SetOverrideView>,
+    pub ttl: Millis,
+    #[schema(value_type = SessionText)]
+    pub session: Text<SessionId>,
+    pub registered_at: Moment,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+    /// The time of the last heartbeat that the instance sent itself. In lists, only present with
+    /// `heartbeats=true`. Null if the leader does not know the session, or in a stale read of a
+    /// single instance.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub last_heartbeat: Option<Option<Moment>>,
+    /// True if the instance stays registered only because other processes send heartbeats on its
+    /// behalf (with `observed=true`). Present if `last_heartbeat` has a value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub observed: Option<bool>,
+}
+
+impl InstanceView {
+    pub fn new(catalog: &Catalog, app: &AppName, id: &InstanceId, instance: &Instance) -> Self {
+        let key = InstanceKey::new(app.clone(), id.clone());
+        let ttl_ms = catalog.session(instance.session).map_or(0, |s| s.ttl_ms());
+        let overridden = catalog.override_of(&key).map(SetOverrideView::from);
+        Self { overridden, ..Self::from_parts(app, id, instance, catalog.state_of(&key), ttl_ms) }
+    }
+
+    pub fn from_parts(
+        app: &AppName,
+        id: &InstanceId,
+        instance: &Instance,
+        state: State,
+        ttl_ms: u64,
+    ) -> Self {
+        let profile = &instance.profile;
+        Self {
+            app: app.clone().into(),
+            id: id.clone().into(),
+            incarnation: instance.incarnation,
+            ip: profile.ip().into(),
+            port: profile.port(),
+            hostname: profile.hostname().into(),
+            version: profile.version().into(),
+            zone: profile.zone().into(),
+            weight: profile.weight(),
+            metadata: profile.metadata().collect(),
+            payload: Base64(profile.payload().into()),
+            state: state.as_str().into(),
+            overridden: None,
+            ttl: Millis(ttl_ms),
+            session: Text(instance.session),
+            registered_at: Moment(instance.registered_at_ms),
+            revision: instance.revision,
+            last_heartbeat: None,
+            observed: None,
+        }
+    }
+}
+
+/// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OverrideBody {
+    pub state: OutOfServiceState,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ReasonText>)]
+    pub reason: Option<SmolStr>,
+    /// The expiry of the override: a duration from now (`"2h"`), or an RFC 3339 time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Expires>)]
+    pub expires: Option<SmolStr>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OutOfServiceState {
+    Draining,
+    Maintenance,
+}
+
+impl OutOfServiceState {
+    /// Returns the word that stands for it in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Draining => "draining",
+            Self::Maintenance => "maintenance",
+        }
+    }
+}
+
+impl From<OverrideState> for OutOfServiceState {
+    fn from(value: OverrideState) -> Self {
+        match value {
+            OverrideState::Draining => Self::Draining,
+            OverrideState::Maintenance => Self::Maintenance,
+        }
+    }
+}
+
+impl From<OutOfServiceState> for OverrideState {
+    fn from(value: OutOfServiceState) -> Self {
+        match value {
+            OutOfServiceState::Draining => Self::Draining,
+            OutOfServiceState::Maintenance => Self::Maintenance,
+        }
+    }
+}
+
+/// The reason why an operator has overridden an instance's state, and the override's start and end.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SetOverrideView {
+    pub reason: String,
+    pub since: Moment,
+    #[schema(required)]
+    pub expires: Option<Moment>,
+}
+
+impl From<&Override> for SetOverrideView {
+    fn from(state_override: &Override) -> Self {
+        Self {
+            reason: state_override.reason.as_str().into(),
+            since: Moment(state_override.since_ms),
+            expires: state_override.expires_wall_ms.map(Moment),
+        }
+    }
+}
+
+/// An override, with which an operator sets an instance's state to `draining` or `maintenance`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OverrideView {
+    pub app: String,
+    pub id: String,
+    pub state: OutOfServiceState,
+    #[serde(flatten)]
+    pub set: SetOverrideView,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+impl OverrideView {
+    pub fn new(key: &InstanceKey, state_override: &Override) -> Self {
+        Self {
+            app: key.app.as_str().into(),
+            id: key.id.as_str().into(),
+            state: state_override.state.into(),
+            set: state_override.into(),
+            revision: state_override.revision,
+        }
+    }
+}
+
+/// The answer to setting or removing an instance's override (`draining` or `maintenance`).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OverrideChanged {
+    pub app: String,
+    pub id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<OutOfServiceState>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}

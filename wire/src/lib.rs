@@ -1,0 +1,32 @@
+//! The messages of the HTTP API, one file per resource. The server, the Rust client, the command
+//! line and the tests all use these types. They are separate from the types of the registry, so
+//! that the state machine can change without changing the API.
+//!
+//! A type named `…Body` is the body of a request, and refuses unknown fields. The node checks its
+//! values. Answers ignore unknown fields, and keep the words that a newer node may add to (error
+//! codes, kinds of events, states and reasons) as strings.
+//!
+//! The doc comments of the messages and their fields are part of the OpenAPI document.
+
+pub mod app;
+pub mod assignment;
+pub mod batch;
+pub mod cluster;
+pub mod document;
+pub mod error;
+pub mod event;
+pub mod headers;
+pub mod heartbeat;
+pub mod instance;
+pub mod keys;
+pub mod list;
+pub mod lock;
+pub mod metadata;
+pub mod ring;
+pub mod scalar;
+pub mod schemas;
+pub mod self_preservation;
+pub mod session;
+pub mod shard;
+pub mod shard_set;
+pub mod token;

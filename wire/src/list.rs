@@ -1,0 +1,63 @@
+//! Pages of lists.
+//!
+//! The items of a page are a `Vec` by default. A node puts a type in its place that makes each item
+//! while the page is encoded, so that it never holds a copy of all of them.
+
+use roster_registry::names::Revision;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::app::AppLine;
+use crate::assignment::{SetShardView, WorkerLine};
+use crate::document::DocumentView;
+use crate::instance::InstanceView;
+use crate::lock::{ElectionView, LockView};
+use crate::session::SessionView;
+use crate::shard::ShardView;
+use crate::shard_set::ShardSetView;
+
+macro_rules! lists {
+    ($($(#[$doc:meta])+ $list:ident { $items:ident: $item:ident })*) => {$(
+        $(#[$doc])+
+        #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+        #[schema(bound = "")]
+        pub struct $list<I = Vec<$item>> {
+            #[schema(value_type = Vec<$item>)]
+            pub $items: I,
+            #[schema(required)]
+            pub next_cursor: Option<String>,
+            #[schema(value_type = u64)]
+            pub revision: Revision,
+        }
+
+        impl<I> $list<I> {
+            /// Creates a page. `next_cursor` is `None` on the last one.
+            pub fn new($items: I, next_cursor: Option<String>, revision: Revision) -> Self {
+                Self { $items, next_cursor, revision }
+            }
+        }
+    )*};
+}
+
+lists! {
+    /// A page of apps.
+    AppList { apps: AppLine }
+    /// A page of instances.
+    InstanceList { instances: InstanceView }
+    /// A page of documents.
+    DocumentList { documents: DocumentView }
+    /// A page of the shards of live instances, regardless of shard sets.
+    ShardList { shards: ShardView }
+    /// A page of shard sets.
+    ShardSetList { shard_sets: ShardSetView }
+    /// A page of the shards of one shard set, with their holders.
+    SetShardList { shards: SetShardView }
+    /// A page of workers.
+    WorkerList { workers: WorkerLine }
+    /// A page of locks.
+    LockList { locks: LockView }
+    /// A page of sessions.
+    SessionList { sessions: SessionView }
+    /// A page of elections.
+    ElectionList { elections: ElectionView }
+}

@@ -1,0 +1,298 @@
+//! Locks and elections.
+
+use roster_registry::lock::{LockQueue, LockRequest, Mode};
+use roster_registry::names::{LockKind, LockName, Revision, SessionId};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use utoipa::ToSchema;
+
+use crate::scalar::{Integer, Millis, Text};
+use crate::schemas::{CandidateValue, Name, OwnerText, SessionText};
+
+/// Maximum number of a lock's holders that an answer lists. The rest are only counted.
+const HOLDERS_SHOWN: usize = 100;
+
+/// Maximum number of an election's candidates that an answer lists. The rest are only counted.
+const CANDIDATES_SHOWN: usize = 100;
+
+/// A request for a lock on behalf of a session.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({
+    "session": "1", "owner": "nightly", "mode": "exclusive", "wait": "10s",
+})))]
+pub struct AcquireBody {
+    #[schema(value_type = SessionText)]
+    pub session: SmolStr,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<OwnerText>)]
+    pub owner: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<LockMode>,
+    /// Maximum time to wait for the lock, at most 10m [default: 0s].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Millis>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum LockMode {
+    #[default]
+    Exclusive,
+    Shared,
+}
+
+impl LockMode {
+    /// Returns the word that stands for it in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Exclusive => "exclusive",
+            Self::Shared => "shared",
+        }
+    }
+}
+
+impl From<Mode> for LockMode {
+    fn from(value: Mode) -> Self {
+        match value {
+            Mode::Exclusive => Self::Exclusive,
+            Mode::Shared => Self::Shared,
+        }
+    }
+}
+
+impl From<LockMode> for Mode {
+    fn from(value: LockMode) -> Self {
+        match value {
+            LockMode::Exclusive => Self::Exclusive,
+            LockMode::Shared => Self::Shared,
+        }
+    }
+}
+
+/// The candidacy of a session.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CampaignBody {
+    #[schema(value_type = SessionText)]
+    pub session: SmolStr,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<CandidateValue>)]
+    pub value: Option<String>,
+    /// Maximum time to wait for the leadership, at most 10m [default: 0s].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Millis>,
+}
+
+/// A request to resign from an election. It names either the leader's fencing token, or the session
+/// whose candidacy should end.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ResignBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    pub fencing_token: Option<Integer<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<SessionText>)]
+    pub session: Option<SmolStr>,
+}
+
+/// A request to release a lock or to stop waiting for it. It names either the holder's fencing
+/// token, or the `session` and `owner` with which the lock was requested.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = ReleaseLockBody)]
+pub struct ReleaseBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    pub fencing_token: Option<Integer<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<SessionText>)]
+    pub session: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<OwnerText>)]
+    pub owner: Option<SmolStr>,
+}
+
+/// An acquired lock with its fencing token.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AcquiredView {
+    #[schema(value_type = Name)]
+    pub name: String,
+    #[schema(value_type = u64)]
+    pub fencing_token: Revision,
+    pub mode: LockMode,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The state of a candidacy, with the fencing token if it leads.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CampaignView {
+    #[schema(value_type = Name)]
+    pub name: String,
+    pub leader: bool,
+    #[schema(value_type = Option<u64>, required)]
+    pub fencing_token: Option<Revision>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The answer to a release or a resignation.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct LockChanged {
+    #[schema(value_type = Name)]
+    pub name: String,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The result of checking a fencing token.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CheckView {
+    /// True if the fencing token is the current one.
+    pub holds: bool,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The answer to forcibly releasing a lock or deposing an election's leader. `broken` lists the
+/// former holders or the former leader.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BrokenView {
+    #[schema(value_type = Name)]
+    pub name: String,
+    pub broken: Vec<LockRequestView>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// A holder or waiter of a lock, or a candidate in an election.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct LockRequestView {
+    #[schema(value_type = SessionText)]
+    pub session: Text<SessionId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<LockMode>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    /// The holder's or leader's fencing token; null for a request that still waits.
+    #[schema(value_type = Option<u64>, required)]
+    pub fencing_token: Option<Revision>,
+}
+
+impl LockRequestView {
+    pub fn new(kind: LockKind, lock_request: &LockRequest) -> Self {
+        let session = Text(lock_request.by.session);
+        let fencing_token = lock_request.fencing_token;
+        let (owner, mode, value) = match kind {
+            LockKind::Lock => {
+                (Some(lock_request.by.owner.to_string()), Some(lock_request.mode.into()), None)
+            }
+            LockKind::Election => (None, None, Some(lock_request.value.to_string())),
+        };
+        Self { session, owner, mode, value, fencing_token }
+    }
+}
+
+/// A lock with its holders and the number of waiters.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct LockView {
+    #[schema(value_type = Name)]
+    pub name: String,
+    pub holders: Vec<LockRequestView>,
+    /// Number of holders.
+    pub holding: usize,
+    /// Number of waiters.
+    pub waiting: usize,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+impl LockView {
+    pub fn new(name: &LockName, lock: &LockQueue) -> Self {
+        let shown = lock.holders().take(HOLDERS_SHOWN);
+        Self {
+            name: name.as_str().into(),
+            holders: shown
+                .map(|lock_request| LockRequestView::new(LockKind::Lock, lock_request))
+                .collect(),
+            holding: lock.holding(),
+            waiting: lock.waiting(),
+            revision: lock.revision,
+        }
+    }
+}
+
+/// An election with its leader, the value that the leader publishes, and the next candidates.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ElectionView {
+    #[schema(value_type = Name)]
+    pub name: String,
+    #[schema(value_type = Option<SessionText>, required)]
+    pub leader: Option<Text<SessionId>>,
+    #[schema(required)]
+    pub value: Option<String>,
+    #[schema(value_type = Option<u64>, required)]
+    pub fencing_token: Option<Revision>,
+    /// The candidates in the order of the queue, without the leader.
+    pub candidates: Vec<CandidateView>,
+    pub waiting: usize,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// A candidate that does not lead.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CandidateView {
+    #[schema(value_type = SessionText)]
+    pub session: Text<SessionId>,
+    pub value: String,
+}
+
+impl ElectionView {
+    pub fn new(name: &LockName, lock: &LockQueue) -> Self {
+        let candidates = lock.waiters().take(CANDIDATES_SHOWN).map(|candidate| CandidateView {
+            session: Text(candidate.by.session),
+            value: candidate.value.to_string(),
+        });
+        Self { candidates: candidates.collect(), ..Self::without_candidates(name, lock) }
+    }
+
+    /// Creates the view of an election without its candidates, for the list of elections.
+    pub fn without_candidates(name: &LockName, lock: &LockQueue) -> Self {
+        let leader = lock.holders().next();
+        Self {
+            name: name.as_str().into(),
+            leader: leader.map(|leader| Text(leader.by.session)),
+            value: leader.map(|leader| leader.value.to_string()),
+            fencing_token: leader.and_then(|leader| leader.fencing_token),
+            candidates: Vec::new(),
+            waiting: lock.waiting(),
+            revision: lock.revision,
+        }
+    }
+}
+
+/// A lock that a session holds or waits for.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct HeldLockView {
+    #[schema(value_type = Name)]
+    pub name: String,
+    pub owner: String,
+    pub mode: LockMode,
+    #[schema(value_type = Option<u64>, required)]
+    pub fencing_token: Option<Revision>,
+}
+
+/// An election in which a session leads or is a candidate.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CandidacyView {
+    #[schema(value_type = Name)]
+    pub name: String,
+    pub value: String,
+    #[schema(value_type = Option<u64>, required)]
+    pub fencing_token: Option<Revision>,
+}

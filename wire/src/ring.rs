@@ -1,0 +1,205 @@
+//! Rings and the owners of keys.
+
+use roster_registry::catalog::Instance;
+use roster_registry::names::{Incarnation, InstanceId, Revision};
+use roster_registry::ring::Description;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::keys::{KeyView, Keys};
+use crate::scalar::Integer;
+use crate::schemas::{Name, Replicas, Seed, Weight};
+
+/// The settings of a ring. Fields that are left out get their default values.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"seed": 0, "replicas": 2})))]
+pub struct RingBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Seed>)]
+    pub seed: Option<Integer<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Replicas>)]
+    pub replicas: Option<Integer<u64>>,
+}
+
+/// The answer to a change of a ring.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RingChanged {
+    pub app: String,
+    /// The revision of the ring's last change. Absent if the ring was deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    pub epoch: Option<Revision>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The description of a ring, from which clients compute owners. All numbers are integers below
+/// 2^53.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "it is the schema of `Description`")]
+pub(crate) struct RingDescription {
+    /// The version of this format.
+    v: u64,
+    /// The version of the algorithm that assigns keys.
+    kind: String,
+    /// The app's name.
+    group: String,
+    /// The revision of the ring's last change, or 0 if it has never changed.
+    epoch: u64,
+    /// The seed for hashing keys and ids.
+    seed: u64,
+    /// The default number of workers that hold a key, including its owner.
+    replicas: u64,
+    /// Ids and weights of the workers, in the order of ids.
+    workers: Vec<(String, u64)>,
+    /// The worker in each slot, as an index into `workers`, or -1 for a vacant slot. Keys are
+    /// hashed to slots, and a worker holds as many slots as its weight.
+    slots: Vec<i64>,
+    /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
+    /// on total weight.
+    #[schema(required = false)]
+    left_out: Vec<String>,
+}
+
+/// The description of a ring, from which clients compute owners.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RingView {
+    #[serde(flatten)]
+    #[schema(value_type = RingDescription)]
+    pub description: Description,
+    /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
+    /// on total weight.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
+}
+
+/// The owners of one key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OwnersView {
+    #[schema(value_type = u64)]
+    pub epoch: Revision,
+    #[serde(flatten)]
+    pub key: KeyView,
+    pub owners: Vec<OwnerView>,
+}
+
+/// An owner of a key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OwnerView {
+    pub id: String,
+    pub ip: String,
+    pub port: u32,
+    #[schema(value_type = u64)]
+    pub incarnation: Incarnation,
+}
+
+impl OwnersView {
+    pub fn new(epoch: Revision, key: &[u8], owners: Vec<OwnerView>) -> Self {
+        Self { epoch, key: KeyView::new(key), owners }
+    }
+}
+
+impl OwnerView {
+    pub fn new(id: &InstanceId, instance: &Instance) -> Self {
+        let profile = &instance.profile;
+        let incarnation = instance.incarnation;
+        Self { id: id.as_str().into(), ip: profile.ip().into(), port: profile.port(), incarnation }
+    }
+}
+
+/// The keys whose owners are requested.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OwnersBody {
+    pub keys: Keys,
+    /// Number of owners per key. Defaults to the ring's `replicas`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Replicas>)]
+    pub replicas: Option<Integer<u64>>,
+    /// The epoch (revision of the ring's last change) that the caller expects. If the ring has
+    /// another one, the request fails with 409 `stale-epoch`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    pub epoch: Option<Integer<u64>>,
+}
+
+/// The owners of several keys, in the order of the keys.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OwnersList {
+    #[schema(value_type = u64)]
+    pub epoch: Revision,
+    pub results: Vec<OwnersOfKey>,
+}
+
+/// The owners of one key, in the response to a lookup of several keys.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OwnersOfKey {
+    /// Instance ids: the owner, then the workers that hold copies.
+    #[schema(value_type = Vec<String>)]
+    pub owners: Vec<InstanceId>,
+}
+
+/// The workers that would leave and join, and the keys to examine (10,000 generated ones if left
+/// out).
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SimulateBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<Name>>)]
+    pub leave: Option<Vec<InstanceId>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub join: Option<Vec<Joiner>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys: Option<Keys>,
+}
+
+/// A worker that would join.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Joiner {
+    #[schema(value_type = Name)]
+    pub id: InstanceId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Weight>)]
+    pub weight: Option<Integer<u64>>,
+}
+
+/// The result of a dry run: the keys that would move.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SimulatedView {
+    #[schema(value_type = u64)]
+    pub epoch: Revision,
+    /// Number of keys examined.
+    pub keys: usize,
+    /// Number of keys whose owner would change.
+    pub moved: usize,
+    pub moves: Vec<KeyMoved>,
+    /// Number of moved keys that are not in `moves`. `moves` lists at most 1,000 keys, and none if
+    /// the request named no keys.
+    pub moves_left_off: usize,
+    pub workers: Vec<WorkerShare>,
+}
+
+/// A key whose owner would change.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct KeyMoved {
+    #[serde(flatten)]
+    pub key: KeyView,
+    #[schema(required)]
+    pub from: Option<String>,
+    #[schema(required)]
+    pub to: Option<String>,
+}
+
+/// A worker's weight and its share of the examined keys, before and after the simulated change. The
+/// weight is 0 while the worker is not on the ring.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct WorkerShare {
+    pub id: String,
+    pub weight_before: u16,
+    pub weight_after: u16,
+    pub share_before: f64,
+    pub share_after: f64,
+}

@@ -1,0 +1,217 @@
+//! Self-preservation: its state, alarms and overrides.
+
+use roster_registry::eviction::{EvictionMode, Scope, SelfPreservation};
+use roster_registry::names::Revision;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use utoipa::ToSchema;
+
+use crate::scalar::{Millis, Moment};
+use crate::schemas::{EvictionScope, Expires, Name, ReasonText};
+
+/// An alarm that self-preservation is active for all instances, one app, or one node's clients.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = SelfPreservationAlarm)]
+pub struct AlarmView {
+    #[schema(value_type = EvictionScope)]
+    pub scope: String,
+    /// The node to which the expired instances sent their heartbeats. Only present with scope
+    /// `node`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    pub since: Moment,
+    /// Number of instances that had expired or been evicted when this alarm was last updated.
+    pub missing: u64,
+    /// Number of instances that `scope` had before they began to expire.
+    pub of: u64,
+}
+
+impl AlarmView {
+    pub fn new(scope: &Scope, self_preservation: &SelfPreservation) -> Self {
+        Self {
+            scope: scope.kind_name().into(),
+            node: scope.node().map(|node| node.to_string()),
+            since: Moment(self_preservation.since_ms),
+            missing: self_preservation.missing,
+            of: self_preservation.of,
+        }
+    }
+}
+
+/// A scope in which self-preservation is active: all instances, one app, or one node's clients.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PreservedScopeView {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
+    #[serde(flatten)]
+    pub alarm: AlarmView,
+    /// Instances evicted per minute; 0 while an operator has suspended evictions.
+    pub evictions_per_minute: f64,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// An operator's override of self-preservation, which allows or suspends evictions.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct EvictionOverrideView {
+    pub scope: ScopeKind,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
+    pub mode: OverrideMode,
+    pub reason: String,
+    pub since: Moment,
+    #[schema(required)]
+    pub expires: Option<Moment>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The scopes (apps, nodes, or all) in which self-preservation is active, and the overrides with
+/// which operators allow or suspend evictions.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SelfPreservationView {
+    /// Scopes (apps, nodes, or all) in self-preservation, those with the most expired instances
+    /// first.
+    pub scopes: Vec<PreservedScopeView>,
+    /// Number of further scopes in self-preservation, left out of `scopes` to limit its length.
+    #[serde(default, skip_serializing_if = "is_none")]
+    pub more: usize,
+    pub overrides: Vec<EvictionOverrideView>,
+    /// Number of further overrides, left out of `overrides` to limit its length.
+    #[serde(default, skip_serializing_if = "is_none")]
+    pub more_overrides: usize,
+}
+
+impl SelfPreservationView {
+    /// Returns `None` if self-preservation is not active anywhere and no operator has overridden
+    /// it.
+    pub fn unless_idle(self) -> Option<Self> {
+        (!self.scopes.is_empty() || !self.overrides.is_empty()).then_some(self)
+    }
+}
+
+fn is_none(count: &usize) -> bool {
+    *count == 0
+}
+
+/// The state of self-preservation.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SelfPreservationStatus {
+    pub settings: SettingsView,
+    #[serde(flatten)]
+    pub preserved_scopes: SelfPreservationView,
+    /// Number of instances that have expired and are not evicted yet.
+    pub suspect: u64,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// The self-preservation settings of the node that answers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SettingsView {
+    /// Percentage of all instances that may expire within `window` before self-preservation starts.
+    pub threshold_percent: u64,
+    /// Percentage of one app's instances that may expire within `window` before self-preservation
+    /// starts for that app.
+    pub app_threshold_percent: u64,
+    pub window: Millis,
+    /// Number of one app's instances that may expire within `window` without starting
+    /// self-preservation, even if they exceed `app_threshold_percent`.
+    pub min_instances: u64,
+    /// Number of instances of all apps together that may expire within `window` without starting
+    /// self-preservation, even if they exceed `threshold_percent`.
+    pub min_instances_of_all: u64,
+    pub evict_within: Millis,
+    /// Maximum number of evictions per second outside self-preservation.
+    pub eviction_rate: u64,
+}
+
+/// An operator's override of self-preservation, which allows or suspends evictions for all apps or
+/// for one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EvictionOverrideBody {
+    pub scope: ScopeKind,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Name>)]
+    pub app: Option<SmolStr>,
+    pub mode: OverrideMode,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ReasonText>)]
+    pub reason: Option<SmolStr>,
+    /// The end of the override: a duration from now (`"2h"`), or an RFC 3339 time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Expires>)]
+    pub expires: Option<SmolStr>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ScopeKind {
+    All,
+    App,
+}
+
+impl ScopeKind {
+    /// Returns the kind of an override's scope, which is never a node.
+    pub fn of(scope: &Scope) -> Self {
+        if scope.app().is_some() { Self::App } else { Self::All }
+    }
+}
+
+/// `allow` evicts expired instances at the normal rate; `suspend` evicts none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = EvictionMode)]
+pub enum OverrideMode {
+    Allow,
+    Suspend,
+}
+
+impl OverrideMode {
+    /// Returns the word that stands for it in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Allow => "allow",
+            Self::Suspend => "suspend",
+        }
+    }
+}
+
+impl From<EvictionMode> for OverrideMode {
+    fn from(value: EvictionMode) -> Self {
+        match value {
+            EvictionMode::Allow => Self::Allow,
+            EvictionMode::Suspend => Self::Suspend,
+        }
+    }
+}
+
+impl From<OverrideMode> for EvictionMode {
+    fn from(value: OverrideMode) -> Self {
+        match value {
+            OverrideMode::Allow => Self::Allow,
+            OverrideMode::Suspend => Self::Suspend,
+        }
+    }
+}
+
+/// The answer to setting or removing an override, with which an operator allows or suspends
+/// evictions.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct EvictionOverrideChanged {
+    pub scope: ScopeKind,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<OverrideMode>,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+impl EvictionOverrideChanged {
+    pub fn new(scope: &Scope, mode: Option<EvictionMode>, revision: Revision) -> Self {
+        let app = scope.app().map(ToString::to_string);
+        Self { scope: ScopeKind::of(scope), app, mode: mode.map(Into::into), revision }
+    }
+}

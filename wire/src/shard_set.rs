@@ -1,0 +1,304 @@
+//! Shard sets: configuration, distribution of the shards, and the desired number of workers.
+
+use std::collections::BTreeMap;
+
+use roster_registry::catalog::ShardSet;
+use roster_registry::command::CoveredApps;
+use roster_registry::names::{AppName, InstanceId, Revision, ShardSetName};
+use roster_registry::shards::scaling::ScalingPolicy;
+use roster_registry::shards::{Counts, Simulation};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use utoipa::ToSchema;
+
+use crate::scalar::{Integer, Millis, Moment};
+use crate::schemas::{Copies, Count, Name, ShortText, Weight};
+
+/// The wildcard in `apps`. It stands for all apps except the workers' own app.
+pub const ALL: &str = "*";
+
+/// Maximum number of shard moves that a dry run lists. The rest are only counted.
+const MOVES_MAX: usize = 10_000;
+
+/// The configuration of a shard set. Fields that are left out get their default values.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({
+    "workers": "fetchers", "apps": ["pay", "search"], "copies": 1,
+    "scaling": {"shards_per_worker": 34, "min": 1, "max": 10, "cooldown": "5m"},
+})))]
+pub struct ShardSetBody {
+    #[schema(value_type = Name)]
+    pub workers: AppName,
+    #[schema(value_type = Vec<Name>)]
+    pub apps: Vec<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Copies>)]
+    pub copies: Option<Integer<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scaling: Option<ScalingBody>,
+    /// Only instances that have all of these metadata entries are shards of the set. An entry whose
+    /// value is null requires only the key, with any value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<BTreeMap<String, Option<String>>>)]
+    pub metadata: Option<BTreeMap<SmolStr, Option<SmolStr>>>,
+}
+
+/// The policy from which the desired number of workers is computed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ScalingBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Count>)]
+    pub shards_per_worker: Option<Integer<u32>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Count>)]
+    pub min: Option<Integer<u32>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Count>)]
+    pub max: Option<Integer<u32>>,
+    /// The desired number of workers drops only after fewer workers would have sufficed for this
+    /// long [default: 5m].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cooldown: Option<Millis>,
+}
+
+/// The answer to a change of a shard set.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ShardSetChanged {
+    pub set: String,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+/// A shard set with the distribution of its shards.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ShardSetView {
+    pub set: String,
+    pub workers: String,
+    pub apps: Vec<String>,
+    pub copies: u8,
+    #[schema(required)]
+    pub scaling: Option<PolicyView>,
+    /// The metadata entries that an instance needs to be a shard of the set. An entry whose value
+    /// is null requires only the key, with any value.
+    #[schema(value_type = BTreeMap<String, Option<String>>)]
+    pub metadata: BTreeMap<SmolStr, Option<SmolStr>>,
+    pub counts: CountsView,
+    /// The largest difference between the number of shards that a worker holds and the number that
+    /// its weight entitles it to.
+    pub imbalance: usize,
+    /// The revision of the last change to the set's assignments.
+    #[schema(value_type = u64)]
+    pub epoch: Revision,
+    #[schema(value_type = u64)]
+    pub revision: Revision,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PolicyView {
+    pub shards_per_worker: u32,
+    pub min: u32,
+    pub max: u32,
+    pub cooldown: Millis,
+}
+
+/// Number of shards and workers of a set.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = ShardSetCounts)]
+pub struct CountsView {
+    /// Shards of live instances.
+    pub shards: usize,
+    /// Shards held by a worker.
+    pub assigned: usize,
+    /// Shards that are moving to another worker, but that their holder has not released yet.
+    pub pending: usize,
+    /// Shards without a holder.
+    pub unassigned: usize,
+    /// Assigned shards whose holder is suspect: its TTL has passed, but it is not evicted yet.
+    /// Nobody works on them.
+    pub suspect: usize,
+    /// Deleted shards that their holders have not released yet. The other numbers do not include
+    /// them.
+    pub deleted: usize,
+    pub workers: usize,
+    /// Workers that are up.
+    pub available_workers: usize,
+    /// Workers whose TTL has passed, but that are not evicted yet. They get no new shards.
+    pub suspect_workers: usize,
+}
+
+impl ShardSetView {
+    pub fn new(name: &ShardSetName, set: &ShardSet) -> Self {
+        let config = &set.record.config;
+        Self {
+            set: name.as_str().into(),
+            workers: config.workers.as_str().into(),
+            apps: match &config.apps {
+                CoveredApps::All => vec![ALL.into()],
+                CoveredApps::Apps(apps) => apps.iter().map(ToString::to_string).collect(),
+            },
+            copies: config.copies,
+            scaling: config.scaling.as_ref().map(PolicyView::from),
+            metadata: config.metadata.clone(),
+            counts: set.table.counts().into(),
+            imbalance: set.table.imbalance(),
+            epoch: set.table.epoch(),
+            revision: set.record.revision,
+        }
+    }
+}
+
+impl From<&ScalingPolicy> for PolicyView {
+    fn from(policy: &ScalingPolicy) -> Self {
+        Self {
+            shards_per_worker: policy.shards_per_worker,
+            min: policy.min,
+            max: policy.max,
+            cooldown: Millis(policy.cooldown_ms),
+        }
+    }
+}
+
+impl From<Counts> for CountsView {
+    fn from(counts: Counts) -> Self {
+        let Counts {
+            shards,
+            assigned,
+            pending,
+            unassigned,
+            suspect,
+            deleted,
+            workers,
+            available_workers,
+            suspect_workers,
+        } = counts;
+        Self {
+            shards,
+            assigned,
+            pending,
+            unassigned,
+            suspect,
+            deleted,
+            workers,
+            available_workers,
+            suspect_workers,
+        }
+    }
+}
+
+/// The desired number of workers, with an explanation. An autoscaler only needs to read `desired`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ScalingView {
+    pub desired: u32,
+    /// Workers that are up.
+    pub current: usize,
+    pub min: u32,
+    pub max: u32,
+    /// A human-readable explanation of `desired`.
+    pub reason: String,
+    /// The workers to stop if `current` exceeds `desired`. Workers with the fewest shards come
+    /// first.
+    #[schema(value_type = Vec<Name>)]
+    pub victims: Vec<InstanceId>,
+    pub shards: usize,
+    /// The last changes of `desired`, oldest first, as far as this node remembers.
+    pub history: Vec<DesiredView>,
+}
+
+/// A value of `desired`, and the time at which it took effect.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DesiredView {
+    pub since: Moment,
+    pub desired: u32,
+}
+
+/// The request for a dry run of a rebalance: the workers that would join and leave the set.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PlanBody {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub join: Option<Vec<JoiningWorker>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<Name>>)]
+    pub leave: Option<Vec<InstanceId>>,
+}
+
+/// A worker that would join.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JoiningWorker {
+    #[schema(value_type = Name)]
+    pub id: InstanceId,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Weight>)]
+    pub weight: Option<Integer<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ShortText>)]
+    pub zone: Option<SmolStr>,
+}
+
+/// The result of a dry run: the shards that would move.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct PlanView {
+    #[schema(value_type = u64)]
+    pub epoch: Revision,
+    pub moves: Vec<MoveView>,
+    /// Number of moves that `moves` omits, because it lists at most 10,000.
+    pub moves_left_off: usize,
+    /// Number of shards that would be taken from workers that stay in the set.
+    pub voluntary: usize,
+    /// Lower bound for `voluntary`: no equally balanced plan takes fewer shards from the workers
+    /// that stay.
+    pub fewest: usize,
+    pub loads: Vec<LoadView>,
+}
+
+/// A shard that would move.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct MoveView {
+    pub shard: String,
+    #[schema(required)]
+    pub from: Option<String>,
+    #[schema(required)]
+    pub to: Option<String>,
+}
+
+/// The number of shards planned for a worker before and after the simulated joins and leaves; 0
+/// while the worker is not in the set.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct LoadView {
+    pub worker: String,
+    pub before: usize,
+    pub after: usize,
+}
+
+impl PlanView {
+    pub fn new(epoch: Revision, simulation: &Simulation) -> Self {
+        let id = |worker: &Option<InstanceId>| worker.as_ref().map(ToString::to_string);
+        let Simulation { moves, voluntary, fewest, loads } = simulation;
+        Self {
+            epoch,
+            moves: moves
+                .iter()
+                .take(MOVES_MAX)
+                .map(|m| MoveView {
+                    shard: m.shard.as_str().into(),
+                    from: id(&m.from),
+                    to: id(&m.to),
+                })
+                .collect(),
+            moves_left_off: moves.len().saturating_sub(MOVES_MAX),
+            voluntary: *voluntary,
+            fewest: *fewest,
+            loads: loads
+                .iter()
+                .map(|load| LoadView {
+                    worker: load.worker.as_str().into(),
+                    before: load.before,
+                    after: load.after,
+                })
+                .collect(),
+        }
+    }
+}
