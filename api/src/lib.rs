@@ -13,7 +13,6 @@
 mod compat;
 mod convert;
 mod error;
-pub mod heartbeat_batch;
 mod http;
 mod openapi;
 pub mod options;

@@ -10,11 +10,11 @@ use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, Outcome, TooLarge};
 use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::{
-    AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
+    AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName,
 };
 use roster_storage::version::Version;
 pub use roster_wire::cluster::Role;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 /// A running node, as the handlers see it. Every node serves every request, whether it leads or
@@ -61,23 +61,10 @@ pub trait Registry: Node {
     /// the leader.
     fn newest(&self) -> Arc<Version>;
 
-    /// Renews one session. Before answering `Ok`, the leader confirms that it still leads, so that
-    /// the session gets its full TTL from this heartbeat (invariant S4 in ARCHITECTURE.md).
-    ///
-    /// The returned revision is at least as high as that of any earlier response of any node
-    /// (invariant S2), even if the heartbeat was refused.
-    async fn heartbeat(
-        &self,
-        heartbeat: Heartbeat,
-    ) -> Result<(Revision, Result<Renewed, HeartbeatError>), Unavailable>;
-
-    /// Renews the sessions and instances listed in the body of a `POST /v1/heartbeats`, which only
-    /// the leader parses. As with [`Self::heartbeat`], the returned revision is at least as high as
-    /// that of any earlier response.
-    async fn heartbeats(
-        &self,
-        body: HeartbeatBatchBody,
-    ) -> Result<(Revision, BodyAnswer), Unavailable>;
+    /// Renews the sessions of some heartbeats. Before renewing, the leader confirms that it still
+    /// leads, so that each session gets its full TTL from its heartbeat (invariant S4 in
+    /// ARCHITECTURE.md).
+    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable>;
 
     /// Subscribes to the changes after revision `after` that have events matching `interest`. Waits
     /// up to `max_wait` for this node to reach `after`.
@@ -283,21 +270,18 @@ impl Consistency {
     }
 }
 
+/// A request to renew one session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub target: HeartbeatTarget,
     /// A number that the client sends, which the leader stores with the time of the heartbeat.
     /// Sentinel's dashboard shows it as `heartbeatVersion`.
     pub heartbeat_version: Option<i64>,
-    /// For each hash ring, the newest epoch (version of the ring) that the sender has applied. The
-    /// sender thereby confirms that it has stopped working on the keys that other instances own in
-    /// that version.
-    #[serde(default)]
+    /// For each ring, the newest epoch that the sender has applied. The sender thereby confirms that
+    /// it has stopped working on the keys that other instances own in that epoch.
     pub acked_epochs: Vec<(AppName, Revision)>,
     /// The process that sent the heartbeat, if it identifies itself. The leader uses this to detect
-    /// several processes that share one instance id. This field must stay last: nodes encode
-    /// heartbeats without field names, so only the last field can be omitted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// several processes that share one instance id.
     pub sender: Option<Box<Sender>>,
 }
 
@@ -318,11 +302,12 @@ pub struct Sender {
     pub address: SmolStr,
 }
 
+/// The session that a heartbeat renews.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HeartbeatTarget {
     Session(SessionId),
-    /// The session of an instance. `incarnation` identifies one registration of the instance. If it
-    /// is given, the heartbeat is refused unless that registration is still the current one.
+    /// The session of an instance. If `incarnation` is given, the heartbeat is refused unless that
+    /// is still the current one.
     Instance {
         key: InstanceKey,
         incarnation: Option<Incarnation>,
@@ -337,7 +322,7 @@ pub enum HeartbeatTarget {
 }
 
 /// The encoding of an HTTP body, for operations that accept both JSON and MessagePack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     Json,
     Msgpack,
@@ -354,69 +339,28 @@ impl Encoding {
     }
 }
 
-/// The unparsed body of a `POST /v1/heartbeats`. `encoding` applies to the answer too.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct HeartbeatBatchBody {
-    pub encoding: Encoding,
-    #[serde(serialize_with = "write_bytes", deserialize_with = "read_bytes")]
-    pub bytes: Bytes,
-    /// The token whose grants the leader checks; `None` if the caller may do everything. This field
-    /// must stay last: nodes encode the struct without field names, so only the last field can be
-    /// omitted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub caller: Option<TokenName>,
+/// The leader's answer to some heartbeats.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renewals {
+    /// At least as high as the revision of any earlier response of any node (invariant S2), even if
+    /// all heartbeats were refused.
+    pub revision: Revision,
+    /// The result of each heartbeat, in their order.
+    pub results: Vec<Result<Renewed, HeartbeatError>>,
 }
 
-impl HeartbeatBatchBody {
-    /// Returns true if the body starts like a JSON object or a MessagePack map. This cheap check
-    /// avoids forwarding obviously invalid bodies to the leader.
-    pub(crate) fn begins_as_a_batch(&self) -> bool {
-        match self.encoding {
-            Encoding::Json => self.bytes.trim_ascii_start().starts_with(b"{"),
-            // The MessagePack markers fixmap, map 16 and map 32.
-            Encoding::Msgpack => matches!(self.bytes.first(), Some(0x80..=0x8f | 0xde | 0xdf)),
-        }
-    }
-}
-
-fn write_bytes<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_bytes(bytes)
-}
-
-fn read_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-    serde_bytes::ByteBuf::deserialize(deserializer).map(|bytes| Bytes::from(bytes.into_vec()))
-}
-
-/// The leader's answer to a [`HeartbeatBatchBody`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum BodyAnswer {
-    Renewed {
-        /// The encoded answer for the client.
-        #[serde(serialize_with = "write_bytes", deserialize_with = "read_bytes")]
-        answer: Bytes,
-        /// The grant that was missing for the first forbidden heartbeat, for the audit log.
-        forbidden: Option<String>,
-    },
-    /// Nothing was renewed, because the leader could not parse the body. The node that received the
-    /// request parses it again to report the error.
-    NotRead,
-}
-
+/// The result of a heartbeat that has renewed its session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewed {
     pub session: SessionId,
     /// The TTL in milliseconds to report to the client. The leader lengthens it while there are too
     /// many heartbeats (TTL scaling).
     pub ttl_ms: u64,
-    /// The stable epoch of each hash ring for which the heartbeat acknowledged an epoch. An epoch
-    /// is a version of the ring; the stable one is the newest that all instances of the ring have
-    /// acknowledged. An instance that gained a key at epoch E may use the key once the stable epoch
-    /// is at least E.
-    #[serde(default)]
+    /// The stable epoch of each ring for which the heartbeat acknowledged an epoch. An instance that
+    /// gained a key at epoch E may use the key once the stable epoch is at least E.
     pub stable_epochs: Vec<(AppName, Revision)>,
     /// True if several processes send heartbeats for this instance. The leader can only detect this
     /// if the heartbeats include [`Heartbeat::sender`].
-    #[serde(default)]
     pub is_shared: bool,
 }
 

@@ -40,8 +40,8 @@ use crate::http::in_flight::WatchClaims;
 use crate::http::traffic::AccessIssue;
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{
-    BodyAnswer, Consistency, Feed, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget,
-    HistoryPage, HistoryQuery, Node, NodeChange, Registry, Renewed, SubscribeError,
+    Consistency, Feed, Heartbeat, HeartbeatError, HeartbeatTarget, HistoryPage, HistoryQuery, Node,
+    NodeChange, Registry, Renewals, Renewed, SubscribeError,
 };
 
 /// The header in which a browser says whether the page that sent a request belongs to this server
@@ -467,7 +467,7 @@ impl GuardedRegistry {
         self.caller.check_grants(&self.access(), check)
     }
 
-    /// Creates the error for a grant that the leader has found missing.
+    /// Creates the error for a grant that is missing for an item of a batch.
     pub fn forbidden(&self, missing: &dyn fmt::Display) -> ApiError {
         self.caller.forbidden(missing)
     }
@@ -633,47 +633,63 @@ impl GuardedRegistry {
         self.registry.query_history(query).await.map_err(ApiError::of_read)
     }
 
-    /// See [`Registry::heartbeat`]. A session id in the heartbeat must have passed
-    /// [`SessionIds::check`].
+    /// Sends one heartbeat with [`Registry::heartbeats`], and returns the revision and its result. A
+    /// session id in the heartbeat must have passed [`SessionIds::check`].
     pub async fn heartbeat(
         &self,
         heartbeat: Heartbeat,
     ) -> Result<(Revision, Result<Renewed, HeartbeatError>), ApiError> {
-        let app = match &heartbeat.target {
-            HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {
-                Some(&key.app)
-            }
-            HeartbeatTarget::Session(_) => None,
-        };
-        let apps = heartbeat.acked_epochs.iter().map(|(app, _)| app).chain(app);
-        self.check_grants(|grants| {
-            apps.into_iter().try_for_each(|app| grants.require(Level::Join, app.as_str()))
-        })?;
-        Ok(self.registry.heartbeat(heartbeat).await?)
+        self.check_grants(|grants| authorize_heartbeat(&heartbeat, grants))?;
+        let Renewals { revision, mut results } = self.registry.heartbeats(vec![heartbeat]).await?;
+        let result =
+            results.pop().ok_or_else(|| ApiError::not_ready("the leader sent no result"))?;
+        Ok((revision, result))
     }
 
-    /// See [`Registry::heartbeats`]. Only the leader parses the body, so the leader, not this
-    /// function, checks the grants for each heartbeat.
+    /// Like [`Self::heartbeat`], for the items of a batch, each of which gets a result. An item that
+    /// is an error already, or that the caller may not send, does not go to the leader.
     pub async fn heartbeats(
         &self,
-        body: HeartbeatBatchBody,
-    ) -> Result<(Revision, BodyAnswer), ApiError> {
-        // Check the token again, because its secret may have been replaced while the body was
-        // arriving. The leader could not detect that, since it gets only the token's name.
-        self.check_grants(|_| Ok(()))?;
-        let caller = match &self.caller.identity {
-            Identity::Anybody | Identity::Local => None,
-            Identity::Anonymous | Identity::Token { .. } => self.caller.name(),
-        };
-        Ok(self.registry.heartbeats(HeartbeatBatchBody { caller, ..body }).await?)
+        items: impl Iterator<Item = Result<Heartbeat, HeartbeatError>>,
+    ) -> Result<Renewals, ApiError> {
+        let (mut allowed, mut checks) = (Vec::new(), Vec::new());
+        self.check_grants(|grants| {
+            checks.extend(items.map(|item| {
+                let heartbeat = item?;
+                authorize_heartbeat(&heartbeat, grants)
+                    .map_err(|missing| HeartbeatError::Forbidden(missing.to_string()))?;
+                allowed.push(heartbeat);
+                Ok(())
+            }));
+            Ok(())
+        })?;
+        let Renewals { revision, results } = self.registry.heartbeats(allowed).await?;
+        let mut of_leader = results.into_iter();
+        let results = checks.into_iter().map_while(|check| match check {
+            Ok(()) => of_leader.next(),
+            Err(refused) => Some(Err(refused)),
+        });
+        Ok(Renewals { revision, results: results.collect() })
     }
+}
+
+/// Checks that a caller with these grants may join each app that a heartbeat names.
+fn authorize_heartbeat(heartbeat: &Heartbeat, grants: &Grants) -> Result<(), Missing> {
+    let own = match &heartbeat.target {
+        HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {
+            Some(&key.app)
+        }
+        HeartbeatTarget::Session(_) => None,
+    };
+    let mut apps = heartbeat.acked_epochs.iter().map(|(app, _)| app).chain(own);
+    apps.try_for_each(|app| grants.require(Level::Join, app.as_str()))
 }
 
 /// Validates and formats session ids for one caller. The client that opens a session gets the full
 /// id: the session's number and a secret code. Other clients see only the number, which is not
 /// enough to use the session unless they have a grant such as `operate *`, which covers all names.
 #[derive(Clone, Copy, Debug)]
-pub struct SessionIds {
+pub(crate) struct SessionIds {
     /// The key from which the secret part of each session id is computed. `None` while the
     /// cluster's level (the version of its commands and records) is 0: at that level, session ids
     /// have no secret part.
@@ -685,7 +701,7 @@ pub struct SessionIds {
 
 /// A session id as a client sent it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GivenSession {
+pub(crate) struct GivenSession {
     pub id: SessionId,
     code: Option<u64>,
 }
@@ -720,13 +736,6 @@ impl FromStr for GivenSession {
 }
 
 impl SessionIds {
-    /// Creates the validator for a caller with these grants; `None` stands for a caller who may do
-    /// everything.
-    pub fn of(access: &Access, caller: Option<&Grants>) -> Self {
-        let is_trusted = caller.is_none_or(|grants| grants.require_for_all(Level::Operate).is_ok());
-        Self { key: access.session_key, is_trusted }
-    }
-
     /// Returns the session's number if the caller may use the session.
     pub fn check(&self, given: GivenSession) -> Option<SessionId> {
         let is_right = match given.code {

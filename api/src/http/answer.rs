@@ -43,11 +43,7 @@ impl Answer {
 
     /// 200 in the requested encoding.
     pub fn encoded(encoding: Encoding, value: &impl Serialize) -> Self {
-        Self::encoded_body(encoding, encoding.write(value).into())
-    }
-
-    /// 200 with a body that is already encoded.
-    pub fn encoded_body(encoding: Encoding, body: Body) -> Self {
+        let body = encoding.write(value).into();
         match encoding {
             Encoding::Json => Self::new(JSON, body),
             Encoding::Msgpack => Self::new(MSGPACK, body),

@@ -531,7 +531,7 @@ fn kind_of(headers: &HeaderMap) -> Kind {
 }
 
 /// Returns whether a msgpack value is an array.
-pub(crate) fn is_msgpack_array(bytes: &[u8]) -> bool {
+fn is_msgpack_array(bytes: &[u8]) -> bool {
     matches!(bytes.first(), Some(0x90..=0x9f | 0xdc | 0xdd))
 }
 

@@ -11,10 +11,9 @@ use roster_wire::session::SessionHeartbeatBody;
 use utoipa_axum::routes;
 
 use super::instances;
-use crate::convert::heartbeat::{problem, renewed_view};
+use crate::convert::heartbeat::{Batch, renewed_view};
 use crate::convert::instance::RegisterHow;
 use crate::error::{ApiError, Invalid};
-use crate::heartbeat_batch::HEARTBEATS_BYTES_MAX;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::conventions::record_denial;
@@ -27,13 +26,17 @@ use crate::openapi::refusals::{
 use crate::openapi::schemas::Tag;
 use crate::openapi::shapes::RenewedOrRegistered;
 use crate::reads::background::INLINE_ITEMS_MAX;
-use crate::registry::{
-    BodyAnswer, Heartbeat, HeartbeatBatchBody, HeartbeatError, HeartbeatTarget, Renewed,
-};
+use crate::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewals, Renewed};
 use crate::state::{Api, ApiRouter};
 
-/// Size in bytes of a failed heartbeat in the answer to a batch, in which it may take as few as four.
-const FAILURE_BYTES: usize = 100;
+/// Maximum size in bytes of a `POST /v1/heartbeats` body. It fits [`HEARTBEATS_MAX`] instances,
+/// each with all fields set and 240 bytes of names. The limit is this low because bodies are parsed
+/// on the threads that serve heartbeats.
+const HEARTBEATS_BYTES_MAX: usize = HEARTBEATS_MAX * 320;
+
+/// Memory in bytes for each heartbeat of a batch, from its parsed form to its failure in the answer.
+/// In the body, it may take as few as four.
+const HEARTBEAT_BYTES: usize = 400;
 
 pub(super) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(one)).routes(routes!(session)).routes(routes!(many))
@@ -178,8 +181,7 @@ async fn to_the_end<T: Send + 'static>(
 }
 
 /// Sends a heartbeat to the leader and renders the answer. Never registers a missing instance. If
-/// `acks_epochs` is true, the answer includes each ring's stable epoch: the newest version of the
-/// ring that all its workers have acknowledged.
+/// `acks_epochs` is true, the answer includes each ring's stable epoch.
 pub(crate) async fn renew(api: &Api, heartbeat: Heartbeat, acks_epochs: bool) -> HandlerResult {
     let key = match &heartbeat.target {
         HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {
@@ -233,28 +235,20 @@ pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerR
     params.end()?;
     let encoding = content.encoding()?;
     content.limit_to(HEARTBEATS_BYTES_MAX, "split it into several requests")?;
-    let body = HeartbeatBatchBody { encoding, bytes: content.bytes.clone(), caller: None };
-    if !body.begins_as_a_batch() {
-        // Normally only the leader parses the body. This one looks malformed, so parse it here to
-        // report the exact error without forwarding it.
-        content.json_or_msgpack::<HeartbeatsBody>()?;
-    }
-    let place = api.registry.budget.queue_place(body.bytes.len()).await?;
-    content.reserve_answer(FAILURE_BYTES * (body.bytes.len() / 4).min(HEARTBEATS_MAX))?;
-    let sent = to_the_end(async move {
-        let (revision, answer) = api.registry.heartbeats(body).await?;
-        drop(place);
-        if let BodyAnswer::Renewed { forbidden: Some(missing), .. } = &answer {
+    let place = api.registry.budget.queue_place(content.bytes.len()).await?;
+    to_the_end(async move {
+        let _place = place;
+        let batch = Batch::new(content.json_or_msgpack()?)?;
+        content.reserve_answer(HEARTBEAT_BYTES * batch.len())?;
+        let heartbeats = batch.heartbeats(api.registry.session_ids());
+        let Renewals { revision, results } = api.registry.heartbeats(heartbeats).await?;
+        let is_forbidden = |why: &&HeartbeatError| matches!(why, HeartbeatError::Forbidden(_));
+        if let Some(missing) = results.iter().filter_map(|it| it.as_ref().err()).find(is_forbidden)
+        {
             let denial = api.registry.forbidden(missing);
             record_denial(&api.options.traffic, &denial, None, ("POST", "/v1/heartbeats"));
         }
-        Ok((revision, answer))
-    });
-    let (revision, answer) = sent.await?;
-    match answer {
-        BodyAnswer::Renewed { answer, .. } => {
-            Ok(Answer::encoded_body(encoding, answer.into()).at(revision))
-        }
-        BodyAnswer::NotRead => Err(problem(&content.json_or_msgpack()?)),
-    }
+        Ok(Answer::encoded(encoding, &batch.view(results)).at(revision))
+    })
+    .await
 }

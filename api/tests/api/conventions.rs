@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use crate::support::{Reply, Server};
 use axum::body::Body;
 use roster_api::ApiOptions;
-use roster_api::registry::{Encoding, Unavailable};
+use roster_api::registry::Unavailable;
 use roster_api::traffic::{RequestOutcome, Traffic};
 
 const INSTANCE: &str = "/v1/apps/pay/instances/a";
@@ -595,6 +595,7 @@ async fn invalid_heartbeat_batches_are_not_forwarded_to_the_leader() {
         (json, b"\x00".repeat(1_000_000), (400, "malformed")),
         (json, b" [".repeat(1_000_000), (400, "invalid-body")),
         (json, b"\"sessions\"".to_vec(), (400, "invalid-body")),
+        (json, b"{no JSON".to_vec(), (400, "malformed")),
         (json, b"{\"sessions\":[\"1\"]}".repeat(200_000), (413, "too-large")),
         (msgpack, b"\x00".repeat(1_000_000), (400, "invalid-body")),
         (msgpack, b"\xc1".to_vec(), (400, "malformed")),
@@ -605,15 +606,13 @@ async fn invalid_heartbeat_batches_are_not_forwarded_to_the_leader() {
         let reply = server.call_with("POST /v1/heartbeats", &headers, Body::from(body)).await;
         let (status, code) = reply.problem();
         assert_eq!((status, code.as_str()), problem, "{begin:?}: {}", reply.text());
-        assert_eq!(server.registry.bodies.lock().len(), 0, "{begin:?}");
+        assert_eq!(server.registry.heartbeats.lock().len(), 0, "{begin:?}");
     }
     let reply = server.call("POST /v1/heartbeats", " {\"sessions\":[]}").await;
     assert_eq!(reply.status.as_u16(), 200, "{}", reply.text());
-    assert_eq!(server.registry.bodies.lock().len(), 1);
+    assert_eq!(server.registry.heartbeats.lock().len(), 1);
 }
 
-/// The leader reports only that it could not parse a batch, not why. The node that received the
-/// request then parses the batch itself to give the client the exact error.
 #[tokio::test]
 async fn errors_in_heartbeat_batches_are_found_by_the_node_that_received_them() {
     let server = Server::new();
@@ -656,33 +655,11 @@ async fn errors_in_heartbeat_batches_are_found_by_the_node_that_received_them() 
         let reply = call(&server, kind, body).await;
         let found = if reply.status == 200 { String::new() } else { reply.problem().1 };
         assert_eq!(found, code, "{kind}: {}", reply.text());
-        assert!(!reply.text().contains("the leader could not"), "{}", reply.text());
     }
 }
 
 async fn call(server: &Server, kind: &str, body: Vec<u8>) -> Reply {
     server.call_with("POST /v1/heartbeats", &[("content-type", kind)], body).await
-}
-
-/// A node forwards heartbeat batches to the leader without decoding them, which keeps them cheap.
-#[tokio::test]
-async fn heartbeat_batches_are_forwarded_unchanged() {
-    let server = Server::new();
-    let bodies: [(&str, &'static [u8]); 5] = [
-        ("application/json", b" { \"sessions\" : [ \"1\" ] }\n"),
-        ("application/json", b"{\"instances\":[{\"id\":\"\\u0061\",\"app\":\"pay\"}]}"),
-        ("application/json", b"{no JSON"),
-        ("application/msgpack", b"\x81\xa8sessions\xdc\x00\x01\xa11"),
-        ("application/msgpack", b"\x81\xc1"),
-    ];
-    for (kind, body) in bodies {
-        let headers = [("content-type", kind)];
-        server.call_with("POST /v1/heartbeats", &headers, Body::from(body)).await;
-        let passed_on = std::mem::take(&mut *server.registry.bodies.lock());
-        let [passed_on] = &passed_on[..] else { panic!("{kind} {body:?}: {passed_on:?}") };
-        assert_eq!(passed_on.bytes, body);
-        assert_eq!(passed_on.encoding == Encoding::Json, kind == "application/json");
-    }
 }
 
 #[tokio::test]

@@ -376,7 +376,7 @@ async fn heartbeats_ack_epochs_and_return_stable_ones() {
     let path = format!("PUT /v1/sessions/{}/heartbeat", session.as_str().expect("an id"));
     let heartbeat = server.call(&path, r#"{"acked_epochs":{"fetchers":3,"pay":9}}"#).await;
     assert_eq!(heartbeat.json()["stable_epochs"], json!({"fetchers": 3, "pay": 9}));
-    let heartbeats = server.registry.heartbeats.lock().clone();
+    let heartbeats = server.registry.heartbeats.lock().concat();
     let acked_epochs = |n: usize| {
         let acked_epochs = &heartbeats[n].acked_epochs;
         acked_epochs.iter().map(|(app, epoch)| format!("{app} {epoch}")).collect::<Vec<_>>()

@@ -1,4 +1,4 @@
-//! Heartbeat batches, sent to any node and decoded by the leader.
+//! Heartbeat batches, sent to any node.
 
 use std::time::Duration;
 

@@ -265,16 +265,17 @@ impl Evictor {
         self.renewals_checked_to =
             if pending.len() == RENEWAL_CHECKS_PER_TURN { pending.last().copied() } else { None };
         for session in pending {
-            let was_heard = match self.self_preservation.is_overdue(session) {
-                true => match self.table.recheck(session, now) {
+            let was_heard = if self.self_preservation.is_overdue(session) {
+                match self.table.recheck(session, now) {
                     LeaseState::Expired(_) => Some(false),
                     LeaseState::Alive => Some(true),
                     LeaseState::Gone => None,
-                },
+                }
+            } else {
                 // An earlier leader marked the session as suspect, but this leader gave it a fresh
                 // TTL. So its deadline says nothing; only a heartbeat or registration since then
                 // shows that it is alive.
-                false => self.table.was_heard(session),
+                self.table.was_heard(session)
             };
             match was_heard {
                 Some(true) => self.self_preservation.on_renewed(session),

@@ -307,7 +307,7 @@ mod tests {
         let at = At { revision: Revision(1), term: 1, stamp: Stamp::default() };
         let open = OpenSession { ttl_ms: None, name: "".into(), request: None };
         catalog.apply(at, Command::OpenSession(open));
-        let table = LeaseTable::start_filling(2, 500, Revision(1));
+        let table = LeaseTable::start_filling(2, 500);
         assert!(table.fill(S, TTL, Revision(1)));
         table.finish_filling();
         let last_contact = |heard| {

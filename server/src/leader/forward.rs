@@ -2,32 +2,26 @@
 //! sent a second time only if the first attempt certainly had no effect, or if the request is
 //! harmless to repeat (reads, heartbeats). A write is sent only while its client still waits for it
 //! (invariant S19).
+//!
+//! Heartbeats have their batches in [`super::heartbeat_queue`], which exists before Raft runs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use roster_api::heartbeat_batch::BodyAnswer;
-use roster_api::registry::{
-    Heartbeat, HeartbeatError, HeartbeatTarget, LastHeartbeat, Renewed, Unavailable,
-};
+use roster_api::registry::{Heartbeat, LastHeartbeat, Renewals, Unavailable};
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::leader::Leader;
 use crate::leader::batcher::{BatchLimits, Batcher};
-use crate::leader::heartbeat_calls::{CallCounter, HeartbeatCalls};
 use crate::raft::link::{CallError, Link};
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{
-    self, ForwardedAnswer, ForwardedHeartbeats, ForwardedResults, NotAppended, NotLeader, Proposed,
-    path,
-};
+use crate::raft::rpc::{self, NotAppended, NotLeader, Proposed, path};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
 /// Limits for batches of writes. The writes of a batch share an fsync on each node, so larger
@@ -41,20 +35,6 @@ const WRITES: BatchLimits = BatchLimits {
     waiting_max: usize::MAX,
 };
 
-/// Limits for batches of heartbeats. The cost of a batch hardly depends on its size. So there is
-/// one batch at a time, and after a large batch the next one waits a moment for more heartbeats.
-/// With 64 clients over three nodes, this grows a batch from 7 to 20 heartbeats, and saves 10 to 20
-/// % of the cluster's CPU time for heartbeats.
-///
-/// Calls beyond `waiting_max` are refused immediately, which costs little. If queued, they would
-/// not be answered before their clients give up and call again, which would add to the load.
-pub const HEARTBEATS: BatchLimits = BatchLimits {
-    max_in_flight: 1,
-    bytes: 1 << 20,
-    pause: Duration::from_millis(1),
-    waiting_max: 8_192,
-};
-
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index,
 /// and after a large batch the next one waits a moment for more reads. With 64 clients over three
 /// nodes, the pause makes a batch serve 18 reads instead of 8, and listing 100 instances costs a
@@ -65,14 +45,6 @@ const READS: BatchLimits = BatchLimits {
     pause: Duration::from_millis(1),
     waiting_max: usize::MAX,
 };
-
-/// Approximate size of an encoded heartbeat without its strings, such as app name and instance id,
-/// in bytes.
-const HEARTBEAT_BYTES: usize = 96;
-
-/// Bytes that an encoded heartbeat needs for each ring version (epoch) that it acknowledges, not
-/// counting the name of the ring's app.
-const ACKED_EPOCHS_BYTES: usize = 16;
 
 /// Delay between attempts to find a leader that accepts a request.
 const RETRY: Duration = Duration::from_millis(10);
@@ -85,34 +57,6 @@ const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 /// Time for which a node still waits for a leader's answer to a write after another node became
 /// leader. The answer may still arrive, but a former leader that hangs must not block later writes.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
-
-/// Upper limit of the timeout for heartbeats. Sentinel's transports give up after 3 s, and should
-/// get an answer before then, even if it is an error.
-pub const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
-
-/// The leader's revision and its results for forwarded heartbeats.
-pub type ForwardedOutcome = Result<(Revision, ForwardedResults), Unavailable>;
-
-/// Returns the result of a single heartbeat.
-pub fn into_result(
-    (revision, results): (Revision, ForwardedResults),
-) -> Result<(Revision, Result<Renewed, HeartbeatError>), Unavailable> {
-    match results {
-        ForwardedResults::One(result) => Ok((revision, result)),
-        ForwardedResults::Body(_) => Err(unexpected_response()),
-    }
-}
-
-/// Returns the leader's answer to a client's heartbeat batch, which this node forwarded as raw
-/// bytes.
-pub fn into_batch_answer(
-    (revision, results): (Revision, ForwardedResults),
-) -> Result<(Revision, BodyAnswer), Unavailable> {
-    match results {
-        ForwardedResults::Body(answer) => Ok((revision, answer)),
-        ForwardedResults::One(_) => Err(unexpected_response()),
-    }
-}
 
 /// A command on its way to the leader.
 struct Write {
@@ -128,14 +72,13 @@ type Written = Option<Result<Outcome, Unavailable>>;
 
 /// Forwards requests to the leader.
 pub struct Forward {
-    router: Arc<LeaderRouter>,
+    pub(super) router: Arc<LeaderRouter>,
     writes: Batcher<Write, Written>,
-    heartbeats: Batcher<ForwardedHeartbeats, ForwardedOutcome>,
     read_indexes: Batcher<(), Result<u64, Unavailable>>,
-    heartbeat_calls: CallCounter,
 }
 
-struct LeaderRouter {
+/// Takes a batch to the node that Raft knows as the leader.
+pub(super) struct LeaderRouter {
     id: NodeId,
     raft: Raft,
     leader: Arc<Leader>,
@@ -146,15 +89,13 @@ struct LeaderRouter {
 }
 
 impl Forward {
-    /// Batches and forwards heartbeats on the runtime `clients`, and everything else on the current
-    /// one.
+    /// Starts to batch and forward requests on the current runtime.
     pub fn new(
         id: NodeId,
         raft: Raft,
         leader: Arc<Leader>,
         peers: Arc<Peers>,
         timeout: Duration,
-        clients: &Handle,
     ) -> Self {
         let router = Arc::new(LeaderRouter {
             id,
@@ -164,29 +105,17 @@ impl Forward {
             timeout,
             forwarded: Default::default(),
         });
-        let (for_writes, for_heartbeats, for_reads) =
-            (router.clone(), router.clone(), router.clone());
-        // Heartbeats arrive on the runtime that serves clients, so their batcher runs there too.
-        // That avoids handing them between threads, and keeps Raft's threads free.
-        let heartbeats = {
-            let _on_client_runtime = clients.enter();
-            Batcher::start(HEARTBEATS, move |asked: Vec<_>, deadline| {
-                let router = for_heartbeats.clone();
-                async move { split_answer(asked.len(), router.renew(&asked, deadline).await) }
-            })
-        };
+        let (for_writes, for_reads) = (router.clone(), router.clone());
         Self {
             router,
             writes: Batcher::start(WRITES, move |writes, deadline| {
                 let router = for_writes.clone();
                 async move { router.write(writes, deadline).await }
             }),
-            heartbeats,
             read_indexes: Batcher::start(READS, move |asked: Vec<()>, deadline| {
                 let router = for_reads.clone();
                 async move { vec![router.read_index(deadline).await; asked.len()] }
             }),
-            heartbeat_calls: CallCounter::default(),
         }
     }
 
@@ -217,32 +146,7 @@ impl Forward {
     /// This is cheaper than a read index: the leader contacts the other nodes only if its leader
     /// lease is not fresh. Returns the leader's revision.
     pub async fn check_leader(&self) -> Result<Revision, Unavailable> {
-        self.router.renew(&[], self.router.deadline()).await.map(|(revision, _)| revision)
-    }
-
-    /// Forwards heartbeats to the leader, together with those of other calls.
-    pub async fn heartbeats(&self, asked: ForwardedHeartbeats) -> ForwardedOutcome {
-        let is_batch = !matches!(asked, ForwardedHeartbeats::One(_));
-        let call = self.heartbeat_calls.begin(is_batch);
-        if let ForwardedHeartbeats::One(heartbeat) = &asked
-            && let Some(results) = self.router.leader.try_heartbeat_now(heartbeat, self.router.id)
-        {
-            return Ok(results);
-        }
-        let bytes = weight(&asked);
-        let deadline = call.since() + self.router.timeout.min(HEARTBEAT_TIMEOUT_MAX);
-        let results = self.heartbeats.ask(asked, bytes, deadline).await;
-        let results = results.map_err(Unavailable::from).flatten();
-        if results.is_err() {
-            call.refused();
-            self.router.leader.timing.heartbeat_refused();
-        }
-        results
-    }
-
-    /// Returns the counts of the heartbeat requests that this node has received since its start.
-    pub fn heartbeat_calls(&self) -> HeartbeatCalls {
-        self.heartbeat_calls.read()
+        self.router.renew(&[], self.router.deadline()).await.map(|answer| answer.revision)
     }
 
     /// Returns the counts of this node's calls to leaders for a purpose, such as writes.
@@ -271,41 +175,6 @@ impl ForwardedCalls {
     pub fn counts(&self) -> (u64, u64) {
         let failed = self.failed.load(Ordering::Relaxed);
         (self.made.load(Ordering::Relaxed), failed)
-    }
-}
-
-/// Returns the approximate size of encoded heartbeats, in bytes.
-pub fn weight(asked: &ForwardedHeartbeats) -> usize {
-    match asked {
-        ForwardedHeartbeats::One(heartbeat) => heartbeat_weight(heartbeat),
-        ForwardedHeartbeats::Body(body) => body.bytes.len(),
-    }
-}
-
-fn heartbeat_weight(heartbeat: &Heartbeat) -> usize {
-    let names = match &heartbeat.target {
-        HeartbeatTarget::Session(_) => 0,
-        HeartbeatTarget::Instance { key, .. } | HeartbeatTarget::Observed { key, .. } => {
-            key.app.as_str().len() + key.id.as_str().len()
-        }
-    };
-    let acked_epochs =
-        heartbeat.acked_epochs.iter().map(|(app, _)| app.as_str().len() + ACKED_EPOCHS_BYTES);
-    let sender = heartbeat.sender.as_ref();
-    let sender = sender.map_or(0, |sender| sender.process.len() + sender.address.len());
-    HEARTBEAT_BYTES + names + acked_epochs.sum::<usize>() + sender
-}
-
-/// Splits the answer to a batch into one for each request.
-pub fn split_answer(
-    asked: usize,
-    answered: Result<ForwardedAnswer, Unavailable>,
-) -> Vec<ForwardedOutcome> {
-    match answered {
-        Ok((revision, results)) => {
-            results.into_iter().map(|results| Ok((revision, results))).collect()
-        }
-        Err(e) => vec![Err(e); asked],
     }
 }
 
@@ -505,29 +374,25 @@ impl LeaderRouter {
 
     async fn read_index(&self, deadline: Instant) -> Result<u64, Unavailable> {
         let ask = |leader, limit| async move {
-            match leader == self.id {
-                true => Ok(self.leader.read_index().await),
-                false => self.call(leader, Purpose::Reads, path::READ_INDEX, &(), limit).await,
+            if leader == self.id {
+                return Ok(self.leader.read_index().await);
             }
+            self.call(leader, Purpose::Reads, path::READ_INDEX, &(), limit).await
         };
         self.ask_leader(deadline, ask).await.map(|log_id| log_id.index)
     }
 
     /// Sends heartbeats to the leader, which renews their sessions. Sending them twice is harmless.
-    async fn renew(
+    pub(super) async fn renew(
         &self,
-        asked: &[ForwardedHeartbeats],
+        heartbeats: &[Heartbeat],
         deadline: Instant,
-    ) -> Result<ForwardedAnswer, Unavailable> {
-        let encoded = &OnceLock::new();
+    ) -> Result<Renewals, Unavailable> {
         let ask = |leader, limit| async move {
             if leader == self.id {
-                return Ok(self.leader.heartbeats(asked, self.id).await);
+                return Ok(self.leader.heartbeats(heartbeats, self.id).await);
             }
-            let question = encoded.get_or_init(|| encode(asked)).clone();
-            let call = |link: Arc<Link>| async move {
-                link.call_encoded(path::HEARTBEATS, question, limit).await
-            };
+            let call = |link: Arc<Link>| async move { renew_at(&link, heartbeats, limit).await };
             self.ask(leader, Purpose::Heartbeats, call).await
         };
         self.ask_leader(deadline, ask).await
@@ -540,25 +405,28 @@ impl LeaderRouter {
     ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
         let question = &rpc::LastHeard { sessions };
         let ask = |leader, limit| async move {
-            match leader == self.id {
-                true => Ok(self.leader.last_heard(&question.sessions)),
-                false => self.call(leader, Purpose::Reads, path::LAST_HEARD, question, limit).await,
+            if leader == self.id {
+                return Ok(self.leader.last_heard(&question.sessions));
             }
+            self.call(leader, Purpose::Reads, path::LAST_HEARD, question, limit).await
         };
         self.ask_leader(deadline, ask).await
     }
 }
 
-/// Returns the error for a heartbeat answer of the wrong type, which only a bug in the leader can
-/// cause. The error is retryable, since repeating a heartbeat is harmless.
-fn unexpected_response() -> Unavailable {
-    Unavailable::NoLeader("unexpected response type from the leader".into())
+/// Sends heartbeats to another node, which renews their sessions if it leads.
+pub(super) async fn renew_at(
+    link: &Link,
+    heartbeats: &[Heartbeat],
+    limit: Duration,
+) -> Result<Result<Renewals, NotLeader>, CallError> {
+    link.call_encoded(path::HEARTBEATS, encode(heartbeats), limit).await
 }
 
-/// Encodes heartbeats without field names; see [`ForwardedHeartbeats`].
-pub fn encode(asked: &[ForwardedHeartbeats]) -> Bytes {
-    // This never fails: numbers, text and bytes can always be encoded into memory.
-    rmp_serde::to_vec(asked).unwrap_or_default().into()
+/// Encodes heartbeats without field names, which would be most of their bytes.
+pub(super) fn encode(heartbeats: &[Heartbeat]) -> Bytes {
+    // This never fails: numbers and text can always be encoded into memory.
+    rmp_serde::to_vec(heartbeats).unwrap_or_default().into()
 }
 
 /// Classifies the reply of node `asked` to a proposed command. `Ok` has the final answer for the
@@ -575,32 +443,5 @@ fn classify(asked: NodeId, proposed: Proposed) -> Result<Result<Outcome, Unavail
             Some(leader) => format!("node {leader} may be the leader now"),
             None => format!("node {asked} is no longer the leader"),
         }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use roster_api::registry::Sender;
-    use roster_registry::names::InstanceKey;
-
-    use super::*;
-
-    #[test]
-    fn the_weight_of_a_heartbeat_is_at_least_its_encoded_size() {
-        let named = |length: usize| {
-            let name = "n".repeat(length);
-            let key = InstanceKey::new(name.parse().expect("a name"), name.parse().expect("an id"));
-            let acked_epochs = vec![(key.app.clone(), Revision(u64::MAX)); 3];
-            let target = HeartbeatTarget::Instance { key, incarnation: None };
-            let sender = Sender { process: name.clone().into(), address: name.into() };
-            let (heartbeat_version, sender) = (Some(i64::MAX), Some(Box::new(sender)));
-            Heartbeat { heartbeat_version, acked_epochs, sender, ..Heartbeat::of(target) }
-        };
-        let session = Heartbeat::of(HeartbeatTarget::Session("7".parse().expect("an id")));
-        for heartbeat in [session, named(1), named(40), named(1_024)] {
-            let asked = ForwardedHeartbeats::One(heartbeat);
-            let bytes = encode(std::slice::from_ref(&asked)).len();
-            assert!(weight(&asked) >= bytes, "{} for {bytes} bytes", weight(&asked));
-        }
     }
 }

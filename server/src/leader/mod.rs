@@ -5,10 +5,11 @@ pub mod batcher;
 mod evictor;
 mod expired;
 pub mod expiry_loop;
+pub mod finder;
 pub mod forward;
-pub mod forward_at_startup;
 mod forwarded;
 pub mod heartbeat_calls;
+pub mod heartbeat_queue;
 pub mod rebalance;
 mod renew;
 pub mod ttl_scaling;
@@ -30,7 +31,7 @@ use openraft::raft::linearizable_read::{Linearizer, LinearizerOption};
 use openraft::raft::{ReadPolicy, VoteRequest};
 use parking_lot::Mutex;
 use renew::Renewer;
-use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
+use roster_api::registry::{Heartbeat, LastHeartbeat, Renewals, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, TypeConfig, Vote, alias};
@@ -45,10 +46,7 @@ use crate::node::disk_space::DiskGuard;
 use crate::raft::Raft;
 use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;
-use crate::raft::rpc::{
-    ForwardedAnswer, ForwardedHeartbeats, ForwardedResults, LogEnd, NotAppended, NotLeader,
-    Proposed,
-};
+use crate::raft::rpc::{LogEnd, NotAppended, NotLeader, Proposed};
 use crate::wall_ms;
 
 /// Limits for batches of reads that need a read index. All reads of a batch share one read index.
@@ -60,6 +58,9 @@ const READS: BatchLimits = BatchLimits {
     pause: Duration::ZERO,
     waiting_max: usize::MAX,
 };
+
+/// Number of heartbeats that are renewed before other tasks of the thread get a turn.
+const HEARTBEATS_AT_ONCE: usize = 1_024;
 
 /// Receiver for the outcome of a command that the leader proposed itself with [`Leader::submit`].
 pub type Submitted =
@@ -384,53 +385,10 @@ impl Leader {
     /// renews, then answers.
     pub async fn heartbeats(
         &self,
-        asked: &[ForwardedHeartbeats],
+        heartbeats: &[Heartbeat],
         via: NodeId,
-    ) -> Result<ForwardedAnswer, NotLeader> {
-        let (revision, renewer) = self.confirmed_renewer(via).await?;
-        let mut results = Vec::with_capacity(asked.len());
-        let mut singles = 0;
-        for asked in asked {
-            results.push(match asked {
-                ForwardedHeartbeats::One(heartbeat) => {
-                    singles += 1;
-                    ForwardedResults::One(renewer.renew(heartbeat))
-                }
-                ForwardedHeartbeats::Body(body) => {
-                    // A batch may renew thousands of sessions, so let other tasks run before each
-                    // batch.
-                    yield_now().await;
-                    ForwardedResults::Body(renewer.renew_body(body))
-                }
-            });
-        }
-        self.leases.count_heartbeats(singles);
-        Ok((revision, results))
-    }
-
-    /// Renews a single heartbeat without waiting, if the leader lease already proves that this node
-    /// leads. Otherwise returns `None`, and the caller must use [`Leader::heartbeats`].
-    pub fn try_heartbeat_now(
-        &self,
-        heartbeat: &Heartbeat,
-        via: NodeId,
-    ) -> Option<(Revision, ForwardedResults)> {
-        let (revision, renewer) = self.try_renewer_now(via)?;
-        self.leases.count_heartbeats(1);
-        Some((revision, ForwardedResults::One(renewer.renew(heartbeat))))
-    }
-
-    /// Confirms that this node leads, so that heartbeats received before this call may be renewed.
-    /// Returns the revision for their answers and a [`Renewer`], or the reason why this node may
-    /// not renew them.
-    async fn confirmed_renewer(&self, via: NodeId) -> Result<(Revision, Renewer<'_>), NotLeader> {
-        if let Some(renewer) = self.try_renewer_now(via) {
-            return Ok(renewer);
-        }
-        let confirmed = self.confirm().await?;
-        // The client gets this revision, so no later answer may have a lower one (invariant S2).
-        // Record it for `try_renewer_now`, which answers without asking Raft.
-        self.reported_commit.record(confirmed.revision);
+    ) -> Result<Renewals, NotLeader> {
+        let confirmed = self.confirm_for_heartbeats().await?;
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
         let table = table.ok_or("the new leader is not ready yet")?;
         let version = self.published.load();
@@ -438,23 +396,33 @@ impl Leader {
         // The answer's revision must cover any change that causes a refusal.
         let revision = confirmed.revision.max(version.revision());
         let now = self.leases.clock.now();
-        Ok((revision, Renewer { leases: &self.leases, table, version, via, now }))
+        let renewer = Renewer { leases: &self.leases, table, version, via, now };
+        let mut results = Vec::with_capacity(heartbeats.len());
+        for some in heartbeats.chunks(HEARTBEATS_AT_ONCE) {
+            if !results.is_empty() {
+                yield_now().await;
+            }
+            results.extend(some.iter().map(|heartbeat| renewer.renew(heartbeat)));
+        }
+        self.leases.count_heartbeats(heartbeats.len() as u64);
+        Ok(Renewals { revision, results })
     }
 
-    /// Returns a [`Renewer`] as [`Self::confirmed_renewer`] does, but only if Raft's latest metrics
-    /// already confirm the leadership.
+    /// Confirms that this node leads, so that heartbeats received before this call may be renewed.
+    /// Asks Raft only if its latest metrics do not already prove the leadership.
     ///
-    /// No node has answered with a higher revision than the returned one (invariant S2), which is
-    /// the maximum of the applied revision and `reported_commit`. Followers answer only with
-    /// revisions that this node reported to them as committed. `reported_commit` includes those,
-    /// and this node's own heartbeat answers that were ahead of its applied revision.
-    fn try_renewer_now(&self, via: NodeId) -> Option<(Revision, Renewer<'_>)> {
-        let term = self.lease_status().confirmed_within(self.confirm_within())?;
-        let table = self.leases.table().filter(|table| table.term() == term)?;
-        let version = self.published.load();
-        let revision = self.reported_commit.highest().max(version.revision());
-        let now = self.leases.clock.now();
-        Some((revision, Renewer { leases: &self.leases, table, version, via, now }))
+    /// No node has answered with a higher revision than both the returned one and this node's
+    /// applied revision (invariant S2). Followers answer only with revisions that this node reported
+    /// to them as committed. `reported_commit` includes those, and this node's own heartbeat answers
+    /// that were ahead of its applied revision.
+    async fn confirm_for_heartbeats(&self) -> Result<Confirmed, NotLeader> {
+        if let Some(term) = self.lease_status().confirmed_within(self.confirm_within()) {
+            return Ok(Confirmed { term, revision: self.reported_commit.highest() });
+        }
+        let confirmed = self.confirm().await?;
+        // The client gets this revision, so no later answer may have a lower one.
+        self.reported_commit.record(confirmed.revision);
+        Ok(confirmed)
     }
 
     fn lease_status(&self) -> LeaseStatus {
@@ -611,9 +579,10 @@ impl QuorumStatus {
         if full.is_empty() || self.is_majority() {
             return None;
         }
-        let silent = match silent.is_empty() {
-            true => String::new(),
-            false => format!(", and no answer from {}", named(&silent)),
+        let silent = if silent.is_empty() {
+            String::new()
+        } else {
+            format!(", and no answer from {}", named(&silent))
         };
         Some(format!(
             "the cluster accepts no writes: a majority of its {} nodes must store each one, but there \
@@ -708,6 +677,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
     use std::thread;
 
+    use futures::FutureExt;
     use roster_api::registry::HeartbeatTarget;
     use roster_registry::access::SessionKey;
     use roster_registry::command::{Command, LEVEL, OpenSession, RaiseLevel, SetVoters};
@@ -862,13 +832,13 @@ mod tests {
         // Pretend that a leadership transfer has begun. The leader then cannot rely on its lease,
         // and confirms the next heartbeat through Raft.
         leader.transfers.fetch_add(1, Ordering::AcqRel);
-        let asked = leader.heartbeats(&[ForwardedHeartbeats::One(heartbeat.clone())], 1).await;
-        let (by_raft, _) = asked.expect("it leads");
-        assert_eq!(by_raft, committed);
+        let heartbeats = [heartbeat];
+        let by_raft = leader.heartbeats(&heartbeats, 1).await.expect("it leads");
+        assert_eq!(by_raft.revision, committed);
         leader.transfers_ended.fetch_add(1, Ordering::AcqRel);
-        let (at_once, results) =
-            leader.try_heartbeat_now(&heartbeat, 1).expect("the leadership is confirmed");
-        assert!(matches!(results, ForwardedResults::One(Ok(_))), "{results:?}");
+        let at_once = leader.heartbeats(&heartbeats, 1).now_or_never().expect("Raft is not asked");
+        let Renewals { revision: at_once, results } = at_once.expect("it leads");
+        assert!(matches!(results.as_slice(), [Ok(_)]), "{results:?}");
         assert_eq!(at_once, committed);
         assert!(leader.published.load().revision() < at_once, "it was applied");
         drop(holding);

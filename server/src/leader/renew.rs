@@ -1,24 +1,17 @@
 //! Renews the sessions of heartbeats. The caller must have confirmed this node's leadership after
 //! the heartbeats arrived.
 //!
-//! Sessions are looked up in the fastest place that is reliable: first in the cache of heartbeat
-//! batches ([`crate::leases::batch_cache`]), then in the index of instance names
-//! (`crate::leases::name_index`), then in the catalogue, which is the replicated state. Only the
-//! catalogue decides which heartbeats are refused.
+//! The catalogue, which is the replicated state, says which session a heartbeat is for, or why it is
+//! refused. The lease table then renews that session's lease.
 
 use std::sync::Arc;
 
-use roster_api::heartbeat_batch::{
-    Batch, BodyAnswer, HeartbeatBatchBody, InstanceHeartbeat, SessionIds, Summary,
-};
 use roster_api::machine_process;
 use roster_api::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewed};
-use roster_registry::access::{Grants, Level};
-use roster_registry::names::{AppName, Incarnation, NodeId, Revision, SessionId};
+use roster_registry::names::{Incarnation, InstanceKey, NodeId, SessionId};
 use roster_storage::version::Version;
 
-use crate::leases::batch_cache::{CachedBatch, Digest};
-use crate::leases::{LeasePosition, LeaseTable, Leases, NotRenewed, RenewedByName};
+use crate::leases::{LeaseTable, Leases, NotRenewed};
 use crate::wall_ms;
 
 /// Renews the sessions of a group of heartbeats. The leader creates a `Renewer` after it has
@@ -30,8 +23,7 @@ pub struct Renewer<'a> {
     pub version: Arc<Version>,
     /// Node that received the heartbeats.
     pub via: NodeId,
-    /// Current time in milliseconds on the lease clock, the monotonic clock by which sessions
-    /// expire.
+    /// Current time in milliseconds on the lease clock.
     pub now: u64,
 }
 
@@ -39,27 +31,76 @@ impl Renewer<'_> {
     /// Renews the session of one heartbeat. Does not update the heartbeat counter, so that callers
     /// can add many heartbeats in one step.
     pub fn renew(&self, heartbeat: &Heartbeat) -> Result<Renewed, HeartbeatError> {
-        let (session, ttl_ms) = match &heartbeat.target {
-            HeartbeatTarget::Session(session) => {
-                (*session, self.renew_session(*session, heartbeat.heartbeat_version)?)
-            }
-            HeartbeatTarget::Observed { key, incarnation } => {
-                let session = self.session_of(key.app.as_str(), key.id.as_str(), *incarnation)?;
-                let renew = || self.table.renew_observed(session, self.now);
-                (session, self.renew_by(session, renew)?)
-            }
-            HeartbeatTarget::Instance { key, incarnation } => {
-                let name = (key.app.as_str(), key.id.as_str());
-                let renewed = self.renew_named(name, *incarnation, heartbeat.heartbeat_version)?;
-                (renewed.session, renewed.ttl_ms)
-            }
-        };
+        let session = self.session_of(&heartbeat.target)?;
+        let ttl_ms = self.leases.advertised_ttl(self.renew_lease(session, heartbeat)?);
         Ok(Renewed {
             session,
             ttl_ms,
-            stable_epochs: self.ack_epoch(heartbeat, session),
+            stable_epochs: self.leases.ack_epoch(&self.version.catalog, heartbeat, session),
             is_shared: self.is_shared(heartbeat, ttl_ms),
         })
+    }
+
+    /// Looks up the session that a heartbeat is for. The lease table cannot tell whether a session
+    /// exists: the state machine publishes a version before it updates the table.
+    fn session_of(&self, target: &HeartbeatTarget) -> Result<SessionId, HeartbeatError> {
+        match target {
+            HeartbeatTarget::Session(session) => match self.version.catalog.session(*session) {
+                Some(_) => Ok(*session),
+                None => Err(HeartbeatError::UnknownSession(*session)),
+            },
+            HeartbeatTarget::Instance { key, incarnation }
+            | HeartbeatTarget::Observed { key, incarnation } => {
+                self.session_of_instance(key, *incarnation)
+            }
+        }
+    }
+
+    /// Returns the session of a live instance. Fails if `incarnation` is given and is not that of
+    /// the instance's current registration.
+    fn session_of_instance(
+        &self,
+        key: &InstanceKey,
+        incarnation: Option<Incarnation>,
+    ) -> Result<SessionId, HeartbeatError> {
+        let app = self.version.catalog.app(&key.app);
+        let app = app.ok_or_else(|| HeartbeatError::UnknownApp(key.app.to_string()))?;
+        let live = app.instances.get(&key.id).ok_or(HeartbeatError::UnknownInstance)?;
+        match incarnation {
+            Some(wanted) if wanted == live.incarnation => Ok(live.session),
+            // The record comes from a backup, and the process may have another address by now. Only
+            // a sender that has read the restored record knows its new incarnation.
+            // `UnknownInstance` makes all others register again; `StaleIncarnation` would stop them
+            // for good.
+            _ if self.version.catalog.is_restored(live) => Err(HeartbeatError::UnknownInstance),
+            None => Ok(live.session),
+            Some(_) => Err(HeartbeatError::StaleIncarnation { current: live.incarnation }),
+        }
+    }
+
+    /// Renews the lease of a session that is in the catalogue, and returns its registered TTL.
+    fn renew_lease(
+        &self,
+        session: SessionId,
+        heartbeat: &Heartbeat,
+    ) -> Result<u64, HeartbeatError> {
+        let Self { table, version, via, now, .. } = self;
+        let renew = || match heartbeat.target {
+            HeartbeatTarget::Observed { .. } => table.renew_observed(session, *now),
+            HeartbeatTarget::Session(_) | HeartbeatTarget::Instance { .. } => {
+                table.renew(session, heartbeat.heartbeat_version, *via, *now)
+            }
+        };
+        let mut renewed = renew();
+        // The session has no lease yet, so add one. This happens while a new leader fills its lease
+        // table, or just after the session was opened.
+        if renewed == Err(NotRenewed::Unknown)
+            && let Some(known) = version.catalog.session(session)
+            && table.fill(session, known.ttl_ms(), known.touched)
+        {
+            renewed = renew();
+        }
+        renewed.map_err(|(NotRenewed::Ending | NotRenewed::Unknown)| HeartbeatError::Ending)
     }
 
     /// Records the process that sent a heartbeat. Returns whether other processes send heartbeats
@@ -75,291 +116,26 @@ impl Renewer<'_> {
             self.leases.shared_ids.heard(key, sender, &recorded, ttl_ms, self.now, wall_ms)
         })
     }
-
-    /// Renews the session of a live instance. Fails if `incarnation` is given and is not that of
-    /// the instance's current registration. Returns the TTL for the response, and the lease's
-    /// position in the lease table if the lookup found that too.
-    fn renew_named(
-        &self,
-        (app, id): (&str, &str),
-        incarnation: Option<Incarnation>,
-        heartbeat_version: Option<i64>,
-    ) -> Result<RenewedByName, HeartbeatError> {
-        let Self { table, version, via, now, .. } = self;
-        // The lease table may already have sessions that were opened after `version`, the state
-        // from which this heartbeat is answered. The answer must not name such a session, so in
-        // that case fall back to the catalogue lookup below.
-        let is_there =
-            |found: &RenewedByName| found.session.0 <= version.catalog.clock().last_session;
-        if self.is_table_current()
-            && let Some(found) =
-                table.renew_named((app, id), incarnation, heartbeat_version, *via, *now)
-            && is_there(&found)
-        {
-            return Ok(RenewedByName { ttl_ms: self.leases.advertised_ttl(found.ttl_ms), ..found });
-        }
-        let session = self.session_of(app, id, incarnation)?;
-        let ttl_ms = self.renew_session(session, heartbeat_version)?;
-        incarnation.inspect(|sent| table.record_incarnation((app, id), session, *sent));
-        Ok(RenewedByName { session, ttl_ms, position: None })
-    }
-
-    fn ack_epoch(&self, heartbeat: &Heartbeat, session: SessionId) -> Vec<(AppName, Revision)> {
-        if heartbeat.acked_epochs.is_empty() {
-            return Vec::new();
-        }
-        self.leases.ack_epoch(&self.version.catalog, heartbeat, session)
-    }
-
-    /// Renews all sessions that a batch names, and encodes the answer.
-    pub fn renew_body(&self, body: &HeartbeatBatchBody) -> BodyAnswer {
-        let caller = self.caller(body);
-        let digest = self.table.batch_cache.digest(body, caller.granted_at);
-        let as_before = digest.filter(|_| self.is_table_current());
-        if let Some(summary) = as_before.and_then(|digest| self.renew_cached(digest)) {
-            return summary.write(body.encoding);
-        }
-        let Some(batch) = Batch::read(body) else { return BodyAnswer::NotRead };
-        self.leases.count_heartbeats(batch.len() as u64);
-        let mut renewal = BatchRenewal::new(digest.map(|_| batch.len()));
-        for given in batch.sessions() {
-            let session = caller.session_ids.check(given);
-            let session = session.ok_or(HeartbeatError::UnknownSession(given.id));
-            match session.and_then(|session| Ok((session, self.renew_session(session, None)?))) {
-                Ok((session, ttl_ms)) => {
-                    renewal.summary.renewed(ttl_ms);
-                    renewal.found(self.table.position(session));
-                }
-                Err(why) => {
-                    renewal.summary.session_failed(given, why);
-                    renewal.found(None);
-                }
-            }
-        }
-        for heartbeat in batch.instances() {
-            self.renew_instance(heartbeat, &caller, &mut renewal);
-        }
-        if let (Some(digest), Some(positions)) = (digest, renewal.positions) {
-            let found =
-                CachedBatch { revision: self.version.revision(), positions: positions.into() };
-            self.table.batch_cache.remember(digest, found);
-        }
-        renewal.summary.write(body.encoding)
-    }
-
-    /// Returns the client that sent a batch, with the current grants of its token. The client has
-    /// no grants if its token was revoked after the receiving node checked it.
-    fn caller(&self, body: &HeartbeatBatchBody) -> BatchCaller {
-        let access = self.version.catalog.access();
-        let token = body.caller.as_ref().map(|name| access.tokens.get(name).cloned());
-        let granted_at = token.iter().flatten().map(|token| token.revision).next();
-        let grants = token.map(|token| token.map(|it| it.grants.clone()).unwrap_or_default());
-        BatchCaller {
-            granted_at: granted_at.unwrap_or_default(),
-            session_ids: SessionIds::of(access, grants.as_ref()),
-            grants,
-        }
-    }
-
-    /// Renews the sessions of a cached batch. Returns `None` if the batch is not cached, or if any
-    /// of its sessions must be looked up again. The caller then renews all sessions, some for a
-    /// second time, which is harmless.
-    fn renew_cached(&self, digest: Digest) -> Option<Summary> {
-        let batch_cache = &self.table.batch_cache;
-        let found = batch_cache.find(digest)?;
-        let renewed = self.renew_cached_positions(&found);
-        if renewed.is_none() {
-            batch_cache.forget(digest);
-        }
-        renewed
-    }
-
-    fn renew_cached_positions(&self, found: &CachedBatch) -> Option<Summary> {
-        let mut summary = Summary::default();
-        for position in &found.positions {
-            let ttl_ms = self.table.renew_at(*position, found.revision, self.via, self.now)?;
-            summary.renewed(self.leases.advertised_ttl(ttl_ms));
-        }
-        self.leases.count_heartbeats(found.positions.len() as u64);
-        Some(summary)
-    }
-
-    fn renew_instance(
-        &self,
-        heartbeat: &InstanceHeartbeat<'_>,
-        caller: &BatchCaller,
-        renewal: &mut BatchRenewal,
-    ) {
-        let renewed = caller.may_join(&heartbeat.app).and_then(|()| {
-            self.renew_named((&heartbeat.app, &heartbeat.id), heartbeat.incarnation, None)
-        });
-        match renewed {
-            Ok(RenewedByName { session, ttl_ms, position }) => {
-                renewal.summary.renewed(ttl_ms);
-                renewal.summary.add_stable_epochs(self.ack_own_epoch(heartbeat, session));
-                if renewal.positions.is_some() {
-                    let position = position.or_else(|| self.private_position(session));
-                    renewal.found(position.filter(|_| heartbeat.acked_epoch.is_none()));
-                }
-            }
-            Err(why) => {
-                renewal.summary.instance_failed(&heartbeat.app, &heartbeat.id, why);
-                renewal.found(None);
-            }
-        }
-    }
-
-    /// Returns the position of a session's lease in the lease table, for the batch cache. Returns
-    /// `None` unless the session is private, which means that it belongs to a single instance. An
-    /// instance can leave a shared session without any change to the lease, so a cached batch would
-    /// keep reporting that instance as renewed.
-    fn private_position(&self, session: SessionId) -> Option<LeasePosition> {
-        let known = self.version.catalog.session(session)?;
-        known.is_private().then(|| self.table.position(session)).flatten()
-    }
-
-    /// Records the ring version (epoch) that an instance acknowledges with its heartbeat in a
-    /// batch. Returns the newest epoch that all workers of that ring have acknowledged.
-    fn ack_own_epoch(
-        &self,
-        heartbeat: &InstanceHeartbeat<'_>,
-        session: SessionId,
-    ) -> Vec<(AppName, Revision)> {
-        let (Some(epoch), Some(key)) = (heartbeat.acked_epoch, heartbeat.key()) else {
-            return Vec::new();
-        };
-        let acked_epochs = vec![(key.app.clone(), epoch)];
-        let target = HeartbeatTarget::Instance { key, incarnation: heartbeat.incarnation };
-        self.ack_epoch(&Heartbeat { acked_epochs, ..Heartbeat::of(target) }, session)
-    }
-
-    /// Returns the session of a live instance. Fails if `incarnation` is given and is not that of
-    /// the instance's current registration.
-    fn session_of(
-        &self,
-        app: &str,
-        id: &str,
-        incarnation: Option<Incarnation>,
-    ) -> Result<SessionId, HeartbeatError> {
-        let known = self.version.catalog.app_named(app);
-        let known = known.ok_or_else(|| HeartbeatError::UnknownApp(app.to_owned()))?;
-        let live = known.instances.get(id).ok_or(HeartbeatError::UnknownInstance)?;
-        match incarnation {
-            Some(wanted) if wanted == live.incarnation => Ok(live.session),
-            // The record comes from a backup, and the process may have another address by now. Only
-            // a sender that has read the restored record knows its new incarnation (registration
-            // number). `UnknownInstance` makes all others register again; `StaleIncarnation` would
-            // stop them for good.
-            _ if self.version.catalog.is_restored(live) => Err(HeartbeatError::UnknownInstance),
-            None => Ok(live.session),
-            Some(_) => Err(HeartbeatError::StaleIncarnation { current: live.incarnation }),
-        }
-    }
-
-    /// Returns whether the lease table has caught up with `self.version`. The state machine
-    /// publishes a version before it updates the table, so the table may briefly keep leases of
-    /// ended sessions.
-    fn is_table_current(&self) -> bool {
-        self.table.has_applied(self.version.revision())
-    }
-
-    /// Renews a session. Returns the TTL to tell the client, which is lengthened under heavy load.
-    fn renew_session(
-        &self,
-        session: SessionId,
-        heartbeat_version: Option<i64>,
-    ) -> Result<u64, HeartbeatError> {
-        self.renew_by(session, || self.table.renew(session, heartbeat_version, self.via, self.now))
-    }
-
-    /// Renews a session by calling `renew`, and creates its lease if that is missing. Returns the
-    /// TTL to tell the client, which is lengthened under heavy load.
-    fn renew_by(
-        &self,
-        session: SessionId,
-        renew: impl Fn() -> Result<u64, NotRenewed>,
-    ) -> Result<u64, HeartbeatError> {
-        let Self { table, version, .. } = self;
-        if !self.is_table_current() && version.catalog.session(session).is_none() {
-            return Err(HeartbeatError::UnknownSession(session));
-        }
-        let mut renewed = renew();
-        if renewed == Err(NotRenewed::Unknown) {
-            let Some(known) = version.catalog.session(session) else {
-                return Err(HeartbeatError::UnknownSession(session));
-            };
-            // The session exists but has no lease yet, so add one. This happens while a new leader
-            // fills its lease table, or just after the session was opened.
-            if table.fill(session, known.ttl_ms(), known.touched) {
-                renewed = renew();
-            }
-        }
-        match renewed {
-            Ok(ttl_ms) => Ok(self.leases.advertised_ttl(ttl_ms)),
-            Err(NotRenewed::Ending | NotRenewed::Unknown) => Err(HeartbeatError::Ending),
-        }
-    }
-}
-
-/// The sender of a batch.
-struct BatchCaller {
-    /// Grants of the sender's token; `None` if the sender may do everything.
-    grants: Option<Grants>,
-    /// Revision at which the sender's token last changed.
-    granted_at: Revision,
-    session_ids: SessionIds,
-}
-
-impl BatchCaller {
-    fn may_join(&self, app: &str) -> Result<(), HeartbeatError> {
-        let allowed = self.grants.as_ref().map_or(Ok(()), |it| it.require(Level::Join, app));
-        allowed.map_err(|missing| HeartbeatError::Forbidden(missing.to_string()))
-    }
-}
-
-/// Results collected while the heartbeats of a batch are renewed one by one.
-struct BatchRenewal {
-    summary: Summary,
-    /// Positions of the leases renewed so far; `None` if the batch is not worth caching or cannot
-    /// be cached.
-    positions: Option<Vec<LeasePosition>>,
-}
-
-impl BatchRenewal {
-    /// Creates empty results. To collect lease positions for the batch cache, pass the number of
-    /// heartbeats as `remember`.
-    fn new(remember: Option<usize>) -> Self {
-        Self { summary: Summary::default(), positions: remember.map(Vec::with_capacity) }
-    }
-
-    fn found(&mut self, position: Option<LeasePosition>) {
-        match (&mut self.positions, position) {
-            (Some(positions), Some(position)) => positions.push(position),
-            (positions, _) => *positions = None,
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use roster_api::heartbeat_batch::Encoding;
     use roster_registry::catalog::{At, Catalog};
     use roster_registry::command::{
         CloseSession, Command, Condition, Deregister, OpenSession, Profile, Refusal, Register,
         Stamp,
     };
     use roster_registry::events::Change;
-    use roster_registry::names::InstanceKey;
+    use roster_registry::names::Revision;
     use roster_storage::raft_types::LogId;
     use roster_storage::version::{Observer, Published};
-    use serde_json::{Value, json};
 
     use super::*;
-    use crate::leases::{PARTS, fill};
+    use crate::leases::fill;
 
-    /// Number of heartbeats that makes a batch worth caching.
-    const HEARTBEATS: usize = 32;
+    /// A time after all registrations, which take their times from the real clock.
+    const LATER: u64 = 1_000_000;
 
     #[test]
     fn a_published_session_without_a_lease_is_not_reported_as_unknown() {
@@ -440,23 +216,15 @@ mod tests {
             self.apply(&deregister(id));
         }
 
-        /// Sends a batch of heartbeats. Returns the answer, and true if the leader parsed the batch
-        /// instead of renewing it from the batch cache.
-        fn heartbeat(&self, body: &HeartbeatBatchBody, now: u64) -> (Value, bool) {
-            let batch_cache = &self.table.batch_cache;
-            let digest = batch_cache.digest(body, Revision(0)).expect("it is long enough");
-            let before = batch_cache.find(digest);
-            let answer = self.renewer(now).renew_body(body);
-            let BodyAnswer::Renewed { answer, .. } = answer else { panic!("not read") };
-            let after = batch_cache.find(digest);
-            let same =
-                before.zip(after).is_some_and(|(before, after)| Arc::ptr_eq(&before, &after));
-            (serde_json::from_slice(&answer).expect("JSON"), !same)
+        /// Sends a heartbeat for an instance, and returns the session that it renewed.
+        fn heartbeat(&self, id: &str, now: u64) -> Result<SessionId, HeartbeatError> {
+            let target = HeartbeatTarget::Instance { key: key(id), incarnation: None };
+            self.renewer(now).renew(&Heartbeat::of(target)).map(|renewed| renewed.session)
         }
 
         fn heard(&self, id: &str) -> u64 {
             let session = self.catalog.instance(&key(id)).expect("it lives").session;
-            1_000 - self.table.last_heard(session, 1_000).expect("it has a lease").ago_ms
+            LATER - self.table.last_heard(session, LATER).expect("it has a lease").ago_ms
         }
     }
 
@@ -490,99 +258,31 @@ mod tests {
         InstanceKey::new("pay".parse().expect("a name"), id.parse().expect("an id"))
     }
 
-    fn body_of(ids: impl Iterator<Item = String>) -> HeartbeatBatchBody {
-        let instances: Vec<_> = ids.map(|id| json!({"app": "pay", "id": id})).collect();
-        let bytes = json!({ "instances": instances }).to_string().into();
-        HeartbeatBatchBody { encoding: Encoding::Json, bytes, caller: None }
-    }
-
-    fn ids() -> impl Iterator<Item = String> {
-        (0..HEARTBEATS).map(|number| format!("i{number}"))
-    }
-
-    /// Registers all instances, each on a session of its own. Returns a batch that names them.
-    fn with_all() -> (Leader, HeartbeatBatchBody) {
-        let mut leader = Leader::new();
-        ids().for_each(|id| leader.register(&id, None));
-        (leader, body_of(ids()))
-    }
-
-    #[test]
-    fn a_repeated_batch_is_renewed_without_parsing() {
-        let (leader, body) = with_all();
-        let (first, read) = leader.heartbeat(&body, 100);
-        assert!(read);
-        assert_eq!(first["renewed"], HEARTBEATS);
-        let (again, read) = leader.heartbeat(&body, 200);
-        assert_eq!((again, read), (first, false));
-        ids().for_each(|id| assert_eq!(leader.heard(&id), 200, "{id}"));
-    }
-
-    #[test]
-    fn a_cached_batch_renews_neither_ended_sessions_nor_others_at_their_position() {
-        let (mut leader, body) = with_all();
-        leader.heartbeat(&body, 100);
-        leader.deregister("i3");
-        let (answer, _) = leader.heartbeat(&body, 200);
-        assert_eq!(answer["failed"][0]["id"], "i3", "{answer}");
-        assert_eq!(answer["renewed"], HEARTBEATS - 1);
-
-        leader.register("i3", None);
-        leader.heartbeat(&body, 300);
-        leader.deregister("i3");
-        // The lease table is partitioned by session id. Register one instance per partition, so
-        // that one of the new leases reuses the table position of the ended session.
-        let others = PARTS as usize;
-        (0..others).for_each(|number| leader.register(&format!("other{number}"), None));
-        let (answer, _) = leader.heartbeat(&body, 400);
-        assert_eq!(answer["renewed"], HEARTBEATS - 1, "{answer}");
-        (0..others).for_each(|number| assert!(leader.heard(&format!("other{number}")) < 400));
-    }
-
-    /// While a new leader fills its lease table, an added session may take the table position of
-    /// one that ended. A cached batch would then renew the wrong session.
-    #[test]
-    fn no_batch_is_cached_while_the_table_is_being_filled() {
-        let mut leader = Leader::new();
-        leader.leases = Leases::new();
-        leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
-        ids().for_each(|id| leader.register(&id, None));
-        let body = body_of(ids());
-        assert_eq!((leader.heartbeat(&body, 100).1, leader.heartbeat(&body, 200).1), (true, true));
-        leader.table.finish_filling();
-        assert_eq!((leader.heartbeat(&body, 300).1, leader.heartbeat(&body, 400).1), (true, false));
-    }
-
     #[test]
     fn heartbeats_follow_an_instance_to_another_session() {
-        let (mut leader, body) = with_all();
-        leader.heartbeat(&body, 100);
+        let mut leader = Leader::new();
+        leader.register("a", None);
+        assert_eq!(leader.heartbeat("a", 100), Ok(SessionId(1)));
         leader.apply(&open_named());
-        let session = SessionId(HEARTBEATS as u64 + 1);
-        leader.register("i3", Some(session));
-        let (answer, read) = leader.heartbeat(&body, 200);
-        assert_eq!((answer["renewed"].as_u64(), read), (Some(HEARTBEATS as u64), true));
-        assert_eq!(leader.heard("i3"), 200);
-        // "i3" is on a shared session, whose lease does not change when "i3" leaves. So the batch
-        // must not have been cached: the cache would still report "i3" as renewed.
-        leader.deregister("i3");
-        let (answer, _) = leader.heartbeat(&body, 300);
-        assert_eq!(answer["failed"][0]["id"], "i3", "{answer}");
-        assert_eq!(answer["renewed"], HEARTBEATS - 1);
+        leader.register("a", Some(SessionId(2)));
+        assert_eq!(leader.heartbeat("a", LATER), Ok(SessionId(2)));
+        assert_eq!(leader.heard("a"), LATER);
+        // The lease of a shared session does not change when an instance leaves it.
+        leader.deregister("a");
+        assert_eq!(leader.heartbeat("a", LATER), Err(HeartbeatError::UnknownInstance));
     }
 
     #[test]
     fn ended_sessions_are_not_renewed_before_the_leases_know_of_their_end() {
-        let (mut leader, body) = with_all();
-        leader.heartbeat(&body, 100);
-        assert!(!leader.heartbeat(&body, 200).1, "it is remembered");
-        let gone = leader.publish(&deregister("i3")).expect("it lives");
-        let (answer, _) = leader.heartbeat(&body, 300);
-        assert_eq!(answer["failed"][0]["id"], "i3", "{answer}");
+        let mut leader = Leader::new();
+        leader.register("a", None);
+        assert!(leader.heartbeat("a", 200).is_ok());
+        let gone = leader.publish(&deregister("a")).expect("it lives");
+        assert_eq!(leader.heartbeat("a", 300), Err(HeartbeatError::UnknownInstance));
         leader.notify_leases(gone);
 
         leader.apply(&open_named());
-        let session = SessionId(HEARTBEATS as u64 + 1);
+        let session = SessionId(2);
         let heartbeat = Heartbeat::of(HeartbeatTarget::Session(session));
         assert!(leader.renewer(400).renew(&heartbeat).is_ok());
         let gone = leader.publish(&Command::CloseSession(CloseSession { session }));
@@ -592,47 +292,9 @@ mod tests {
         assert_eq!(leader.renewer(600).renew(&heartbeat), renewed);
     }
 
-    /// The test asks the lease table's index of instance names directly. A heartbeat would not
-    /// reveal a missing index entry, because it falls back to the replicated state.
-    #[test]
-    fn an_instance_on_a_private_session_is_found_by_its_name() {
-        let mut leader = Leader::new();
-        leader.register("a", None);
-        leader.apply(&open_named());
-        leader.register("b", Some(SessionId(2)));
-        let live = leader.catalog.instance(&key("a")).expect("it lives").clone();
-        let found = |leader: &Leader, id, sent| {
-            let found = leader.table.renew_named(("pay", id), sent, None, 1, 0);
-            found.map(|found| found.session)
-        };
-        assert_eq!(found(&leader, "a", None), Some(live.session));
-        assert_eq!(found(&leader, "a", Some(live.incarnation)), Some(live.session));
-        assert_eq!(found(&leader, "b", None), None, "its session may outlive it");
-        // A new leader's lease table learns the instance's incarnation (registration number) only
-        // from the first heartbeat that carries it.
-        leader.leases = Leases::new();
-        leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
-        fill(&leader.table, &leader.catalog, leader.catalog.sessions());
-        leader.table.finish_filling();
-        leader.table.set_revision(leader.version().revision());
-        assert_eq!(found(&leader, "a", None), Some(live.session));
-        assert_eq!(found(&leader, "a", Some(live.incarnation)), None);
-        let (key, incarnation) = (key("a"), Some(live.incarnation));
-        let heartbeat = Heartbeat::of(HeartbeatTarget::Instance { key, incarnation });
-        assert!(leader.renewer(10).renew(&heartbeat).is_ok());
-        assert_eq!(found(&leader, "a", incarnation), Some(live.session));
-        // A lease stores the incarnation only until the instance is updated. After that, only a
-        // lookup without the incarnation finds the lease.
-        leader.register("a", None);
-        assert!(leader.renewer(20).renew(&heartbeat).is_ok());
-        assert_eq!(found(&leader, "a", None), Some(live.session));
-        assert_eq!(found(&leader, "a", incarnation), None);
-    }
-
     const NAMES: [&str; 3] = ["a", "b", "c"];
 
-    /// The value that a heartbeat sends as its incarnation, the number that identifies one
-    /// registration of an instance.
+    /// The value that a heartbeat sends as its incarnation.
     #[derive(Clone, Copy, Debug)]
     enum SentIncarnation {
         Any,
@@ -694,7 +356,7 @@ mod tests {
             name: usize,
             sent: Option<Incarnation>,
         ) -> Result<SessionId, HeartbeatError> {
-            let known = self.catalog.app_named("pay");
+            let known = self.catalog.app(&key(NAMES[name]).app);
             let known = known.ok_or_else(|| HeartbeatError::UnknownApp("pay".into()))?;
             let live = known.instances.get(NAMES[name]).ok_or(HeartbeatError::UnknownInstance)?;
             match sent {
@@ -711,7 +373,7 @@ mod tests {
             self.catalog.sessions().map(|(id, _)| (id, heard(id))).collect()
         }
 
-        /// Sends a heartbeat, alone and in a batch, and checks which session it renewed.
+        /// Sends a heartbeat, and checks which session it renewed.
         /// `table_is_current` is false if the last change is in the catalogue but not yet in the
         /// lease table. A new session may then have no lease yet.
         fn heartbeats_as_expected(
@@ -737,17 +399,6 @@ mod tests {
                 expected = Err(HeartbeatError::Ending);
             }
             prop_assert_eq!(&renewed, &expected);
-            let named =
-                json!({"app": "pay", "id": NAMES[name], "incarnation": sent.map(|sent| sent.0)});
-            let bytes = json!({ "instances": [named] }).to_string().into();
-            let body = renewer.renew_body(&HeartbeatBatchBody {
-                encoding: Encoding::Json,
-                bytes,
-                caller: None,
-            });
-            let BodyAnswer::Renewed { answer, .. } = body else { panic!("not read") };
-            let answer: Value = serde_json::from_slice(&answer).expect("JSON");
-            prop_assert_eq!(&answer["renewed"], u64::from(expected.is_ok()), "{}", answer);
             let renewed = heard.iter_mut().filter(|(id, _)| Ok(*id) == expected);
             renewed.for_each(|(_, heard)| *heard = Some(now));
             prop_assert_eq!(self.heard_all(now), heard);
@@ -784,7 +435,6 @@ mod tests {
                     Action::Lead => {
                         leader.leases = Leases::new();
                         leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
-                        leader.table.set_revision(leader.version().revision());
                         let sessions = leader.catalog.sessions();
                         to_fill = sessions.map(|(id, known)| (id, known.clone())).collect();
                         continue;
@@ -793,7 +443,7 @@ mod tests {
                         let some = to_fill.drain(..count.min(to_fill.len()));
                         let some: Vec<_> = some.collect();
                         let some = some.iter().map(|(id, known)| (*id, known));
-                        fill(&leader.table, &leader.catalog, some);
+                        fill(&leader.table, some);
                         if to_fill.is_empty() {
                             leader.table.finish_filling();
                         }
@@ -808,10 +458,6 @@ mod tests {
                     leader.heartbeats_as_expected(name, SentIncarnation::Any, false, now + name as u64)?;
                 }
                 leader.notify_leases(change);
-                if to_fill.is_empty() {
-                    let own = leader.catalog.sessions().filter(|(_, known)| known.is_private());
-                    prop_assert_eq!(leader.table.named_len(), own.count());
-                }
             }
         }
     }

@@ -7,24 +7,28 @@
 //! compare-exchange, which expects the value of the word that was found expired. If a heartbeat has
 //! changed the word since, the session is not marked.
 //!
-//! A registration or an update of a session is called a touch here. Touches are rarer than
-//! heartbeats and change more than the word: the lease also stores the revision of the last touch,
-//! which goes into the eviction command. So a lock keeps a touch and a check of the deadline from
-//! running at the same time:
+//! Touches (see the terms in ARCHITECTURE.md) are rarer than heartbeats and change more than the
+//! word: the lease also stores the revision of the last touch, which goes into the eviction
+//! command. So a lock keeps a touch and a check of the deadline from running at the same time:
 //!
 //! - If the touch comes first, the check uses the new deadline, and an eviction carries the
 //!   revision of this touch.
 //! - If the check comes first, the touch removes the eviction mark. The eviction carries the
 //!   revision of an older touch, so the state machine ignores it.
 //!
-//! A heartbeat takes the lock only if it must read the revision of the last touch (see
-//! [`Lease::renew_as_seen`] and [`Lease::is_known_to_have_begun`]).
+//! A heartbeat never takes the lock.
 
+#[cfg(test)]
+mod interleavings;
+
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 use roster_registry::command::Eviction;
 use roster_registry::eviction::scaled;
 use roster_registry::names::{Revision, SessionId};
 
-use super::sync::{AtomicI64, AtomicU32, AtomicU64, Mutex, Ordering};
+use super::sync::{Atomic, Lock};
 
 /// Eviction mark: the bit of [`Word`] that is set once the session's eviction may have been
 /// proposed. The other bits still hold the last heartbeat.
@@ -114,50 +118,22 @@ impl ScalePercent {
     }
 }
 
-/// Lease of a session; see the module documentation. Times are milliseconds of the lease clock, a
-/// monotonic clock that pauses while the leader is stalled.
+/// Lease of a session; see the module documentation. Times are those of [`super::clock`]. Only tests
+/// set the type parameters, see [`super::sync`].
 #[derive(Debug)]
-pub struct Lease {
-    pub session: SessionId,
-    word: AtomicU64,
-    /// The registered TTL, at most `TTL_MS_MAX`. 32 bits are enough for 49 days.
-    ttl_ms: AtomicU32,
+pub struct Lease<A = AtomicU64, L = Mutex<Revision>> {
+    word: A,
+    /// The registered TTL.
+    ttl_ms: A,
     /// The session's last registration or update, as reported by the state machine. This mutex is
     /// also held while the deadline is checked and while an eviction mark is removed, so that
     /// neither races with a registration.
-    touched: Mutex<Touched>,
+    touched: L,
     /// The last number that the client sent with a heartbeat (Sentinel's `heartbeatVersion`), or
     /// [`NO_HEARTBEAT_VERSION`].
     heartbeat_version: AtomicI64,
     /// Slot of the timer wheel in which the deadline is checked next, or [`UNSCHEDULED`].
     scheduled: AtomicU64,
-}
-
-/// Last registration or update of a session.
-#[derive(Clone, Copy, Debug)]
-struct Touched {
-    /// Revision of the registration or update. Stored as bytes to keep leases small: the alignment
-    /// of a `u64` would add padding to the mutex that holds this struct.
-    revision: [u8; 8],
-    /// True if the session's only instance is known to have registered at this revision, rather
-    /// than been updated. The revision is then the instance's incarnation (the number of its
-    /// registration). So a heartbeat that names an incarnation can be checked without looking the
-    /// instance up in the catalogue.
-    began: bool,
-}
-
-impl Touched {
-    fn at(revision: Revision) -> Self {
-        Self { revision: revision.0.to_ne_bytes(), began: false }
-    }
-
-    fn revision(self) -> Revision {
-        Revision(u64::from_ne_bytes(self.revision))
-    }
-}
-
-fn short(ttl_ms: u64) -> u32 {
-    u32::try_from(ttl_ms).unwrap_or(u32::MAX)
 }
 
 /// Result of comparing a lease's deadline with the current time.
@@ -212,14 +188,13 @@ impl From<MarkedSession> for Eviction {
     }
 }
 
-impl Lease {
+impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
     /// Returns a lease that is not in the timer wheel yet.
-    pub fn new(session: SessionId, ttl_ms: u64, touched: Revision, heard: u64) -> Self {
+    pub fn new(ttl_ms: u64, touched: Revision, heard: u64) -> Self {
         Self {
-            session,
-            word: AtomicU64::new(Word(0).heard_at(heard).0),
-            ttl_ms: AtomicU32::new(short(ttl_ms)),
-            touched: Mutex::new(Touched::at(touched)),
+            word: A::new(Word(0).heard_at(heard).0),
+            ttl_ms: A::new(ttl_ms),
+            touched: L::new(touched),
             heartbeat_version: AtomicI64::new(NO_HEARTBEAT_VERSION),
             scheduled: AtomicU64::new(UNSCHEDULED),
         }
@@ -235,7 +210,7 @@ impl Lease {
 
     /// Returns the deadline that the lease would have if its last heartbeat was at `heard`.
     pub fn deadline_after(&self, heard: u64, scale: ScalePercent) -> u64 {
-        heard + scale.of(self.ttl_ms.load(Ordering::Acquire).into())
+        heard + scale.of(self.ttl_ms.load(Ordering::Acquire))
     }
 
     pub fn deadline(&self, scale: ScalePercent) -> u64 {
@@ -252,7 +227,7 @@ impl Lease {
         if let Some(heartbeat_version) = heartbeat_version {
             self.heartbeat_version.store(heartbeat_version, Ordering::Relaxed);
         }
-        Some(self.ttl_ms.load(Ordering::Relaxed).into())
+        Some(self.ttl_ms.load(Ordering::Relaxed))
     }
 
     /// Renews the lease for a heartbeat that another process sent on behalf of the session's
@@ -264,29 +239,7 @@ impl Lease {
             (!word.is_ending()).then(|| word.heard_at(now).0)
         };
         let before = self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, heartbeat).ok()?;
-        Some((self.ttl_ms.load(Ordering::Relaxed).into(), Word(before).heard()))
-    }
-
-    /// Records that the session's instance registered at revision `at`. Does nothing unless `at` is
-    /// the revision of the session's last registration or update.
-    pub fn began(&self, at: Revision) {
-        let mut touched = self.touched.lock();
-        touched.began |= touched.revision() == at;
-    }
-
-    /// Returns whether the session's instance is known to have registered at revision `at`, with no
-    /// update since.
-    pub fn is_known_to_have_begun(&self, at: Revision) -> bool {
-        let touched = self.touched.lock();
-        touched.began && touched.revision() == at
-    }
-
-    /// Renews the lease as [`Lease::renew`] does, for a caller that looked the session up at the
-    /// revision `seen`. Returns `None` if the session had a registration or update since. Its
-    /// instances may then have changed, so the caller must look the session up again.
-    pub fn renew_as_seen(&self, seen: Revision, via: Via, now: u64) -> Option<u64> {
-        let unchanged = self.touched.lock().revision() <= seen;
-        unchanged.then(|| self.renew(None, via, now)).flatten()
+        Some((self.ttl_ms.load(Ordering::Relaxed), Word(before).heard()))
     }
 
     /// Renews the lease for a registration or update at revision `touched`, and returns the new
@@ -296,8 +249,8 @@ impl Lease {
     /// already proposed carries an older revision, so the state machine ignores it.
     pub fn touch(&self, ttl_ms: u64, touched: Revision, now: u64, scale: ScalePercent) -> u64 {
         let mut last_touched = self.touched.lock();
-        *last_touched = Touched::at(touched);
-        self.ttl_ms.store(short(ttl_ms), Ordering::Release);
+        *last_touched = touched;
+        self.ttl_ms.store(ttl_ms, Ordering::Release);
         let touch = |word| Some(Word(word).heard_at(now).0);
         match self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, touch) {
             Ok(word) | Err(word) => Word(word).heard_at(now).heard() + scale.of(ttl_ms),
@@ -313,18 +266,19 @@ impl Lease {
         if word.is_ending() {
             DeadlineCheck::Marked
         } else if deadline <= now {
-            DeadlineCheck::Expired {
-                touched: touched.revision(),
-                heard: word.heard(),
-                via: word.via(),
-            }
+            DeadlineCheck::Expired { touched: *touched, heard: word.heard(), via: word.via() }
         } else {
             DeadlineCheck::Alive { deadline }
         }
     }
 
-    /// Marks the lease for eviction if its deadline passed.
-    pub fn mark_for_eviction(&self, now: u64, scale: ScalePercent) -> LeaseMarkOutcome {
+    /// Marks the lease, which is that of `session`, for eviction if its deadline passed.
+    pub fn mark_for_eviction(
+        &self,
+        session: SessionId,
+        now: u64,
+        scale: ScalePercent,
+    ) -> LeaseMarkOutcome {
         let touched = self.touched.lock();
         let unmarked = self.word();
         if unmarked.is_ending() {
@@ -343,10 +297,9 @@ impl Lease {
         match marked {
             Ok(_) => {
                 let silent_ms = now.saturating_sub(unmarked.heard());
-                let touched = touched.revision();
                 LeaseMarkOutcome::Marked(MarkedSession {
-                    session: self.session,
-                    touched,
+                    session,
+                    touched: *touched,
                     silent_ms,
                     unmarked,
                 })
@@ -364,7 +317,7 @@ impl Lease {
     /// later one.
     pub fn unmark(&self, marked: &MarkedSession, scale: ScalePercent) -> Option<u64> {
         let touched = self.touched.lock();
-        if touched.revision() != marked.touched {
+        if *touched != marked.touched {
             return None;
         }
         let marked_word = marked.unmarked.ending().0;
@@ -395,7 +348,7 @@ impl Lease {
     pub fn late(&self, now: u64, scale: ScalePercent) -> Option<Via> {
         let word = self.word();
         let silent_ms = now.saturating_sub(word.heard());
-        let ttl_ms = scale.of(self.ttl_ms.load(Ordering::Relaxed).into());
+        let ttl_ms = scale.of(self.ttl_ms.load(Ordering::Relaxed));
         (silent_ms > ttl_ms / 2).then(|| word.via())
     }
 
@@ -417,12 +370,5 @@ impl Lease {
     /// [`UNSCHEDULED`].
     pub fn scheduled(&self) -> u64 {
         self.scheduled.load(Ordering::Acquire)
-    }
-
-    /// Retires the lease of a session that ended. The timer wheel then ignores the lease, and
-    /// heartbeats can no longer renew it, even through a cached reference.
-    pub fn withdraw(&self) {
-        self.scheduled.store(UNSCHEDULED, Ordering::Release);
-        self.word.fetch_or(ENDING, Ordering::AcqRel);
     }
 }

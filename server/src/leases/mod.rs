@@ -14,15 +14,11 @@
 //! 5. Time during which the leader, or a node's client threads, are stalled does not count towards
 //!    session deadlines.
 
-pub mod batch_cache;
 pub mod clock;
 pub mod eviction_policy;
 mod lease;
-mod name_index;
-mod position;
 pub mod ring_epochs;
 mod shared_ids;
-mod stable_vec;
 mod sync;
 mod table;
 
@@ -43,14 +39,11 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 
 use clock::LeaseClock;
-pub use position::LeasePosition;
-#[cfg(test)]
-pub(crate) use position::PARTS;
 use ring_epochs::RingEpochs;
 use shared_ids::SharedIds;
 pub use table::{
     ExpiredLease, LateCount, LeaseState, LeaseTable, MarkOutcome, MarkedSession, NotRenewed,
-    RenewedByName, SLOT_MS,
+    SLOT_MS,
 };
 
 /// Number of sessions that are added to a new lease table before other tasks may run. Adding them
@@ -70,8 +63,8 @@ pub struct Leases {
     /// Locked while the state machine reports applied changes, and while a new lease table is
     /// installed, so that the new table misses no change.
     opening: Mutex<()>,
-    /// The epochs (versions) of each ring that its workers have acknowledged; `None` while the node
-    /// does not lead.
+    /// The epochs of each ring that its workers have acknowledged; `None` while the node does not
+    /// lead.
     ring_epochs: Mutex<Option<RingEpochs>>,
     /// Instance ids that several processes use at once, as their heartbeats reveal. Empty while the
     /// node does not lead.
@@ -139,7 +132,7 @@ impl Leases {
         let mut sessions = version.catalog.sessions();
         while still_leads() {
             let some = sessions.by_ref().take(SESSIONS_PER_FILL);
-            if fill(&table, &version.catalog, some) < SESSIONS_PER_FILL {
+            if fill(&table, some) < SESSIONS_PER_FILL {
                 table.finish_filling();
                 return Some(table);
             }
@@ -159,16 +152,15 @@ impl Leases {
         let _no_apply_meanwhile = self.opening.lock();
         let version = published.load();
         let heard = self.clock.now() + lease_ms;
-        let table = Arc::new(LeaseTable::start_filling(term, heard, version.revision()));
+        let table = Arc::new(LeaseTable::start_filling(term, heard));
         *self.ring_epochs.lock() = Some(RingEpochs::open(&version.catalog));
         self.take_ttl_scale(&table, &version.catalog);
         self.table.store(Some(table.clone()));
         (table, version)
     }
 
-    /// Copies the TTL scale (the factor by which a busy cluster lengthens all TTLs) from the
-    /// replicated state. The lease table must enforce a larger scale before it is advertised,
-    /// because clients rely on a longer TTL as soon as they learn of it.
+    /// Copies the TTL scale from the replicated state. The lease table must enforce a larger scale
+    /// before it is advertised, because clients rely on a longer TTL as soon as they learn of it.
     fn take_ttl_scale(&self, table: &LeaseTable, catalog: &Catalog) {
         let ttl_scale = catalog.ttl_scale();
         table.set_scale(ttl_scale.enforced_percent);
@@ -188,16 +180,18 @@ impl Leases {
         *self.ring_epochs.lock() = None;
     }
 
-    /// Records the epochs (versions) of rings that a heartbeat acknowledges. The heartbeat of an
-    /// instance counts for that instance, the heartbeat of a session for all instances on it.
-    /// Returns the stable epoch of each of these rings: the newest epoch that all its workers have
-    /// acknowledged.
+    /// Records the epochs of rings that a heartbeat acknowledges. The heartbeat of an instance
+    /// counts for that instance, the heartbeat of a session for all instances on it. Returns the
+    /// stable epoch of each of these rings.
     pub fn ack_epoch(
         &self,
         catalog: &Catalog,
         heartbeat: &Heartbeat,
         session: SessionId,
     ) -> Vec<(AppName, Revision)> {
+        if heartbeat.acked_epochs.is_empty() {
+            return Vec::new();
+        }
         let mut ring_epochs = self.ring_epochs.lock();
         let Some(ring_epochs) = ring_epochs.as_mut() else { return Vec::new() };
         let mut stable_epochs = Vec::with_capacity(heartbeat.acked_epochs.len());
@@ -242,18 +236,14 @@ impl Leases {
 /// Adds existing sessions to a table that is being opened. Returns their number.
 pub(crate) fn fill<'a>(
     table: &LeaseTable,
-    catalog: &Catalog,
     sessions: impl Iterator<Item = (SessionId, &'a Session)>,
 ) -> usize {
-    let fill = |(id, session): (SessionId, &Session)| {
-        // Heartbeats that find their lease by name bypass the catalogue, which must refuse them for
-        // an instance that was restored from a backup.
-        let is_restored = session.touched == catalog.clock().began_after;
-        if table.fill(id, session.ttl_ms(), session.touched) && !is_restored {
-            table.index_by_name(id, session, None);
-        }
-    };
-    sessions.map(fill).count()
+    let mut count = 0;
+    for (id, session) in sessions {
+        table.fill(id, session.ttl_ms(), session.touched);
+        count += 1;
+    }
+    count
 }
 
 impl Observer for Leases {
@@ -277,25 +267,12 @@ impl Observer for Leases {
                             table.touch(*session, *ttl_ms, *touched, now);
                         }
                         Event::InstancePut { now: began, ttl_ms, before: None, .. } => {
-                            let began = &began.instance;
-                            table.touch(began.session, *ttl_ms, revision, now);
-                            // A later change in this batch may have ended the session.
-                            if let Some(session) = version.catalog.session(began.session) {
-                                table.index_by_name(
-                                    began.session,
-                                    session,
-                                    Some(began.incarnation),
-                                );
-                            }
-                        }
-                        Event::InstanceDeleted { key, last, .. } => {
-                            table.remove_name(key, last.instance.session);
+                            table.touch(began.instance.session, *ttl_ms, revision, now);
                         }
                         Event::SessionEnded { session, .. } => table.forget(*session),
                         _ => {}
                     }
                 }
-                table.set_revision(version.revision());
             }
         }
         self.applied.send_replace(version.revision().0);

@@ -16,8 +16,7 @@ use roster_registry::events::{Change, Event};
 use roster_registry::names::{AppName, InstanceId, Revision};
 use roster_registry::ring::Ring;
 
-/// Tracks for each ring which members have acknowledged its newest epoch (version). A member
-/// acknowledges an epoch once it has stopped work on the keys that it lost.
+/// Tracks for each ring which members have acknowledged its newest epoch.
 #[derive(Debug, Default)]
 pub struct RingEpochs {
     rings: HashMap<AppName, EpochAcks>,
@@ -104,8 +103,7 @@ impl RingEpochs {
         }
     }
 
-    /// Returns the newest epoch (version) of the app's ring that all its members have acknowledged,
-    /// or `None` if the app has no ring.
+    /// Returns the stable epoch of the app's ring, or `None` if the app has no ring.
     pub fn stable_epoch(&self, app: &AppName) -> Option<Revision> {
         self.rings.get(app).map(|epoch_ack| epoch_ack.stable_epoch)
     }
@@ -127,9 +125,8 @@ impl EpochAcks {
         epoch_ack
     }
 
-    /// Begins a new epoch (version) of the ring. Each member must acknowledge it, to confirm that
-    /// it has stopped work on the keys that it lost. Instances that join with this epoch have no
-    /// work to stop, so they count as having acknowledged it.
+    /// Begins a new epoch of the ring, which each member must acknowledge. Instances that join with
+    /// this epoch have no work to stop, so they count as having acknowledged it.
     fn turn(&mut self, ring: &Ring, fresh: impl Fn(&InstanceId) -> bool) {
         self.epoch = ring.epoch();
         for member in self.members.values_mut() {
@@ -320,7 +317,7 @@ mod tests {
         let skipped = world.epoch();
         world.acks_epochs("b");
         world.leaves("c");
-        // Instance `a` never acknowledges the ring's second epoch (version), so it may still work
+        // Instance `a` never acknowledges the ring's second epoch, so it may still work
         // on keys that this epoch gave to another instance.
         world.acks_epochs("a");
         assert_eq!(world.stable_epoch(), first, "b may begin on what a never stopped: {skipped}");

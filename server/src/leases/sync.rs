@@ -1,7 +1,96 @@
-//! Atomics and mutex that [`super::lease`] uses. They are imported through this module so that
-//! `tests/lease_interleavings.rs` can substitute its own, and explore every interleaving of
-//! threads.
+//! The atomic and the lock that a [`super::lease::Lease`] is made of. They are traits so that its
+//! tests can use those of the model checker loom, and explore every interleaving of threads.
 
-pub use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::ops::DerefMut;
+use std::sync::atomic::Ordering;
 
-pub use parking_lot::Mutex;
+/// The methods of [`std::sync::atomic::AtomicU64`] that a lease needs.
+pub trait Atomic {
+    fn new(value: u64) -> Self;
+    fn load(&self, order: Ordering) -> u64;
+    fn store(&self, value: u64, order: Ordering);
+
+    fn compare_exchange(
+        &self,
+        current: u64,
+        new: u64,
+        success: Ordering,
+        failure: Ordering,
+    ) -> Result<u64, u64>;
+
+    fn fetch_update(
+        &self,
+        set_order: Ordering,
+        fetch_order: Ordering,
+        update: impl FnMut(u64) -> Option<u64>,
+    ) -> Result<u64, u64>;
+}
+
+/// Implements [`Atomic`] for a type by calling its own methods of the same names.
+macro_rules! impl_atomic {
+    ($atomic:ty) => {
+        impl Atomic for $atomic {
+            fn new(value: u64) -> Self {
+                Self::new(value)
+            }
+
+            fn load(&self, order: Ordering) -> u64 {
+                self.load(order)
+            }
+
+            fn store(&self, value: u64, order: Ordering) {
+                self.store(value, order);
+            }
+
+            fn compare_exchange(
+                &self,
+                current: u64,
+                new: u64,
+                success: Ordering,
+                failure: Ordering,
+            ) -> Result<u64, u64> {
+                self.compare_exchange(current, new, success, failure)
+            }
+
+            fn fetch_update(
+                &self,
+                set_order: Ordering,
+                fetch_order: Ordering,
+                update: impl FnMut(u64) -> Option<u64>,
+            ) -> Result<u64, u64> {
+                self.fetch_update(set_order, fetch_order, update)
+            }
+        }
+    };
+}
+
+impl_atomic!(std::sync::atomic::AtomicU64);
+#[cfg(test)]
+impl_atomic!(loom::sync::atomic::AtomicU64);
+
+/// A mutex that holds a `T`.
+pub trait Lock<T> {
+    fn new(value: T) -> Self;
+    fn lock(&self) -> impl DerefMut<Target = T>;
+}
+
+impl<T> Lock<T> for parking_lot::Mutex<T> {
+    fn new(value: T) -> Self {
+        Self::new(value)
+    }
+
+    fn lock(&self) -> impl DerefMut<Target = T> {
+        self.lock()
+    }
+}
+
+#[cfg(test)]
+impl<T> Lock<T> for loom::sync::Mutex<T> {
+    fn new(value: T) -> Self {
+        Self::new(value)
+    }
+
+    fn lock(&self) -> impl DerefMut<Target = T> {
+        self.lock().expect("nobody panicked with it")
+    }
+}

@@ -1,12 +1,9 @@
 //! Lease table of a leader: records each session's last heartbeat, and finds the expired sessions.
 //! Pure: every call takes `now`, in milliseconds of the lease clock (see [`super::clock`]).
 //!
-//! The leases ([`super::lease`]) are sharded by session id into [`PARTS`] parts, each with its own
-//! lock. A heartbeat locks its part for reading and changes one atomic word; opening or ending a
-//! session locks the part for writing. A part keeps its leases in chunks, and a hash index with
-//! four bytes per lease. A million sessions cost 60 to 80 bytes each, including the timer wheel. A
-//! session that can be found by the name of its instance costs 18 to 24 bytes more
-//! ([`super::name_index`]).
+//! The leases ([`super::lease`]) are sharded by session id into [`PARTS`] hash maps, each with its
+//! own lock. A heartbeat locks its part for reading and changes one atomic word; opening or ending a
+//! session locks the part for writing.
 //!
 //! Deadlines are kept in a lazy timer wheel: a heartbeat does not move its lease. A lease is
 //! examined when the slot of its last known deadline comes due, or after [`SCHEDULED_AHEAD_MS`] if
@@ -20,19 +17,17 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
-use hashbrown::HashTable;
 use parking_lot::{Mutex, RwLock};
-use roster_registry::catalog::Session;
-use roster_registry::names::{Incarnation, InstanceKey, NodeId, Revision, SessionId};
+use roster_registry::names::{NodeId, Revision, SessionId};
 
-use super::batch_cache::BatchCache;
 pub use super::lease::MarkedSession;
 use super::lease::{DeadlineCheck, Lease, LeaseMarkOutcome, ScalePercent, UNSCHEDULED, Via};
-use super::name_index::NameIndex;
-use super::position::{LeasePosition, PARTS};
-use super::stable_vec::StableVec;
+
+/// Number of partitions of the lease table. A map that grows, or whose leases are all examined,
+/// blocks only the sessions of its own partition, and only briefly even at a million sessions.
+const PARTS: u64 = 256;
 
 /// Width of a timer wheel slot in milliseconds. A deadline is noticed at most this much late.
 pub const SLOT_MS: u64 = 20;
@@ -42,14 +37,10 @@ pub const SLOT_MS: u64 = 20;
 /// entries of ended sessions leave the wheel soon, even if their TTLs are long.
 const SCHEDULED_AHEAD_MS: u64 = 60_000;
 
-/// Number of leases that one call of [`LeaseTable::take_due`] reschedules in the timer wheel after
-/// [`LeaseTable::set_scale`] has shortened all TTLs. With one call every [`SLOT_MS`], rescheduling
-/// a million leases takes 2.5 s.
+/// Number of leases after which one call of [`LeaseTable::take_due`] begins to reschedule no further
+/// partition, when [`LeaseTable::set_scale`] has shortened all TTLs. With one call every
+/// [`SLOT_MS`], rescheduling a million leases takes at most 2.5 s.
 const RESCHEDULED_PER_CALL: usize = 8_192;
-
-/// Number of leases per allocation in a partition of the lease table. An allocation takes 3 KiB, so
-/// a partition with few leases wastes at most that much memory.
-const LEASES_PER_CHUNK: usize = 64;
 
 /// Session whose deadline has passed, but which can still be renewed.
 ///
@@ -136,18 +127,6 @@ impl ObservedHeartbeat {
     }
 }
 
-/// Result of [`LeaseTable::renew_named`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RenewedByName {
-    pub session: SessionId,
-    /// TTL that the session registered with, before any lengthening by [`LeaseTable::set_scale`].
-    pub ttl_ms: u64,
-    /// Position of the lease in the table, which the [`BatchCache`] stores so that a repeated batch
-    /// of heartbeats needs no lookups. `None` if it must not be cached; see
-    /// [`LeaseTable::position`].
-    pub position: Option<LeasePosition>,
-}
-
 /// Counts of sessions that missed a heartbeat, by the node that received their last heartbeat.
 #[derive(Debug, Default)]
 pub struct LateCount {
@@ -184,105 +163,26 @@ pub struct LeaseTable {
     /// Time that counts as the last heartbeat of the sessions inherited from earlier leaders; see
     /// [`LeaseTable::start_filling`]. No session gets an earlier time.
     heard_at_least: u64,
-    /// Revision up to which the table reflects the replicated state. It starts at the revision at
-    /// which this leader created the table, and advances as log entries are applied.
-    revision: AtomicU64,
     parts: Vec<RwLock<Part>>,
     receiving_nodes: ReceivingNodes,
     wheel: Mutex<Wheel>,
     /// TTL scale: the percentage by which all TTLs are multiplied, normally 100. A leader that gets
     /// too many heartbeats raises it, so that clients can send fewer.
     scale: AtomicU32,
-    /// Next lease to reschedule in the timer wheel after [`LeaseTable::set_scale`] has shortened
-    /// all TTLs; `None` if no rescheduling is in progress.
-    to_reschedule: Mutex<Option<LeasePosition>>,
-    /// Remembers which leases each batch of heartbeats renewed, so that a repeated batch needs no
-    /// parsing and no lookups.
-    pub batch_cache: BatchCache,
-    /// Index that finds the lease of an instance by its app and id. Covers only instances with a
-    /// private session, which is a session of their own.
-    name_index: NameIndex,
+    /// Next partition to reschedule in the timer wheel after [`LeaseTable::set_scale`] has
+    /// shortened all TTLs; `None` if no rescheduling is in progress.
+    to_reschedule: Mutex<Option<usize>>,
 }
 
 /// One partition of the lease table.
 #[derive(Debug, Default)]
 struct Part {
-    /// Hash table that maps a session to the index of its lease in `leases`.
-    index: HashTable<u32>,
-    /// The leases. Those of ended sessions stay, because the timer wheel may still refer to them;
-    /// `free` lists their indexes for reuse by new sessions.
-    leases: StableVec<Lease, LEASES_PER_CHUNK>,
-    free: Vec<u32>,
+    leases: HashMap<SessionId, Lease>,
     /// Sessions on whose behalf other processes sent heartbeats. Usually there are few or none.
     observed: Mutex<HashMap<SessionId, ObservedHeartbeat>>,
     /// Sessions that ended while a new leader is still adding the existing sessions to the table,
     /// kept so that they are not added again. `None` once the table is complete.
     ended: Option<HashSet<SessionId>>,
-}
-
-/// Hashes a session id for the hash index of one partition of the lease table. All ids in a
-/// partition have the same `id % PARTS`, so only `id / PARTS` is hashed. These quotients are
-/// consecutive numbers, which a single multiplication spreads well.
-fn hash(session: SessionId) -> u64 {
-    (session.0 / PARTS).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-}
-
-/// Returns the number of sessions at which a partition of the lease table doubles its hash index,
-/// whose capacity is `room`. Each partition gets a different threshold. They fill evenly, so they
-/// would otherwise all double at the same time and stall the node (see [`super::stable_vec`]).
-fn sessions_before_growth(part: u64, room: usize) -> usize {
-    room / 2 + room / 2 * (part as usize + 1) / PARTS as usize
-}
-
-impl Part {
-    fn number(&self, session: SessionId) -> Option<u32> {
-        let is_its = |number: &u32| self.leases[*number as usize].session == session;
-        self.index.find(hash(session), is_its).copied()
-    }
-
-    fn find(&self, session: SessionId) -> Option<(u32, &Lease)> {
-        let number = self.number(session)?;
-        Some((number, &self.leases[number as usize]))
-    }
-
-    /// Adds a lease. The session must not have one.
-    fn insert(&mut self, lease: Lease) -> (u32, &Lease) {
-        let session = lease.session;
-        let number = match self.free.pop() {
-            Some(number) => {
-                self.leases[number as usize] = lease;
-                number
-            }
-            None => {
-                self.leases.push(lease);
-                self.leases.len() as u32 - 1
-            }
-        };
-        let leases = &self.leases;
-        let hash_of = |number: &u32| hash(leases[*number as usize].session);
-        // `room` is the usable capacity of the hash table. Hashbrown's `capacity()` is not used
-        // because it does not count the slots of removed entries.
-        let (taken, room) = (self.index.len(), self.index.num_buckets() * 7 / 8);
-        if taken >= sessions_before_growth(session.0 % PARTS, room) {
-            self.index.reserve(room + 1 - taken, hash_of);
-        }
-        self.index.insert_unique(hash(session), number, hash_of);
-        (number, &self.leases[number as usize])
-    }
-
-    fn remove(&mut self, session: SessionId) {
-        let leases = &self.leases;
-        let is_its = |number: &u32| leases[*number as usize].session == session;
-        if let Ok(entry) = self.index.find_entry(hash(session), is_its) {
-            let (number, _) = entry.remove();
-            self.leases[number as usize].withdraw();
-            self.free.push(number);
-        }
-        self.observed.get_mut().remove(&session);
-        if let Some(ended) = &mut self.ended {
-            ended.insert(session);
-        }
-    }
 }
 
 /// Maps the ids of the nodes that received heartbeats to small numbers ([`Via`]), because a lease
@@ -310,14 +210,14 @@ impl ReceivingNodes {
     }
 }
 
-/// Timer wheel: lease positions by the time slot in which they are examined next. A lease is never
+/// Timer wheel: sessions by the slot in which their leases are examined next. A lease is never
 /// scheduled later than the slot of its deadline, and is scheduled again if it turns out to have
 /// been renewed. A lease may have entries in several slots, but only the one in
 /// [`Lease::scheduled`] counts. The other entries, and those of ended sessions, are dropped when
 /// their slot comes due.
 #[derive(Debug, Default)]
 struct Wheel {
-    slots: BTreeMap<u64, Vec<LeasePosition>>,
+    slots: BTreeMap<u64, Vec<SessionId>>,
 }
 
 /// Returns the timer wheel slot in which to examine a lease with this deadline. The slot is always
@@ -327,23 +227,23 @@ fn slot_of(deadline: u64, now: u64) -> u64 {
 }
 
 impl Wheel {
-    fn put(&mut self, slot: u64, position: LeasePosition) {
-        self.slots.entry(slot).or_default().push(position);
+    fn put(&mut self, slot: u64, session: SessionId) {
+        self.slots.entry(slot).or_default().push(session);
     }
 
-    /// Takes up to `limit` lease positions out of the wheel's earliest slot. Returns `None` if no
+    /// Takes up to `limit` sessions out of the wheel's earliest slot. Returns `None` if no
     /// slot is due.
-    fn take(&mut self, now: u64, limit: usize) -> Option<(u64, Vec<LeasePosition>)> {
+    fn take(&mut self, now: u64, limit: usize) -> Option<(u64, Vec<SessionId>)> {
         let mut first = self.slots.first_entry().filter(|first| *first.key() <= now / SLOT_MS)?;
         let slot = *first.key();
-        let positions = first.get_mut();
-        if positions.len() <= limit {
+        let sessions = first.get_mut();
+        if sessions.len() <= limit {
             return Some((slot, first.remove()));
         }
-        let taken = positions.split_off(positions.len() - limit);
+        let taken = sessions.split_off(sessions.len() - limit);
         // A large slot of the wheel is emptied over several calls. Free its memory as it shrinks.
-        if positions.len() * 2 < positions.capacity() {
-            positions.shrink_to_fit();
+        if sessions.len() * 2 < sessions.capacity() {
+            sessions.shrink_to_fit();
         }
         Some((slot, taken))
     }
@@ -356,24 +256,20 @@ impl LeaseTable {
         Self {
             term,
             heard_at_least: 0,
-            revision: AtomicU64::new(0),
             parts: (0..PARTS).map(|_| RwLock::default()).collect(),
             receiving_nodes: ReceivingNodes::default(),
             wheel: Mutex::default(),
             scale: AtomicU32::new(100),
             to_reschedule: Mutex::new(None),
-            batch_cache: BatchCache::default(),
-            name_index: NameIndex::default(),
         }
     }
 
-    /// Returns an empty table, which a new leader fills with the sessions that exist at `revision`
-    /// before it calls [`LeaseTable::finish_filling`]. Their TTLs start at the time `heard`.
-    pub fn start_filling(term: u64, heard: u64, revision: Revision) -> Self {
+    /// Returns an empty table, which a new leader fills with the existing sessions before it calls
+    /// [`LeaseTable::finish_filling`]. Their TTLs start at the time `heard`.
+    pub fn start_filling(term: u64, heard: u64) -> Self {
         let parts = (0..PARTS)
             .map(|_| RwLock::new(Part { ended: Some(HashSet::new()), ..Part::default() }));
-        let (parts, revision) = (parts.collect(), AtomicU64::new(revision.0));
-        Self { heard_at_least: heard, parts, revision, ..Self::new(term) }
+        Self { heard_at_least: heard, parts: parts.collect(), ..Self::new(term) }
     }
 
     pub fn term(&self) -> u64 {
@@ -393,7 +289,7 @@ impl LeaseTable {
     /// [`LeaseTable::take_due`] then reschedules all leases, a limited number per call.
     pub fn set_scale(&self, percent: u32) {
         if percent < self.scale.swap(percent, Ordering::AcqRel) {
-            *self.to_reschedule.lock() = Some(LeasePosition(0));
+            *self.to_reschedule.lock() = Some(0);
         }
     }
 
@@ -408,7 +304,7 @@ impl LeaseTable {
     /// [`LeaseTable::finish_filling`].
     pub fn fill(&self, session: SessionId, ttl_ms: u64, touched: Revision) -> bool {
         let mut part = self.part(session).write();
-        if part.number(session).is_some() {
+        if part.leases.contains_key(&session) {
             return true;
         }
         if part.ended.as_ref().is_none_or(|ended| ended.contains(&session)) {
@@ -432,14 +328,15 @@ impl LeaseTable {
         touched: Revision,
         heard: u64,
     ) {
-        let (number, lease) = part.insert(Lease::new(session, ttl_ms, touched, heard));
-        self.schedule(number, lease, lease.deadline(self.scale()), heard);
+        let lease: Lease = Lease::new(ttl_ms, touched, heard);
+        self.schedule(session, &lease, lease.deadline(self.scale()), heard);
+        part.leases.insert(session, lease);
     }
 
-    fn schedule(&self, number: u32, lease: &Lease, deadline: u64, now: u64) {
+    fn schedule(&self, session: SessionId, lease: &Lease, deadline: u64, now: u64) {
         let slot = slot_of(deadline, now);
         if lease.schedule(slot) {
-            self.wheel.lock().put(slot, LeasePosition::new(lease.session.0 % PARTS, number));
+            self.wheel.lock().put(slot, session);
         }
     }
 
@@ -447,9 +344,9 @@ impl LeaseTable {
     /// revision of that change. The session's TTL restarts at the time `heard`.
     pub fn touch(&self, session: SessionId, ttl_ms: u64, touched: Revision, heard: u64) {
         let touch_known = |part: &Part| {
-            let Some((number, lease)) = part.find(session) else { return false };
+            let Some(lease) = part.leases.get(&session) else { return false };
             let deadline = lease.touch(ttl_ms, touched, heard, self.scale());
-            self.schedule(number, lease, deadline, heard);
+            self.schedule(session, lease, deadline, heard);
             true
         };
         if touch_known(&self.part(session).read()) {
@@ -463,58 +360,14 @@ impl LeaseTable {
         }
     }
 
-    /// Makes a session's lease findable by the app and id of its instance. Does nothing unless the
-    /// session is private, which means that it belongs to one instance. If the instance has just
-    /// registered, `began` is the revision of that registration.
-    pub fn index_by_name(&self, id: SessionId, session: &Session, began: Option<Incarnation>) {
-        let Some((app, instance)) = session.instance() else { return };
-        let number = {
-            let part = self.part(id).read();
-            let Some((number, lease)) = part.find(id) else { return };
-            began.inspect(|incarnation| lease.began(Revision(incarnation.0)));
-            number
-        };
-        let name = self.name_index.name(app.as_str(), instance.as_str());
-        self.name_index.insert(name, id, LeasePosition::new(id.0 % PARTS, number));
-    }
-
-    /// Stores an instance's incarnation in its lease, so that [`LeaseTable::renew_named`] can check
-    /// the incarnation that a heartbeat names. Works only for an instance with a private session,
-    /// which is a session of its own.
-    pub fn record_incarnation(
-        &self,
-        (app, id): (&str, &str),
-        session: SessionId,
-        incarnation: Incarnation,
-    ) {
-        let Some(known) = self.name_index.find(self.name_index.name(app, id)) else { return };
-        let part = self.parts[known.position.part()].read();
-        if let Some(lease) = part.leases.get(known.position.number() as usize)
-            && lease.session == session
-        {
-            lease.began(Revision(incarnation.0));
-        }
-    }
-
-    /// Removes a deleted instance from the index that finds leases by app and id.
-    pub fn remove_name(&self, key: &InstanceKey, session: SessionId) {
-        self.name_index.remove(self.name_index.name(key.app.as_str(), key.id.as_str()), session);
-    }
-
-    /// Records that the table reflects all applied log entries up to `revision`.
-    pub fn set_revision(&self, revision: Revision) {
-        self.revision.store(revision.0, Ordering::Release);
-    }
-
-    /// Returns whether the table reflects all log entries up to `revision`. If not, it may still
-    /// have leases of sessions that those entries ended.
-    pub fn has_applied(&self, revision: Revision) -> bool {
-        self.revision.load(Ordering::Acquire) >= revision.0
-    }
-
     /// Removes a session that ended.
     pub fn forget(&self, session: SessionId) {
-        self.part(session).write().remove(session);
+        let mut part = self.part(session).write();
+        part.leases.remove(&session);
+        part.observed.get_mut().remove(&session);
+        if let Some(ended) = &mut part.ended {
+            ended.insert(session);
+        }
     }
 
     /// Renews a session for a heartbeat that arrived at the node `via`, and returns the session's
@@ -529,7 +382,7 @@ impl LeaseTable {
     ) -> Result<u64, NotRenewed> {
         let via = self.receiving_nodes.number(via);
         let part = self.part(session).read();
-        let (_, lease) = part.find(session).ok_or(NotRenewed::Unknown)?;
+        let lease = part.leases.get(&session).ok_or(NotRenewed::Unknown)?;
         lease.renew(heartbeat_version, via, now).ok_or(NotRenewed::Ending)
     }
 
@@ -537,7 +390,7 @@ impl LeaseTable {
     /// the session's behalf.
     pub fn renew_observed(&self, session: SessionId, now: u64) -> Result<u64, NotRenewed> {
         let part = self.part(session).read();
-        let (_, lease) = part.find(session).ok_or(NotRenewed::Unknown)?;
+        let lease = part.leases.get(&session).ok_or(NotRenewed::Unknown)?;
         let mut observed = part.observed.lock();
         let (ttl_ms, before) = lease.renew_observed(now).ok_or(NotRenewed::Ending)?;
         let own = match observed.get(&session) {
@@ -549,65 +402,9 @@ impl LeaseTable {
         Ok(ttl_ms)
     }
 
-    /// Renews the session of an instance as [`LeaseTable::renew`] does, but finds it by the
-    /// instance's app and id. Returns `None` if the caller must look the instance up in the
-    /// catalogue instead, for example because it shares its session with others.
-    ///
-    /// Also returns `None` if the table cannot confirm that `incarnation` is the instance's current
-    /// registration. The table learns the incarnation at registration or from
-    /// [`LeaseTable::record_incarnation`], and forgets it when the instance is updated.
-    pub fn renew_named(
-        &self,
-        (app, id): (&str, &str),
-        incarnation: Option<Incarnation>,
-        heartbeat_version: Option<i64>,
-        via: NodeId,
-        now: u64,
-    ) -> Option<RenewedByName> {
-        let known = self.name_index.find(self.name_index.name(app, id))?;
-        let via = self.receiving_nodes.number(via);
-        let part = self.parts[known.position.part()].read();
-        let lease = part.leases.get(known.position.number() as usize)?;
-        let is_its = known.is_of(lease.session)
-            && incarnation
-                .is_none_or(|incarnation| lease.is_known_to_have_begun(Revision(incarnation.0)));
-        let ttl_ms = is_its.then(|| lease.renew(heartbeat_version, via, now)).flatten()?;
-        let position = part.ended.is_none().then_some(known.position);
-        Some(RenewedByName { session: lease.session, ttl_ms, position })
-    }
-
-    /// Returns the position of a session's lease, for the cache of heartbeat batches.
-    ///
-    /// Returns `None` while a new leader is still adding the existing sessions to the table. One of
-    /// them could reuse the position, and [`LeaseTable::renew_at`] would not notice: it detects
-    /// only reuse by newly opened sessions.
-    pub fn position(&self, session: SessionId) -> Option<LeasePosition> {
-        let part = self.part(session).read();
-        let number = part.number(session).filter(|_| part.ended.is_none())?;
-        Some(LeasePosition::new(session.0 % PARTS, number))
-    }
-
-    /// Renews the lease at a cached position, as [`LeaseTable::renew`] does. `seen` is the revision
-    /// of the catalogue when the position was cached.
-    ///
-    /// Returns `None` if the caller must look the session up again: it has ended, is being evicted,
-    /// or was opened or updated after `seen`. So a new session that reuses the position is not
-    /// renewed by mistake.
-    pub fn renew_at(
-        &self,
-        position: LeasePosition,
-        seen: Revision,
-        via: NodeId,
-        now: u64,
-    ) -> Option<u64> {
-        let via = self.receiving_nodes.number(via);
-        let part = self.parts[position.part()].read();
-        part.leases.get(position.number() as usize)?.renew_as_seen(seen, via, now)
-    }
-
     pub fn last_heard(&self, session: SessionId, now: u64) -> Option<LastHeard> {
         let part = self.part(session).read();
-        let (_, lease) = part.find(session)?;
+        let lease = part.leases.get(&session)?;
         let (heard, heartbeat_version) = lease.last_heard();
         let observed = part.observed.lock().get(&session).copied();
         let observed = observed.filter(|last| last.is_last(heard, lease.via()));
@@ -624,12 +421,12 @@ impl LeaseTable {
     /// before each call so that `now` does not go stale.
     pub fn take_due(&self, now: u64, limit: usize) -> Option<Vec<ExpiredLease>> {
         self.reschedule(now);
-        let (slot, positions) = self.wheel.lock().take(now, limit)?;
+        let (slot, sessions) = self.wheel.lock().take(now, limit)?;
         let scale = self.scale();
         let (mut overdue, mut renewed) = (Vec::new(), Vec::new());
-        for position in positions {
-            let part = self.parts[position.part()].read();
-            let lease = &part.leases[position.number() as usize];
+        for session in sessions {
+            let part = self.part(session).read();
+            let Some(lease) = part.leases.get(&session) else { continue };
             if !lease.take_out(slot) {
                 continue;
             }
@@ -637,17 +434,17 @@ impl LeaseTable {
                 DeadlineCheck::Alive { deadline } => {
                     let slot = slot_of(deadline, now);
                     if lease.schedule(slot) {
-                        renewed.push((slot, position));
+                        renewed.push((slot, session));
                     }
                 }
                 DeadlineCheck::Expired { touched, heard, via } => {
-                    overdue.push(self.overdue(lease, touched, heard, via));
+                    overdue.push(self.overdue(session, touched, heard, via));
                 }
                 DeadlineCheck::Marked => {}
             }
         }
         let mut wheel = self.wheel.lock();
-        renewed.into_iter().for_each(|(slot, position)| wheel.put(slot, position));
+        renewed.into_iter().for_each(|(slot, session)| wheel.put(slot, session));
         Some(overdue)
     }
 
@@ -660,42 +457,42 @@ impl LeaseTable {
         self.wheel.lock().slots.first_key_value().map(|(slot, _)| slot * SLOT_MS)
     }
 
-    fn overdue(&self, lease: &Lease, touched: Revision, heard: u64, via: Via) -> ExpiredLease {
-        ExpiredLease { session: lease.session, touched, heard, via: self.receiving_nodes.node(via) }
+    fn overdue(&self, session: SessionId, touched: Revision, heard: u64, via: Via) -> ExpiredLease {
+        ExpiredLease { session, touched, heard, via: self.receiving_nodes.node(via) }
     }
 
     /// Continues moving leases to earlier slots of the timer wheel after [`LeaseTable::set_scale`]
-    /// has shortened all TTLs. Handles [`RESCHEDULED_PER_CALL`] leases per call.
+    /// has shortened all TTLs. Handles whole partitions, until it has examined
+    /// [`RESCHEDULED_PER_CALL`] leases.
     fn reschedule(&self, now: u64) {
         let mut to_reschedule = self.to_reschedule.lock();
-        let Some(LeasePosition(begin)) = *to_reschedule else { return };
-        let longest = self.parts.iter().map(|part| part.read().leases.len()).max().unwrap_or(0);
-        let end =
-            (longest as u64 * PARTS).min(u64::from(begin) + RESCHEDULED_PER_CALL as u64) as u32;
-        let scale = self.scale();
-        for position in (begin..end).map(LeasePosition) {
-            let part = self.parts[position.part()].read();
-            if let Some(lease) = part.leases.get(position.number() as usize)
-                && lease.scheduled() != UNSCHEDULED
-            {
-                self.schedule(position.number(), lease, lease.deadline(scale), now);
+        let (scale, mut looked_at) = (self.scale(), 0);
+        while looked_at < RESCHEDULED_PER_CALL
+            && let Some(number) = *to_reschedule
+        {
+            let part = self.parts[number].read();
+            for (session, lease) in &part.leases {
+                if lease.scheduled() != UNSCHEDULED {
+                    self.schedule(*session, lease, lease.deadline(scale), now);
+                }
             }
+            looked_at += part.leases.len();
+            *to_reschedule = Some(number + 1).filter(|next| *next < self.parts.len());
         }
-        *to_reschedule = (end > begin).then_some(LeasePosition(end));
     }
 
     /// Checks again the deadline of a session that [`LeaseTable::take_due`] reported as expired,
     /// and puts it back into the timer wheel if it was renewed.
     pub fn recheck(&self, session: SessionId, now: u64) -> LeaseState {
         let part = self.part(session).read();
-        let Some((number, lease)) = part.find(session) else { return LeaseState::Gone };
+        let Some(lease) = part.leases.get(&session) else { return LeaseState::Gone };
         match lease.check_deadline(now, self.scale()) {
             DeadlineCheck::Alive { deadline } => {
-                self.schedule(number, lease, deadline, now);
+                self.schedule(session, lease, deadline, now);
                 LeaseState::Alive
             }
             DeadlineCheck::Expired { touched, heard, via } => {
-                LeaseState::Expired(self.overdue(lease, touched, heard, via))
+                LeaseState::Expired(self.overdue(session, touched, heard, via))
             }
             DeadlineCheck::Marked => LeaseState::Gone,
         }
@@ -705,11 +502,11 @@ impl LeaseTable {
     /// reported it.
     pub fn mark_for_eviction(&self, session: SessionId, now: u64) -> MarkOutcome {
         let part = self.part(session).read();
-        let Some((number, lease)) = part.find(session) else { return MarkOutcome::Gone };
-        match lease.mark_for_eviction(now, self.scale()) {
+        let Some(lease) = part.leases.get(&session) else { return MarkOutcome::Gone };
+        match lease.mark_for_eviction(session, now, self.scale()) {
             LeaseMarkOutcome::Marked(marked) => MarkOutcome::Marked(marked),
             LeaseMarkOutcome::Alive { deadline } => {
-                self.schedule(number, lease, deadline, now);
+                self.schedule(session, lease, deadline, now);
                 MarkOutcome::Alive
             }
             LeaseMarkOutcome::AlreadyMarked => MarkOutcome::Gone,
@@ -720,7 +517,7 @@ impl LeaseTable {
     /// leader; `None` if the session has ended.
     pub fn was_heard(&self, session: SessionId) -> Option<bool> {
         let part = self.part(session).read();
-        let (_, lease) = part.find(session)?;
+        let lease = part.leases.get(&session)?;
         let (heard, _) = lease.last_heard();
         Some(lease.via() != Via::NONE || !self.is_initial_time(heard))
     }
@@ -748,8 +545,7 @@ impl LeaseTable {
         let scale = self.scale();
         while let Some(part) = self.parts.get(count.parts) {
             let part = part.read();
-            for number in &part.index {
-                let lease = &part.leases[*number as usize];
+            for lease in part.leases.values() {
                 if let Some(via) = lease.late(now, scale) {
                     let (heard, _) = lease.last_heard();
                     match self.receiving_nodes.node(via) {
@@ -760,7 +556,7 @@ impl LeaseTable {
                 }
             }
             count.parts += 1;
-            looked_at += part.index.len();
+            looked_at += part.leases.len();
             if looked_at >= limit {
                 break;
             }
@@ -772,8 +568,8 @@ impl LeaseTable {
     /// it again in the wheel's next time slot.
     pub fn put_back(&self, session: SessionId, now: u64) {
         let part = self.part(session).read();
-        if let Some((number, lease)) = part.find(session) {
-            self.schedule(number, lease, now, now);
+        if let Some(lease) = part.leases.get(&session) {
+            self.schedule(session, lease, now, now);
         }
     }
 
@@ -783,21 +579,15 @@ impl LeaseTable {
     pub fn unmark(&self, sessions: impl IntoIterator<Item = MarkedSession>, now: u64) {
         for marked in sessions {
             let part = self.part(marked.session).read();
-            let Some((number, lease)) = part.find(marked.session) else { continue };
+            let Some(lease) = part.leases.get(&marked.session) else { continue };
             if let Some(deadline) = lease.unmark(&marked, self.scale()) {
-                self.schedule(number, lease, deadline, now);
+                self.schedule(marked.session, lease, deadline, now);
             }
         }
     }
 
-    /// Returns the number of instances in the name index.
-    #[cfg(test)]
-    pub fn named_len(&self) -> usize {
-        self.name_index.len()
-    }
-
     pub fn len(&self) -> usize {
-        self.parts.iter().map(|part| part.read().index.len()).sum()
+        self.parts.iter().map(|part| part.read().leases.len()).sum()
     }
 }
 
@@ -823,26 +613,6 @@ mod tests {
             MarkOutcome::Alive | MarkOutcome::Gone => None,
         };
         overdue.filter_map(end).collect()
-    }
-
-    /// The index from instance names to leases can keep an entry of a session that has ended. That
-    /// happens if the session ends while a new leader is still filling its lease table.
-    #[test]
-    fn a_stale_name_does_not_renew_the_next_session_at_the_same_position() {
-        let table = LeaseTable::new(1);
-        let (name, other) = (("pay", "a"), SessionId(S.0 + PARTS));
-        table.touch(S, 1_000, Revision(1), 0);
-        let position = table.position(S).expect("it has a lease");
-        table.name_index.insert(table.name_index.name(name.0, name.1), S, position);
-        let renewed = |now| table.renew_named(name, None, None, VIA, now);
-        let its = RenewedByName { session: S, ttl_ms: 1_000, position: Some(position) };
-        assert_eq!(renewed(10), Some(its));
-        table.forget(S);
-        assert_eq!(renewed(20), None);
-        table.touch(other, 1_000, Revision(2), 20);
-        assert_eq!(table.position(other), Some(position));
-        assert_eq!(renewed(30), None);
-        assert_eq!(table.last_heard(other, 30).map(|heard| heard.ago_ms), Some(10));
     }
 
     fn heard(table: &LeaseTable, now: u64) -> (u64, Option<i64>, bool) {
@@ -878,7 +648,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_tells_heartbeats_by_others_apart_at_once() {
-        let table = LeaseTable::start_filling(2, 500, Revision(1));
+        let table = LeaseTable::start_filling(2, 500);
         assert!(table.fill(S, 1_000, Revision(1)));
         table.finish_filling();
         assert_eq!(heard(&table, 550), (500, None, false));
@@ -894,7 +664,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_knows_a_sessions_own_heartbeat_before_the_end_of_its_first_lease() {
-        let table = LeaseTable::start_filling(2, 500, Revision(1));
+        let table = LeaseTable::start_filling(2, 500);
         assert!(table.fill(S, 1_000, Revision(1)));
         let is_observed = |now| heard(&table, now).2;
         assert_eq!(table.renew_observed(S, 100), Ok(1_000));
@@ -979,30 +749,6 @@ mod tests {
         assert_eq!(table.renew(S, None, VIA, 900), Ok(1_000));
         table.touch(S, 1_000, Revision(2), 500);
         assert_eq!(mark_expired(&table, 1_899), []);
-    }
-
-    #[test]
-    fn the_parts_grow_one_after_the_other() {
-        const BLOCK: u64 = 8 * PARTS;
-        let table = LeaseTable::new(1);
-        let rooms = || -> Vec<usize> {
-            table.parts.iter().map(|part| part.read().index.num_buckets()).collect()
-        };
-        let mut grown = 0;
-        for block in 0..100 {
-            let before = rooms();
-            for session in block * BLOCK..(block + 1) * BLOCK {
-                table.touch(SessionId(session), 1_000, Revision(1), 0);
-            }
-            let at_once = before.iter().zip(rooms()).filter(|(before, now)| *before != now).count();
-            // The first blocks of sessions are not checked: the table's partitions are still small
-            // then, and double more often.
-            if block >= 50 {
-                assert!(at_once <= PARTS as usize / 16, "{at_once} parts grew at once");
-                grown += at_once;
-            }
-        }
-        assert!(grown >= PARTS as usize / 2, "only {grown} parts grew");
     }
 
     #[test]
@@ -1126,7 +872,7 @@ mod tests {
     #[test]
     fn a_table_takes_heartbeats_and_changes_while_it_is_being_filled() {
         let (begun, lease) = (10_000, 500);
-        let table = LeaseTable::start_filling(1, begun + lease, Revision(0));
+        let table = LeaseTable::start_filling(1, begun + lease);
         let [quiet, touched, ended, fresh] = [1, 2, 3, 4].map(SessionId);
         assert_eq!(table.renew(quiet, None, VIA, begun), Err(NotRenewed::Unknown));
         table.touch(touched, 2_000, Revision(9), begun);
@@ -1150,17 +896,17 @@ mod tests {
     }
 
     #[test]
-    fn the_positions_of_ended_sessions_are_reused() {
-        let table = LeaseTable::new(1);
-        for round in 0..20u64 {
-            let sessions = || (round * 1_000..(round + 1) * 1_000).map(SessionId);
-            sessions().for_each(|s| table.touch(s, 1_000, Revision(1), round * 100));
-            assert_eq!(table.len(), 1_000);
-            sessions().for_each(|s| table.forget(s));
+    fn a_lower_ttl_scale_reaches_all_leases_of_a_large_table() {
+        let (table, sessions) = (LeaseTable::new(1), 3 * RESCHEDULED_PER_CALL);
+        table.set_scale(800);
+        (0..sessions as u64).for_each(|s| table.touch(SessionId(s), 1_000, Revision(1), 0));
+        table.set_scale(100);
+        for _ in 0..3 {
+            assert_eq!(table.next_due(), Some(0), "it is done in several steps");
+            assert_eq!(table.take_due(0, 1), None);
         }
-        let positions: usize = table.parts.iter().map(|part| part.read().leases.len()).sum();
-        assert!(positions <= 1_100, "{positions} positions");
-        assert_eq!(mark_expired(&table, 90_000), []);
+        assert_eq!(table.next_due(), Some(1_000 + SLOT_MS));
+        assert_eq!(taken(&table, 1_000 + SLOT_MS).len(), sessions);
     }
 
     fn scheduled(table: &LeaseTable) -> usize {
@@ -1302,8 +1048,7 @@ mod tests {
     }
 
     fn action() -> impl Strategy<Value = Action> {
-        // Several sessions per table partition, so that one takes the position of another that
-        // ended.
+        // Some sessions share a partition of the table.
         let session = || (0..3u64, 0..2u64).prop_map(|(part, round)| part + round * PARTS);
         // Some TTLs exceed `SCHEDULED_AHEAD_MS`, so their leases are scheduled more than once.
         let ttl = || prop_oneof![9 => 20..400u64, 1 => SCHEDULED_AHEAD_MS..SCHEDULED_AHEAD_MS * 3];
@@ -1493,7 +1238,7 @@ mod tests {
             let spent = cpu() - std::mem::replace(&mut last, cpu());
             println!("{what}: {} ns of CPU each", spent.as_nanos() / u128::from(SESSIONS));
         };
-        let table = LeaseTable::start_filling(1, 500, Revision(0));
+        let table = LeaseTable::start_filling(1, 500);
         (0..SESSIONS).for_each(|s| assert!(table.fill(SessionId(s), 15_000, Revision(s))));
         table.finish_filling();
         report("filled in");
@@ -1518,10 +1263,11 @@ mod tests {
 
     impl LeaseTable {
         fn bytes(&self) -> usize {
-            let part = |part: &Part| part.leases.bytes() + part.index.allocation_size();
-            let parts: usize = self.parts.iter().map(|locked| part(&locked.read())).sum();
-            let wheel = self.wheel.lock();
-            parts + wheel.slots.values().map(|slot| slot.capacity() * 4).sum::<usize>()
+            let entries: usize = self.parts.iter().map(|part| part.read().leases.capacity()).sum();
+            let scheduled: usize = self.wheel.lock().slots.values().map(Vec::capacity).sum();
+            // A hash map has 8 buckets for each 7 entries, and a control byte for each bucket.
+            let buckets = entries / 7 * 8;
+            buckets * (size_of::<(SessionId, Lease)>() + 1) + scheduled * size_of::<SessionId>()
         }
     }
 }

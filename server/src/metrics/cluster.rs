@@ -310,7 +310,7 @@ fn heartbeats(
     version: Option<&Version>,
     to: &mut Families<'_>,
 ) -> Result<(), Error> {
-    let calls = running.map(|running| running.forward.heartbeat_calls());
+    let calls = running.map(|running| running.heartbeats.calls());
     let by_form = calls.map(|calls| [("single", calls.single), ("batched", calls.batched)]);
     to.counters(
         family(

@@ -25,6 +25,7 @@ use crate::config::Config;
 use crate::leader::Leader;
 use crate::leader::forward::Forward;
 use crate::leader::heartbeat_calls::HeartbeatCalls;
+use crate::leader::heartbeat_queue::HeartbeatQueue;
 use crate::leases::Leases;
 use crate::raft::candidacy::Candidacy;
 use crate::raft::leader_status::LeaderStatus;
@@ -62,6 +63,7 @@ pub struct RaftNode {
     pub peers: Arc<Peers>,
     pub leader: Arc<Leader>,
     pub forward: Forward,
+    pub heartbeats: Arc<HeartbeatQueue>,
     pub round_trips: RoundTrips,
     /// Counters of client requests.
     pub traffic: Traffic,
@@ -111,7 +113,7 @@ impl RaftNode {
                 .leader_status
                 .is_self()
                 .then(|| self.leases.heartbeats_per_second()),
-            heartbeat_calls: self.forward.heartbeat_calls(),
+            heartbeat_calls: self.heartbeats.calls(),
             alarms: self.own_alarms(),
             elections: self.leader_status.elections.ages(),
         }

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use roster_api::heartbeat_batch::{BodyAnswer, HeartbeatBatchBody};
 use roster_api::registry::{
     Alarm, Check, ClusterNode, ClusterStatus, Consistency, DesiredWorkers, Exposition, Feed,
-    Heartbeat, HeartbeatError, HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, NodeChange,
-    NodeRefusal, NodeStatus, Registry, Renewed, ResponseHeader, Role, Sample,
-    SelfPreservationSettings, SubscribeError, Unavailable,
+    Heartbeat, HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, NodeChange, NodeRefusal,
+    NodeStatus, Registry, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings,
+    SubscribeError, Unavailable,
 };
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::command::{Command, EncodedCommand, Outcome, RaiseLevel};
@@ -25,10 +24,9 @@ use super::raft_node::RaftNode;
 use super::round_trips::SLOW_NETWORK;
 use super::{Node, process};
 use crate::VERSION;
-use crate::leader::forward::{ForwardedOutcome, into_batch_answer, into_result};
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
-use crate::raft::rpc::{ForwardedHeartbeats, StatusAnswer};
+use crate::raft::rpc::StatusAnswer;
 
 /// Maximum number of sessions whose last heartbeat is requested from the leader in one call. The
 /// leader handles a call of this size in less than 2 ms.
@@ -101,18 +99,6 @@ impl Node {
             Check { name: "disk", result: running.disk.committable() },
             Check { name: "in_service", result: in_service },
         ]
-    }
-
-    async fn heartbeats(&self, asked: ForwardedHeartbeats) -> ForwardedOutcome {
-        match (self.running(), self.startup_forwarding.get()) {
-            (Ok(running), _) => running.forward.heartbeats(asked).await,
-            (Err(_), Some(startup_forwarding)) => {
-                self.counts.forwarded_at_startup();
-                startup_forwarding.heartbeats(asked).await
-            }
-            // A node that belongs to no cluster yet does not know where to forward heartbeats.
-            (Err(why), None) => Err(Unavailable::NotReady(why)),
-        }
     }
 }
 
@@ -218,18 +204,15 @@ impl Registry for Node {
         Ok(self.serving()?.watches.trail(query.interest.kinds).query_history(query).await)
     }
 
-    async fn heartbeat(
-        &self,
-        heartbeat: Heartbeat,
-    ) -> Result<(Revision, Result<Renewed, HeartbeatError>), Unavailable> {
-        into_result(self.heartbeats(ForwardedHeartbeats::One(heartbeat)).await?)
-    }
-
-    async fn heartbeats(
-        &self,
-        body: HeartbeatBatchBody,
-    ) -> Result<(Revision, BodyAnswer), Unavailable> {
-        into_batch_answer(self.heartbeats(ForwardedHeartbeats::Body(body)).await?)
+    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
+        let Some(queue) = self.heartbeats.get() else {
+            // A node that belongs to no cluster yet does not know where to forward heartbeats.
+            return Err(Unavailable::NotReady(self.waiting.lock().clone()));
+        };
+        if self.running.get().is_none() {
+            self.counts.forwarded_at_startup();
+        }
+        queue.renew(heartbeats).await
     }
 }
 

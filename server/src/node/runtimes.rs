@@ -3,8 +3,8 @@
 //! - The **core** runs Raft, the port for peers, the expiry loop and forwarding to the leader,
 //!   except for heartbeats. Everything that arrives there is already bounded and batched.
 //! - The **client threads** serve the API: they parse requests, answer the cheap ones and write to
-//!   sockets. They also batch heartbeats and send them to the leader (while the node loads its
-//!   state, the core does that), so nothing slow may run there.
+//!   sockets. They also batch heartbeats and send them to the leader, so nothing slow may run
+//!   there.
 //! - The **background threads** do the slow work: searches, long lists, the initial state of
 //!   watches, and reads of the history. They run at low priority.
 

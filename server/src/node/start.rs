@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::{ClusterList, Config, Security};
 use crate::leader::forward::Forward;
+use crate::leader::heartbeat_queue::HeartbeatQueue;
 use crate::leader::ttl_scaling::TtlScalingLimits;
 use crate::leader::{Leader, expiry_loop, rebalance, ttl_scaling};
 use crate::leases::Leases;
@@ -276,12 +277,12 @@ async fn join_cluster(
     }
     let first = create_state_if_new(node, backup).await?;
     let is_creator = first.is_some();
-    node.forward_heartbeats_at_startup();
+    let heartbeats = node.start_heartbeat_queue(&runtimes.clients);
     let opened = open_disk(node, runtimes, stop, first).await?;
     let earlier_lease = Duration::from_millis(node.identity().lease_ms);
     let abstains_until = node.timing.started() + earlier_lease;
     node.record_lease(earlier_lease.max(node.config.election_timeout))?;
-    let running = start_raft(node, runtimes, opened, abstains_until).await?;
+    let running = start_raft(node, runtimes, opened, heartbeats, abstains_until).await?;
     node.set_opened(&running.raft);
     if running.log.is_in_doubt() {
         healing::resolve_doubt(node, &running).await?;
@@ -289,6 +290,7 @@ async fn join_cluster(
     // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
     // task before it has closed the watchers.
     runtimes.clients.spawn(close_watchers(running.watches.clone()));
+    running.heartbeats.follow_raft(&running.forward);
     node.set_running(running.clone());
     tracing::info!(
         term = running.term(),
@@ -520,6 +522,7 @@ async fn start_raft(
     node: &Arc<Node>,
     runtimes: &RuntimeHandles,
     opened: OpenedDisk,
+    heartbeats: Arc<HeartbeatQueue>,
     abstains_until: Instant,
 ) -> Result<Arc<RaftNode>, StartError> {
     let config = node.config.clone();
@@ -560,7 +563,6 @@ async fn start_raft(
         leader.clone(),
         peers.clone(),
         config.request_timeout,
-        &runtimes.clients,
     );
     let identity = node.identity();
     let disk_id = identity.disk_id.clone();
@@ -584,6 +586,7 @@ async fn start_raft(
         peers,
         leader,
         forward,
+        heartbeats,
         stopping: AtomicBool::new(false),
     }))
 }

@@ -17,6 +17,7 @@ use futures::StreamExt;
 use http_body_util::{BodyExt, Limited};
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::Snapshot;
+use roster_api::registry::Heartbeat;
 use roster_registry::names::NodeId;
 use roster_storage::disk::{Incoming, SNAPSHOTS_DIR};
 use roster_storage::raft_types::{LogId, Vote};
@@ -452,7 +453,7 @@ async fn read_index(State(peer): State<Peer>) -> Answer {
 
 async fn heartbeats(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
     let via = Caller::of(&headers).node().map_err(not_serving)?;
-    let question: Vec<super::rpc::ForwardedHeartbeats> = parse(&body)?;
+    let question: Vec<Heartbeat> = parse(&body)?;
     let answer = peer.running()?.leader.heartbeats(&question, via).await;
     rmp_serde::to_vec(&answer).map(Bytes::from).map_err(fatal)
 }

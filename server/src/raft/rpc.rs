@@ -11,12 +11,9 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
-use roster_api::heartbeat_batch::{BodyAnswer, HeartbeatBatchBody};
-use roster_api::registry::{
-    Alarm, ClusterNodeAnswer, Heartbeat, HeartbeatError, NodeChange, Renewed,
-};
+use roster_api::registry::{Alarm, ClusterNodeAnswer, NodeChange};
 use roster_registry::command::{EncodedCommand, Outcome};
-use roster_registry::names::{NodeId, Revision, SessionId};
+use roster_registry::names::{NodeId, SessionId};
 use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
 use serde::{Deserialize, Serialize};
 
@@ -191,25 +188,6 @@ pub enum NotAppended {
 
 /// Reason why the called node does not answer as leader.
 pub type NotLeader = String;
-
-/// Heartbeats that arrived at one node in one request. Encoded without field names to save space:
-/// new fields must come last and have a default.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum ForwardedHeartbeats {
-    One(Heartbeat),
-    Body(HeartbeatBatchBody),
-}
-
-/// The leader's answer to forwarded heartbeats: the revision to report to the clients, and the
-/// results for each [`ForwardedHeartbeats`], which are valid as of that revision.
-pub type ForwardedAnswer = (Revision, Vec<ForwardedResults>);
-
-/// The leader's results for one [`ForwardedHeartbeats`]. The variant matches that of the request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum ForwardedResults {
-    One(Result<Renewed, HeartbeatError>),
-    Body(BodyAnswer),
-}
 
 /// Asks the leader to transfer the leadership to a node, or to remove a node from the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -17,7 +17,6 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use roster_api::heartbeat_batch::{Batch, Summary};
 use roster_api::registry::*;
 use roster_api::{ApiOptions, ApiService, ClientConnection, InUse, service};
 use roster_registry::access::{Access, Author, SessionKey};
@@ -54,8 +53,8 @@ pub struct SingleNode {
     version: Mutex<Arc<Version>>,
     heard: Mutex<BTreeMap<SessionId, LastHeartbeat>>,
     pub commands: Mutex<Vec<Command>>,
-    /// All received heartbeats.
-    pub heartbeats: Mutex<Vec<Heartbeat>>,
+    /// All received heartbeats, by the call that brought them.
+    pub heartbeats: Mutex<Vec<Vec<Heartbeat>>>,
     pub fail: Mutex<Option<Unavailable>>,
     /// Number of written commands after which further commands fail with the error in `fail`.
     pub fail_after: AtomicU64,
@@ -75,8 +74,6 @@ pub struct SingleNode {
     pub ago_ms: AtomicU64,
     /// The leader's wall clock at the first entry, if it is not [`STARTED_MS`].
     pub started_ms: Mutex<Option<u64>>,
-    /// Undecoded heartbeat batches, as they arrived at the leader.
-    pub bodies: Mutex<Vec<HeartbeatBatchBody>>,
     /// Added to the revision in answers to heartbeats, to simulate a leader that is ahead of this
     /// node.
     pub ahead: AtomicU64,
@@ -86,7 +83,7 @@ pub struct SingleNode {
     pub busy: Mutex<Option<Unavailable>>,
     /// Background jobs wait while a test holds this lock.
     pub background_gate: tokio::sync::Mutex<()>,
-    /// Batches of heartbeats wait while a test holds this lock.
+    /// Heartbeats wait while a test holds this lock.
     pub heartbeat_gate: tokio::sync::Mutex<()>,
     pub log: Arc<SharedCache>,
 }
@@ -340,50 +337,14 @@ impl Registry for SingleNode {
         Ok(HistoryPage { changes, reached })
     }
 
-    async fn heartbeat(
-        &self,
-        heartbeat: Heartbeat,
-    ) -> Result<(Revision, Result<Renewed, HeartbeatError>), Unavailable> {
+    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
         self.check()?;
-        self.heartbeats.lock().push(heartbeat.clone());
-        let version = self.version();
-        let revision = Revision(version.revision().0 + self.ahead.load(Ordering::Relaxed));
-        Ok((revision, self.renew(&version.catalog, heartbeat)))
-    }
-
-    async fn heartbeats(
-        &self,
-        body: HeartbeatBatchBody,
-    ) -> Result<(Revision, BodyAnswer), Unavailable> {
-        self.check()?;
-        self.bodies.lock().push(body.clone());
+        self.heartbeats.lock().push(heartbeats.clone());
         drop(self.heartbeat_gate.lock().await);
         let version = self.version();
         let revision = Revision(version.revision().0 + self.ahead.load(Ordering::Relaxed));
-        let Some(batch) = Batch::read(&body) else { return Ok((revision, BodyAnswer::NotRead)) };
-        let mut summary = Summary::default();
-        for given in batch.sessions() {
-            let heartbeat = Heartbeat::of(HeartbeatTarget::Session(given.id));
-            match self.renew(&version.catalog, heartbeat) {
-                Ok(renewed) => summary.renewed(renewed.ttl_ms),
-                Err(why) => summary.session_failed(given, why),
-            }
-        }
-        for heartbeat in batch.instances() {
-            let key = heartbeat.key().expect("it was checked");
-            let acked_epochs =
-                heartbeat.acked_epoch.map(|epoch| (key.app.clone(), epoch)).into_iter().collect();
-            let target = HeartbeatTarget::Instance { key, incarnation: heartbeat.incarnation };
-            let renewal = Heartbeat { acked_epochs, ..Heartbeat::of(target) };
-            match self.renew(&version.catalog, renewal) {
-                Ok(renewed) => {
-                    summary.renewed(renewed.ttl_ms);
-                    summary.add_stable_epochs(renewed.stable_epochs);
-                }
-                Err(why) => summary.instance_failed(&heartbeat.app, &heartbeat.id, why),
-            }
-        }
-        Ok((revision, summary.write(body.encoding)))
+        let renew = |heartbeat| self.renew(&version.catalog, heartbeat);
+        Ok(Renewals { revision, results: heartbeats.into_iter().map(renew).collect() })
     }
 }
 

@@ -1,125 +1,51 @@
-//! Forwards heartbeats while this node's own Raft is not running yet. Loading a large state takes
-//! seconds, and clients that know only this node must not lose their sessions meanwhile. So this
-//! node asks the other nodes for the leader, and forwards heartbeats to it in batches. Once Raft is
-//! running, [`crate::leader::forward`] takes over.
-//!
-//! Nothing else is forwarded: a read needs this node's state, and a write can be made at another
-//! node.
+//! Finds the leader while this node's own Raft does not run yet, by asking the other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use roster_api::registry::Unavailable;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
-use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::config::{ClusterList, Config};
-use crate::leader::batcher::Batcher;
-use crate::leader::forward::{
-    ForwardedOutcome, HEARTBEAT_TIMEOUT_MAX, HEARTBEATS, encode, split_answer, weight,
-};
+use crate::config::ClusterList;
 use crate::node::identity::Identity;
-use crate::raft::link::LinkContext;
+use crate::raft::link::Link;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{ForwardedAnswer, ForwardedHeartbeats, Probe, ProbeAnswer, path};
-
-/// Delay between attempts to find a leader that accepts the heartbeats.
-const RETRY: Duration = Duration::from_millis(50);
+use crate::raft::rpc::{Probe, ProbeAnswer, path};
 
 /// Timeout for asking another node which node is the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Forwards heartbeats while this node's own Raft does not run yet.
-pub struct StartupForwarding {
-    heartbeats: Batcher<ForwardedHeartbeats, ForwardedOutcome>,
-    timeout: Duration,
-}
-
-impl StartupForwarding {
-    /// Starts to forward heartbeats to the leader. Call it within a Tokio runtime, and only if this
-    /// node's disk belongs to a cluster.
-    pub fn new(
-        config: &Config,
-        list: ClusterList,
-        identity: Identity,
-        link_context: LinkContext,
-    ) -> Self {
-        let leader = Arc::new(LeaderFinder {
-            question: Probe { node: config.node_id, disk_id: identity.disk_id, list, member: true },
-            cluster: identity.cluster.map(|cluster| cluster.id),
-            peers: Peers::new(Arc::new(link_context), Handle::current()),
-            known: Mutex::default(),
-        });
-        Self {
-            heartbeats: Batcher::start(HEARTBEATS, move |asked, deadline| {
-                let leader = leader.clone();
-                async move { split_answer(asked.len(), leader.renew(encode(&asked), deadline).await) }
-            }),
-            timeout: config.request_timeout.min(HEARTBEAT_TIMEOUT_MAX),
-        }
-    }
-
-    /// Forwards heartbeats to the leader, together with those of other calls.
-    pub async fn heartbeats(&self, asked: ForwardedHeartbeats) -> ForwardedOutcome {
-        let (weight, deadline) = (weight(&asked), Instant::now() + self.timeout);
-        self.heartbeats.ask(asked, weight, deadline).await?
-    }
-}
-
 /// Finds the leader through the other nodes.
-struct LeaderFinder {
+pub struct LeaderFinder {
     question: Probe,
     /// Cluster of this node's disk. Answers from nodes of another cluster are ignored.
     cluster: Option<String>,
     peers: Peers,
-    known: Mutex<Option<(NodeId, PeerNode)>>,
+    known: Mutex<Option<Arc<Link>>>,
 }
 
 impl LeaderFinder {
-    /// Sends a batch of heartbeats to the leader, and retries until `deadline`. Retries are safe,
-    /// because renewing a session twice is harmless.
-    async fn renew(
-        &self,
-        question: Bytes,
-        deadline: Instant,
-    ) -> Result<ForwardedAnswer, Unavailable> {
-        loop {
-            let why = match self.find(deadline).await {
-                Some((id, member)) => {
-                    match self.renew_at(id, member, question.clone(), deadline).await {
-                        Ok(answer) => return Ok(answer),
-                        Err(why) => why,
-                    }
-                }
-                None => "this node is loading its state, and no other node knows a leader".into(),
-            };
-            *self.known.lock() = None;
-            if Instant::now() + RETRY >= deadline {
-                return Err(Unavailable::NoLeader(why));
-            }
-            sleep(RETRY).await;
+    /// Creates a finder that asks the nodes of `list`. This node's disk must belong to a cluster.
+    pub fn new(identity: Identity, list: ClusterList, peers: Peers) -> Self {
+        let Identity { node_id: node, disk_id, cluster, .. } = identity;
+        Self {
+            question: Probe { node, disk_id, list, member: true },
+            cluster: cluster.map(|cluster| cluster.id),
+            peers,
+            known: Mutex::default(),
         }
     }
 
-    async fn renew_at(
-        &self,
-        leader: NodeId,
-        member: PeerNode,
-        question: Bytes,
-        deadline: Instant,
-    ) -> Result<ForwardedAnswer, String> {
-        let link = self.peers.link_to(leader, member, Purpose::Heartbeats);
-        let left = deadline.saturating_duration_since(Instant::now());
-        let answer = link.call_encoded(path::HEARTBEATS, question, left / 2).await;
-        answer.map_err(|e| e.to_string()).flatten()
+    /// Makes the next call of [`Self::find`] ask the other nodes again.
+    pub fn forget(&self) {
+        *self.known.lock() = None;
     }
 
-    async fn find(&self, deadline: Instant) -> Option<(NodeId, PeerNode)> {
+    /// Returns the link for heartbeats to the leader, or `None` if no other node knows a leader.
+    pub async fn find(&self, deadline: Instant) -> Option<Arc<Link>> {
         let known = self.known.lock().clone();
         if known.is_some() {
             return known;
@@ -133,6 +59,7 @@ impl LeaderFinder {
             link.call::<_, ProbeAnswer>(path::PROBE, &self.question, limit).await.ok()
         });
         let found = self.leader_of(join_all(asked).await.into_iter().flatten());
+        let found = found.map(|(id, member)| self.peers.link_to(id, member, Purpose::Heartbeats));
         self.known.lock().clone_from(&found);
         found
     }
@@ -155,8 +82,10 @@ impl LeaderFinder {
 mod tests {
     use std::collections::BTreeMap;
 
+    use tokio::runtime::Handle;
+
     use super::*;
-    use crate::config::ClusterList;
+    use crate::raft::link::LinkContext;
 
     fn member(disk: &str) -> PeerNode {
         PeerNode { disk_id: disk.into(), ..PeerNode::default() }

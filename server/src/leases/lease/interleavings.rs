@@ -1,38 +1,19 @@
-//! Explores every interleaving of operations on one lease. The lease is the real one, compiled here
-//! with atomics and a lock that the model checker (loom) schedules.
-
-#![allow(dead_code, reason = "the tests use only a part of the lease")]
-
-#[path = "../server/src/leases/lease.rs"]
-mod lease;
-
-/// Takes the place of `src/leases/sync.rs`.
-mod sync {
-    pub use loom::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
-    use loom::sync::{Mutex as Checked, MutexGuard};
-
-    #[derive(Debug)]
-    pub struct Mutex<T>(Checked<T>);
-
-    impl<T> Mutex<T> {
-        pub fn new(value: T) -> Self {
-            Self(Checked::new(value))
-        }
-
-        pub fn lock(&self) -> MutexGuard<'_, T> {
-            self.0.lock().expect("nobody panicked with it")
-        }
-    }
-}
+//! Explores every interleaving of operations on one lease. The lease is the real one, made of
+//! atomics and a lock that the model checker (loom) schedules.
 
 use std::thread::Result;
 
-use lease::{DeadlineCheck, Lease, LeaseMarkOutcome, MarkedSession, ScalePercent, Via};
 use loom::model::Builder;
-use loom::sync::Arc;
+use loom::sync::atomic::AtomicU64;
+use loom::sync::{Arc, Mutex};
 use loom::thread::{JoinHandle, spawn};
 use roster_registry::names::{Revision, SessionId};
 
+use super::{DeadlineCheck, LeaseMarkOutcome, MarkedSession, ScalePercent, Via};
+
+type Lease = super::Lease<AtomicU64, Mutex<Revision>>;
+
+const SESSION: SessionId = SessionId(1);
 const TTL: u64 = 100;
 /// The current time in the tests. A lease from `lease()` has already expired at this time.
 const NOW: u64 = 150;
@@ -41,7 +22,7 @@ const FIRST: Revision = Revision(1);
 const SECOND: Revision = Revision(2);
 
 fn lease() -> Arc<Lease> {
-    Arc::new(Lease::new(SessionId(1), TTL, FIRST, 0))
+    Arc::new(Lease::new(TTL, FIRST, 0))
 }
 
 /// Sends a heartbeat. Returns whether it was acknowledged.
@@ -58,7 +39,7 @@ fn touches(lease: &Arc<Lease>) -> JoinHandle<u64> {
 /// Marks the lease for eviction. Returns the eviction to propose, if any.
 fn evict(lease: &Arc<Lease>) -> JoinHandle<Option<MarkedSession>> {
     let lease = lease.clone();
-    spawn(move || marked_session(lease.mark_for_eviction(NOW, PLAIN)))
+    spawn(move || marked_session(lease.mark_for_eviction(SESSION, NOW, PLAIN)))
 }
 
 fn marked_session(outcome: LeaseMarkOutcome) -> Option<MarkedSession> {
@@ -159,13 +140,14 @@ fn concurrent_touches_and_heartbeats_are_both_kept() {
 fn unmarking_a_dropped_eviction_keeps_the_mark_of_a_later_one() {
     loom::model(|| {
         let lease = lease();
-        let dropped = marked_session(lease.mark_for_eviction(NOW, PLAIN)).expect("it is late");
+        let dropped =
+            marked_session(lease.mark_for_eviction(SESSION, NOW, PLAIN)).expect("it is late");
         let other = lease.clone();
         let again = spawn(move || {
             // Update the session, which clears the first eviction mark, and mark it again. The
             // timestamp 0 keeps the last heartbeat time, so the two marks differ only in revision.
             other.touch(TTL, SECOND, 0, PLAIN);
-            marked_session(other.mark_for_eviction(NOW, PLAIN))
+            marked_session(other.mark_for_eviction(SESSION, NOW, PLAIN))
         });
         let spared = lease.unmark(&dropped, PLAIN).is_some();
         let proposed = result(again);
