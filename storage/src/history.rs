@@ -1,8 +1,8 @@
 //! The event history: the changes that clients can watch, kept on disk for longer than in memory.
 //!
 //! It is derived from this node's Raft log and stored in blocks of consecutive changes
-//! (`block.rs`): large ones in files (`files.rs`), small ones in sled. Each block has a *row*, an
-//! index record in sled (`keys.rs`). The covered revisions are a list of ranges (`ranges.rs`).
+//! (`block.rs`), in sled. Each block has a *row*, an index record (`keys.rs`). The covered revisions
+//! are a list of ranges (`ranges.rs`).
 //! **Loss is never silent**: a reader gets every change of a range, or an error that names the
 //! missing revisions and the reason.
 //!
@@ -10,7 +10,7 @@
 //!
 //! - Each block states the range of revisions that it covers, and has a checksum. It begins where
 //!   the previous one ended, or there is a gap. A block that turns out to be unreadable is
-//!   immediately removed from the covered ranges, whatever its row in sled says.
+//!   immediately removed from the covered ranges, whatever its row says.
 //! - A reader skips a block only if the block's row lists none of the apps and locks that the
 //!   reader wants. The same row says which revisions are covered, so losing the row causes a
 //!   visible gap. A separate index of apps could lose an entry without anybody noticing.
@@ -33,7 +33,6 @@
 //! 64 MiB, they are left out, with a gap.
 
 mod block;
-mod files;
 mod folder;
 mod keys;
 mod ranges;
@@ -48,7 +47,6 @@ use parking_lot::{Mutex, RwLock};
 use sled::Batch;
 
 use block::{Block, Builder, Checked};
-use files::Files;
 use folder::Contents;
 use keys::{GapRecord, Key, Mark, Row, after, before};
 use ranges::{Coverage, Lookup};
@@ -115,8 +113,8 @@ impl Since {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// The maximum total size of the stored blocks of changes, after compression. The folder takes
-    /// more disk space than this, because space is freed only in whole sled segments and whole
-    /// block files.
+    /// about twice as much: sled rewrites values, and reuses a segment of its file only when half of
+    /// it is outdated. Its file does not shrink when blocks are removed.
     pub bytes_max: u64,
     /// The maximum age of changes by their wall time, in milliseconds.
     pub age_max_ms: u64,
@@ -129,15 +127,13 @@ pub struct Sizes {
     pub block_bytes: usize,
     /// The uncompressed size below which a block keeps accepting changes after it was synced. The
     /// next sync rewrites it with the added changes, so that a slow trickle of changes does not
-    /// create one block per change. Such small blocks are stored in sled; larger ones go to files.
+    /// create one block per change.
     pub growing_bytes: usize,
     /// The maximum size of a value in sled. A larger block is split into several values.
     pub value_bytes: usize,
     /// The segment size of sled. Must exceed four times the largest sled page (17 values of
     /// `value_bytes`), or sled writes such pages to files that are never synced.
     pub segment_bytes: usize,
-    /// The size at which a file of large blocks is full, so that the next block begins a new file.
-    pub file_bytes: u64,
 }
 
 impl Default for Sizes {
@@ -149,7 +145,6 @@ impl Default for Sizes {
             // time and took 50 % more disk space.
             value_bytes: 7 * 1024,
             segment_bytes: 512 * 1024,
-            file_bytes: 4 * 1024 * 1024,
         }
     }
 }
@@ -162,8 +157,10 @@ const BLOCKS_PER_READ_MAX: usize = 32;
 /// sync removes the rest.
 const TRIM_BLOCKS_MAX: usize = 256;
 
-/// The maximum number of sled keys that one call of [`History::remove`] deletes.
-const TRIM_KEYS_MAX: usize = 4_096;
+/// The size of old blocks that one sync removes beyond the size of the blocks that it adds. sled
+/// rewrites the pages that a batch deletes from, and frees nothing before the batch ends. Measured:
+/// removing 56 MiB in one batch took 160 MiB of memory and lengthened its file by 79 MiB.
+const TRIM_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The number of newest blocks that are checked for damage when the history is opened.
 const CHECKED_AT_OPEN: usize = 16;
@@ -254,8 +251,6 @@ pub struct History {
     sizes: Sizes,
     /// The sled database. `None` only while the history is being dropped.
     store: Option<Store>,
-    /// The files that store large blocks. Lock order: `pending`, then `files`.
-    files: Mutex<Files>,
     /// The changes that the next sync writes. A sync holds this lock while it writes. Readers take
     /// it only after a failed read. Lock order: `pending`, then `state`.
     pending: Mutex<Pending>,
@@ -284,9 +279,6 @@ struct Pending {
     /// The blocks that became unreadable, each identified by its first revision. The next sync
     /// deletes them.
     lost: Vec<Revision>,
-    /// True once the first sync has deleted the unused block files that an earlier process may have
-    /// left.
-    swept: bool,
     /// A buffer to encode one change.
     scratch: Vec<u8>,
 }
@@ -324,7 +316,7 @@ impl History {
 
     fn opened(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> Result<Self, HistoryError> {
         let mut notes = Vec::new();
-        let Contents { store, files, rows, gap_records, lost } =
+        let Contents { store, rows, gap_records, lost } =
             folder::open(folder, sizes, &mut notes)?;
         let mut pending = Pending { lost, ..Pending::default() };
         let mut coverage = Coverage::default();
@@ -346,7 +338,6 @@ impl History {
             limits,
             sizes,
             store: Some(store),
-            files: Mutex::new(files),
             pending: Mutex::new(pending),
             state: RwLock::new(State { coverage, failed: None }),
             decoded: Mutex::default(),
@@ -470,14 +461,9 @@ impl History {
         if blocks.is_empty() && removed.is_empty() && pending.lost.is_empty() {
             return Ok(());
         }
-        let written = self.write(&pending, &mut blocks, &removed);
+        let written = self.write(&pending, &blocks, &removed);
         let expired_gaps = written.map_err(|e| self.fail(e))?;
         self.publish(&pending.gap_records, blocks, &removed, &expired_gaps);
-        // Normally only the oldest block files become unused. After a crash or the loss of a block,
-        // any file may be unused, so check all of them on the first sync and after a loss.
-        let check_all = !pending.swept || !pending.lost.is_empty();
-        self.trim_files(check_all).map_err(|e| self.fail(e))?;
-        pending.swept = true;
         pending.gap_records.clear();
         pending.lost.clear();
         pending.filling_grew = false;
@@ -503,31 +489,32 @@ impl History {
         // Never remove the newest block or any block in `coming`. The first block in `coming` may
         // be a longer version of the newest stored block.
         let stays = coming_from.or(coverage.rows().next_back().map(|row| row.from));
-        let mut bytes = coverage.bytes() + coming.iter().map(|block| block.row.bytes).sum::<u64>();
+        let coming_bytes: u64 = coming.iter().map(|block| block.row.bytes).sum();
+        let mut bytes = coverage.bytes() + coming_bytes;
+        let least_bytes = coverage.bytes().saturating_sub(TRIM_BYTES_MAX);
         let oldest = || coverage.rows().take_while(|row| Some(row.from) != stays);
         // A block with a wrong time expires together with the next block that has a right one.
         let plausible = oldest().filter(|row| row.newest_ms <= now_ms.saturating_add(AHEAD_MS_MAX));
         let expired = plausible.take_while(|row| row.newest_ms < cutoff_ms).take(TRIM_BLOCKS_MAX);
         let last_expired = expired.last().map(|row| row.from);
         let removable = oldest().take_while(|row| {
-            let is_removable = bytes > self.limits.bytes_max || Some(row.from) <= last_expired;
+            let is_beyond = bytes > self.limits.bytes_max || Some(row.from) <= last_expired;
+            let is_removable = is_beyond && bytes > least_bytes;
             bytes -= if is_removable { row.bytes } else { 0 };
             is_removable
         });
         removable.take(TRIM_BLOCKS_MAX).cloned().collect()
     }
 
-    /// Writes large blocks to files, then writes the small blocks, the index rows and all deletions
-    /// in a single sled batch (`store.rs` explains why). Also deletes the records of gaps (ranges
-    /// of missing revisions) that are older than all remaining blocks. Returns the first revision
-    /// of each of these gaps.
+    /// Writes the blocks, their rows and all deletions in a single sled batch (`store.rs` explains
+    /// why). Also deletes the records of gaps that are older than all remaining blocks. Returns the
+    /// first revision of each of these gaps.
     fn write(
         &self,
         pending: &Pending,
-        blocks: &mut [Block],
+        blocks: &[Block],
         removed: &[Arc<Row>],
     ) -> Result<Vec<Revision>, StoreError> {
-        self.put_into_files(blocks)?;
         let mut batch = Batch::default();
         for first in &pending.lost {
             self.remove(&mut batch, *first..=*first)?;
@@ -556,30 +543,6 @@ impl History {
         Ok(expired_gaps)
     }
 
-    /// Writes large blocks to files and stores each block's location in its index row.
-    fn put_into_files(&self, blocks: &mut [Block]) -> Result<(), StoreError> {
-        let mut files = self.files.lock();
-        let failed = |e| StoreError::Io(format!("cannot write a block: {e}"));
-        for block in blocks.iter_mut().filter(|block| block.is_large()) {
-            block.row.location = Some(files.append(block.bytes()).map_err(failed)?);
-        }
-        files.sync().map_err(failed)
-    }
-
-    /// Deletes the block files that no index row refers to. Checks all files if `check_all` is
-    /// true, otherwise only the oldest ones.
-    fn trim_files(&self, check_all: bool) -> Result<(), StoreError> {
-        let file = |row: &Arc<Row>| row.location.map(|location| location.file);
-        let trimmed = if check_all {
-            let needed = self.state.read().coverage.rows().filter_map(file).collect();
-            self.files.lock().keep(&needed)
-        } else {
-            let is_in = |n| self.state.read().coverage.rows().any(|row| file(row) == Some(n));
-            self.files.lock().trim(is_in)
-        };
-        trimmed.map_err(|e| StoreError::Io(format!("cannot delete a file of blocks: {e}")))
-    }
-
     fn insert(&self, batch: &mut Batch, block: &Block) {
         let row = &block.row;
         let earlier = self.state.read().coverage.at(row.from).map_or(0, |earlier| earlier.parts);
@@ -599,7 +562,7 @@ impl History {
         batch: &mut Batch,
         first: std::ops::RangeInclusive<Revision>,
     ) -> Result<(), StoreError> {
-        let keys = self.store()?.keys(Key::parts(first), TRIM_KEYS_MAX)?;
+        let keys = self.store()?.keys(Key::parts(first))?;
         keys.into_iter().for_each(|key| batch.remove(key));
         Ok(())
     }
@@ -815,13 +778,7 @@ impl History {
     /// The size of all files in bytes.
     pub fn bytes_on_disk(&self) -> Result<u64, HistoryError> {
         self.check_enabled()?;
-        // If the files cannot be counted, the history still works, so it is not disabled.
-        let in_files = files::bytes_on_disk(&self.folder).map_err(|e| HistoryError::Failed {
-            folder: self.folder.clone(),
-            why: format!("cannot count its files: {e}"),
-        })?;
-        let in_sled = self.store().and_then(Store::bytes_on_disk).map_err(|e| self.fail(e))?;
-        Ok(in_sled + in_files)
+        self.store().and_then(Store::bytes_on_disk).map_err(|e| self.fail(e))
     }
 
     /// The size of all blocks in bytes, compressed.
@@ -907,11 +864,6 @@ impl History {
     }
 
     fn bytes(&self, row: &Row) -> Result<Vec<u8>, StoreError> {
-        if let Some(location) = row.location {
-            // Fails if an error has disabled the history.
-            self.store()?;
-            return files::read(&self.folder, location, row.bytes);
-        }
         let mut bytes = Vec::new();
         for part in 0..row.parts {
             let key = Key::Part { first: row.first(), part }.bytes();
@@ -1046,33 +998,4 @@ fn events_in(changes: &[Arc<Change>]) -> usize {
 
 fn may_touch(marks: &Option<Vec<Mark>>, row: &Row) -> bool {
     marks.as_ref().is_none_or(|marks| marks.iter().any(|m| row.marks.binary_search(m).is_ok()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use roster_registry::catalog::At;
-    use roster_registry::command::{AppPolicy, Stamp};
-    use roster_registry::events::Event;
-    use roster_registry::names::AppName;
-
-    /// A test cannot simulate a power failure, so this one checks that block files are fsynced.
-    #[test]
-    fn a_sync_leaves_no_file_unsynced() {
-        let temp_dir = tempfile::tempdir().expect("a folder");
-        let limits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
-        let sizes = Sizes { growing_bytes: 1, ..Sizes::default() };
-        let history =
-            History::open_with(&temp_dir.path().join("history"), limits, sizes).expect("it opens");
-        for revision in 1..4 {
-            let at = At { revision: Revision(revision), term: 1, stamp: Stamp::default() };
-            let app = AppName::new("pay").expect("a name");
-            let put = Event::AppPut { app, policy: AppPolicy::default(), created: true };
-            let change = Arc::new(Change::new(at, vec![put]));
-            history.append(Revision(revision - 1), Revision(revision), &[change]);
-            history.sync(0).expect("it works");
-            assert!(history.files.lock().is_synced());
-        }
-        assert!(files::bytes_on_disk(&history.folder).expect("it works") > 0);
-    }
 }

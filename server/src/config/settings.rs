@@ -239,7 +239,7 @@ settings! {
     /// Free disk space, in MiB, below which this node accepts no writes. The cluster keeps working
     /// while a majority of the nodes has space
     disk_reserve_mib: u64 as "MIB" = 256, at_least(0);
-    /// Disk space for the history of all changes, MiB; 0 keeps no history
+    /// Size of the history of all changes, MiB; its files take about twice that. 0 keeps no history
     history_mib: u64 as "MIB" = 512, at_least(0);
     /// Age after which changes are deleted from the history
     history_retention: Span as "DURATION" = "7d";

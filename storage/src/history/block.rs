@@ -8,10 +8,9 @@
 //! checksum: XXH64 of the header and the body, u64
 //! ```
 //!
-//! A large block is stored in a file, in one piece, with 0 as the number of parts. A smaller one is
-//! split into parts, each a value in sled. The block's header states the range of revisions that it
-//! covers, including revisions without changes that clients can see. So a reader can tell from the
-//! block alone that no change in this range is missing.
+//! A block is split into parts, each a value in sled. The block's header states the range of
+//! revisions that it covers, including revisions without changes that clients can see. So a reader
+//! can tell from the block alone that no change in this range is missing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -95,8 +94,7 @@ impl Builder {
     pub fn finish(&self, sizes: &Sizes) -> Block {
         let body = lz4_flex::block::compress(&self.raw);
         let length = HEAD_BYTES + body.len() + SUM_BYTES;
-        let is_large = self.raw.len() >= sizes.growing_bytes.max(1);
-        let parts = if is_large { 0 } else { length.div_ceil(sizes.value_bytes) as u32 };
+        let parts = length.div_ceil(sizes.value_bytes) as u32;
         let mut bytes = Vec::with_capacity(length);
         bytes.push(FORMAT);
         bytes.extend(self.from.0.to_be_bytes());
@@ -110,7 +108,6 @@ impl Builder {
             from: self.from,
             upto: self.upto,
             parts,
-            location: None,
             bytes: length as u64,
             oldest_ms,
             newest_ms,
@@ -129,15 +126,6 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Returns whether the block is so large that it is stored in a plain file instead of in sled.
-    pub fn is_large(&self) -> bool {
-        self.row.parts == 0
-    }
-
-    pub fn bytes(&self) -> &[u8] {
-        &self.bytes
-    }
-
     /// Splits the block into parts of at most `value_bytes`, and returns the sled key and value of
     /// each.
     pub fn parts(&self) -> impl Iterator<Item = (Vec<u8>, &[u8])> {
@@ -215,8 +203,7 @@ struct Stored<E, N> {
     cluster_ms: u64,
     wall_ms: u64,
     events: Vec<E>,
-    /// The name of the token that requested the change. Omitted if there is none, which is also how
-    /// changes were stored before Roster had tokens.
+    /// The name of the token that requested the change. Omitted if there is none.
     #[serde(default = "Option::default", skip_serializing_if = "Option::is_none")]
     by: Option<N>,
 }

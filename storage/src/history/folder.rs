@@ -2,8 +2,7 @@
 //! empty one takes its place.
 //!
 //! ```text
-//! history/             the files of the sled database (`conf`, `db`, `snap.<n>`, `blobs/`), and
-//!                      `blocks-<n>`: plain files with large batches of changes
+//! history/             the files of the sled database (`conf`, `db`, `snap.<n>`, `blobs/`)
 //! history.opening      the number of attempts to open it since the last success
 //! history.broken       the reason why it must be set aside at the next start
 //! history.damaged-<n>  a folder that was set aside
@@ -13,7 +12,6 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::files::Files;
 use super::keys::{GapRecord, Key, Row, UNKNOWN_FORMAT};
 use super::store::{Store, StoreError};
 use super::{HistoryError, Sizes};
@@ -30,11 +28,10 @@ pub const SET_ASIDE_MAX: usize = 2;
 /// The data that [`open`] loads from the folder of the event history.
 pub(super) struct Contents {
     pub store: Store,
-    pub files: Files,
     pub rows: Vec<Row>,
     pub gap_records: Vec<(Revision, GapRecord)>,
-    /// The first revision of each block (a batch of consecutive changes) whose index record in sled
-    /// is unreadable. The next [`super::History::sync`] deletes these blocks.
+    /// The first revision of each block whose row is unreadable. The next [`super::History::sync`]
+    /// deletes these blocks.
     pub lost: Vec<Revision>,
 }
 
@@ -85,7 +82,7 @@ fn opened(folder: &Path, sizes: Sizes, notes: &mut Vec<String>) -> Result<Conten
     // write the count is harmless.
     let _ = fs::write(&opening, tries.to_string());
     let store = Store::open(folder, sizes.segment_bytes);
-    let read = store.and_then(|store| read(folder, store, sizes, notes));
+    let read = store.and_then(|store| read(folder, store, notes));
     let _ = fs::remove_file(&opening);
     read
 }
@@ -93,7 +90,6 @@ fn opened(folder: &Path, sizes: Sizes, notes: &mut Vec<String>) -> Result<Conten
 fn read(
     folder: &Path,
     store: Store,
-    sizes: Sizes,
     notes: &mut Vec<String>,
 ) -> Result<Contents, StoreError> {
     let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());
@@ -118,8 +114,7 @@ fn read(
             Err(why) => unreadable("the gap at", &key, why),
         }
     }
-    let files = Files::open(folder, sizes.file_bytes).map_err(|e| StoreError::Io(e.to_string()))?;
-    Ok(Contents { store, files, rows, gap_records, lost })
+    Ok(Contents { store, rows, gap_records, lost })
 }
 
 fn first_of(key: &[u8]) -> Option<Revision> {

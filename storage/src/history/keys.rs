@@ -8,9 +8,9 @@
 //! | a block's row: its metadata, available without reading it | `R`, first revision u64 | [`Row`] |
 //! | the reason for a gap | `G`, first revision u64 | [`GapRecord`] |
 //!
-//! The value of a row: format (u8), last revision (u64), number of parts in sled (u32), file and
-//! offset (u64 each, 0 for a block in sled), size in bytes (u64), oldest and newest wall time (u64
-//! each), number of marks (u32), the [`Mark`]s (u32 each), checksum (u64).
+//! The value of a row: format (u8), last revision (u64), number of parts (u32), size in bytes (u64),
+//! oldest and newest wall time (u64 each), number of marks (u32), the [`Mark`]s (u32 each), checksum
+//! (u64).
 //!
 //! The value of a gap record: format (u8), last revision (u64), reason (u8), checksum (u64). Both
 //! checksums are the XXH64 of the key and the preceding fields.
@@ -20,7 +20,6 @@ use std::ops::RangeInclusive;
 use twox_hash::XxHash64;
 
 use super::GapReason;
-use super::files::BlockLocation;
 use roster_registry::events::Event;
 use roster_registry::names::{AppName, LockKey, LockKind, Revision};
 
@@ -132,11 +131,8 @@ pub(super) struct Row {
     pub from: Revision,
     /// The last revision that the block covers.
     pub upto: Revision,
-    /// The number of sled values that hold this block of changes, or 0 if the block is stored in a
-    /// file instead of in sled.
+    /// The number of sled values that hold the block.
     pub parts: u32,
-    /// The location of a block that is in a file.
-    pub location: Option<BlockLocation>,
     /// The size of the block in bytes.
     pub bytes: u64,
     /// The lowest and highest wall time of the block's changes, 0 if there are none.
@@ -159,9 +155,6 @@ impl Row {
         let mut bytes = vec![FORMAT];
         bytes.extend(self.upto.0.to_be_bytes());
         bytes.extend(self.parts.to_be_bytes());
-        let location = self.location.unwrap_or(BlockLocation { file: 0, offset: 0 });
-        bytes.extend(location.file.to_be_bytes());
-        bytes.extend(location.offset.to_be_bytes());
         bytes.extend(self.bytes.to_be_bytes());
         bytes.extend(self.oldest_ms.to_be_bytes());
         bytes.extend(self.newest_ms.to_be_bytes());
@@ -178,8 +171,6 @@ impl Row {
             from: before(first).ok_or("it begins at revision 0")?,
             upto: Revision(rest.u64()?),
             parts: rest.u32()?,
-            location: Some(BlockLocation { file: rest.u64()?, offset: rest.u64()? })
-                .filter(|s| s.file > 0),
             bytes: rest.u64()?,
             oldest_ms: rest.u64()?,
             newest_ms: rest.u64()?,
@@ -301,7 +292,6 @@ mod tests {
             from: Revision(0x0a),
             upto: Revision(0x0b),
             parts: 2,
-            location: Some(BlockLocation { file: 8, offset: 9 }),
             bytes: 3,
             oldest_ms: 4,
             newest_ms: 5,
@@ -314,7 +304,7 @@ mod tests {
         let part = Key::Part { first: Revision(0x0a), part: 1 };
         assert_eq!(part.bytes(), b"B\0\0\0\0\0\0\0\x0a\0\0\0\x01");
         assert_eq!(row().key(), b"R\0\0\0\0\0\0\0\x0b");
-        let expected = b"\x01\0\0\0\0\0\0\0\x0b\0\0\0\x02\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\x09\
+        let expected = b"\x01\0\0\0\0\0\0\0\x0b\0\0\0\x02\
             \0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\
             \0\0\0\0\0\0\0\x05\0\0\0\x02\0\0\0\x06\0\0\0\x07";
         assert_eq!(row().value().split_last_chunk::<8>().expect("a sum").0, expected);
@@ -342,13 +332,11 @@ mod tests {
         #[test]
         fn a_row_can_be_read_back_and_damage_is_detected(
             from in 0..u64::MAX / 2, covers in 0..1000_u64, parts: u32, bytes: u64,
-            location in proptest::option::of((1..u64::MAX, any::<u64>())),
             oldest_ms: u64, newest_ms: u64, marks in vec(any::<u32>().prop_map(Mark), 0..9),
             flip: prop::sample::Index,
         ) {
-            let location = location.map(|(file, offset)| BlockLocation { file, offset });
             let row = Row {
-                from: Revision(from), upto: Revision(from + covers), parts, location, bytes, oldest_ms,
+                from: Revision(from), upto: Revision(from + covers), parts, bytes, oldest_ms,
                 newest_ms, marks: marks.into(),
             };
             let (key, mut value) = (row.key(), row.value());

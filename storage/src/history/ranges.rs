@@ -176,7 +176,6 @@ mod tests {
             from: Revision(from),
             upto: Revision(upto),
             parts: 1,
-            location: None,
             bytes: 10,
             oldest_ms: 0,
             newest_ms: 0,

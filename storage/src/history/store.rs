@@ -27,8 +27,7 @@ use sled::{Batch, Db, IVec};
 
 use crate::disk::{ensure_dir, fsync_dir};
 
-/// The size of sled's page cache. The cache holds newly written pages: small blocks of changes, and
-/// the index records of all blocks.
+/// The size of sled's page cache, which holds the pages that were last written or read.
 const CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The reason why a call to sled failed.
@@ -77,13 +76,9 @@ impl Store {
         call_sled(|| self.sled.scan_prefix(prefix).collect())
     }
 
-    /// The first keys of a range, at most `count`.
-    pub fn keys(
-        &self,
-        range: RangeInclusive<Vec<u8>>,
-        count: usize,
-    ) -> Result<Vec<IVec>, StoreError> {
-        call_sled(|| self.sled.range(range).keys().take(count).collect())
+    /// All keys in this range.
+    pub fn keys(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<IVec>, StoreError> {
+        call_sled(|| self.sled.range(range).keys().collect())
     }
 
     /// Writes a batch durably: once this returns, the batch survives a power failure.

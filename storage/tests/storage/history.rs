@@ -144,17 +144,51 @@ fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
     let history = open(&folder, limits, SMALL);
     append(&history, 500, 2_000);
     history.sync(0).expect("it works");
-    let files = || {
-        let names =
-            std::fs::read_dir(&folder).expect("it is there").map(|e| e.expect("it is there"));
-        names.filter(|e| e.file_name().to_string_lossy().starts_with("blocks-")).count()
-    };
-    assert!(files() > 10, "{}", files());
     assert!(history.has_expired_blocks(0), "what has just come goes with the next sync");
     history.sync(0).expect("it works");
     let [(_, 2_000)] = assert_right(&history, 2_000, 9)[..] else { panic!("one range") };
     assert!((5_000..=10_000).contains(&history.bytes_kept()), "{}", history.bytes_kept());
-    assert!(files() < 5, "what they held is gone: {}", files());
+}
+
+/// A large deletion in one batch would take much memory and lengthen sled's file.
+#[test]
+fn a_lower_limit_is_reached_in_several_syncs() {
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let folder = temp_dir.path().join("history");
+    let history = open(&folder, UNLIMITED, Sizes::default());
+    let mut newest = 0;
+    while history.bytes_kept() < 2 << 20 {
+        append(&history, newest, newest + 2_000);
+        history.sync(0).expect("it works");
+        newest += 2_000;
+    }
+    drop(history);
+    let history = open(&folder, HistoryLimits { bytes_max: 1, ..UNLIMITED }, Sizes::default());
+    history.sync(0).expect("it works");
+    assert!(history.has_expired_blocks(0), "one sync left {} bytes", history.bytes_kept());
+    history.sync(0).expect("it works");
+    history.sync(0).expect("it works");
+    assert!(!history.has_expired_blocks(0), "three syncs left {} bytes", history.bytes_kept());
+}
+
+/// sled's background thread, which would reclaim space, is off. So the writes themselves must do it.
+#[test]
+fn the_space_of_removed_blocks_is_used_again() {
+    const BYTES_MAX: u64 = 200_000;
+    let temp_dir = tempfile::tempdir().expect("a folder");
+    let limits = HistoryLimits { bytes_max: BYTES_MAX, age_max_ms: u64::MAX };
+    let history = open(&temp_dir.path().join("history"), limits, SMALL);
+    let (mut written, mut largest) = (0, 0);
+    for from in (0..).step_by(100) {
+        append(&history, from, from + 100);
+        written += history.pending_bytes() as u64;
+        history.sync(0).expect("it works");
+        largest = largest.max(history.bytes_on_disk().expect("it works"));
+        if written > 20 * BYTES_MAX {
+            break;
+        }
+    }
+    assert!(largest < 8 * BYTES_MAX, "{largest}");
 }
 
 #[test]
@@ -297,24 +331,14 @@ fn pages_with_the_largest_values_stay_in_the_synced_file() {
     let temp_dir = tempfile::tempdir().expect("a folder");
     let folder = temp_dir.path().join("history");
     let history = open(&folder, UNLIMITED, Sizes::default());
-    // Writes blocks of changes just below the size at which they would go to a file instead of the
-    // sled database. A gap in the revisions after each block keeps the history from adding later
-    // changes to that block.
-    for from in (0..8_000).step_by(200) {
-        let mut upto = from + 1;
-        while history.pending_bytes() < 30 * 1024 && upto < from + 190 {
-            append(&history, upto - 1, upto);
-            upto += 1;
-        }
-        history.note_gap(Revision(from + 200), GapReason::SnapshotInstalled);
+    for from in (0..8_000).step_by(1_000) {
+        append(&history, from, from + 1_000);
         history.sync(0).expect("it works");
     }
     assert!(
         history.bytes_kept() > 40 * 2 * Sizes::default().value_bytes as u64,
         "several values each"
     );
-    let names = std::fs::read_dir(&folder).expect("it is there").map(|e| e.expect("it is there"));
-    assert!(names.into_iter().all(|e| !e.file_name().to_string_lossy().starts_with("blocks-")));
     let blobs = std::fs::read_dir(folder.join("blobs")).expect("it is there");
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }

@@ -1,7 +1,6 @@
 //! Tests of the event history on disk after damage and power failures. The history must never
 //! return a wrong change, and must report every loss.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -88,16 +87,20 @@ fn read_all(history: &History, newest: u64) {
     crate::model::read_forwards(history, newest, &all, 50);
 }
 
-/// The contents of a history's files by name: sled's `db`, and the files with large blocks of
-/// changes.
-type Files = BTreeMap<String, Vec<u8>>;
+/// Opens a history's database directly. Waits until the previous user of the folder has closed it.
+fn open_sled(folder: &Path) -> sled::Db {
+    loop {
+        match sled::Config::new().path(folder).segment_size(SMALL.segment_bytes).open() {
+            Ok(sled) => return sled,
+            Err(e) if e.to_string().contains("could not acquire lock") => std::thread::yield_now(),
+            Err(e) => panic!("{e}"),
+        }
+    }
+}
 
-fn files(folder: &Path) -> Files {
-    let entries = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("it is there"));
-    let named =
-        entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()));
-    let ours = named.filter(|(name, _)| name == "db" || name.starts_with("blocks-"));
-    ours.map(|(name, path)| (name, fs::read(path).expect("it is there"))).collect()
+/// Returns the content of sled's file `db`, which has all data of a history.
+fn db(folder: &Path) -> Vec<u8> {
+    fs::read(folder.join("db")).expect("it is there")
 }
 
 /// A history folder that tests copy, but never change.
@@ -105,25 +108,17 @@ struct Original {
     _temp_dir: TempDir,
     folder: PathBuf,
     range: (u64, u64),
-    files: Files,
+    db: Vec<u8>,
 }
 
 impl Original {
     /// Flips bytes in a copy of the folder.
-    fn flip(&self, folder: &Path, flips: &[(Index, Index, u8)]) {
-        let mut files = self.files.clone();
-        for (file, offset, mask) in flips {
-            // Half of the flips hit sled's file `db`; the rest hit any file.
-            let file = match file.index(2 * self.files.len()).checked_sub(self.files.len()) {
-                Some(n) => files.values_mut().nth(n).expect("in range"),
-                None => files.get_mut("db").expect("it is there"),
-            };
-            let offset = offset.index(file.len());
-            file[offset] ^= mask;
+    fn flip(&self, folder: &Path, flips: &[(Index, u8)]) {
+        let mut db = self.db.clone();
+        for (offset, mask) in flips {
+            *offset.get_mut(&mut db) ^= mask;
         }
-        for (name, bytes) in files {
-            fs::write(folder.join(name), bytes).expect("written");
-        }
+        fs::write(folder.join("db"), db).expect("written");
     }
 }
 
@@ -132,9 +127,8 @@ fn original() -> &'static Original {
     ORIGINAL.get_or_init(|| {
         let (temp_dir, folder) = temp_folder();
         let range = filled(&folder);
-        let files = files(&folder);
-        assert!(files.len() > 3, "several files of blocks: {:?}", files.keys());
-        Original { _temp_dir: temp_dir, folder, range, files }
+        let db = db(&folder);
+        Original { _temp_dir: temp_dir, folder, range, db }
     })
 }
 
@@ -176,8 +170,7 @@ fn an_invalid_folder_is_set_aside_and_only_the_newest_are_kept() {
 #[test]
 fn a_history_with_another_format_is_set_aside_unchanged() {
     let (temp_dir, folder) = temp_folder();
-    let config = sled::Config::new().path(&folder).segment_size(SMALL.segment_bytes);
-    let sled = config.open().expect("it opens");
+    let sled = open_sled(&folder);
     let (key, format) = ([b"R".as_slice(), &7_u64.to_be_bytes()].concat(), [3]);
     let sum = twox_hash::XxHash64::oneshot(0, &[key.as_slice(), &format].concat());
     sled.insert(key, [&format[..], &sum.to_be_bytes()].concat()).expect("it works");
@@ -190,28 +183,29 @@ fn a_history_with_another_format_is_set_aside_unchanged() {
     assert_eq!(covered(&history), []);
 }
 
-/// The history stores large blocks of changes in files, with an index row in sled for each block. A
-/// crash after writing a file but before writing its rows leaves a file that no row refers to.
-/// Damage to the rows has the same effect.
+/// Only the revisions of the block are lost, and its other parts do not stay on the disk.
 #[test]
-fn unreferenced_files_are_deleted_by_the_next_sync() {
+fn a_block_that_lacks_a_part_becomes_a_gap_and_the_next_sync_deletes_it() {
     let (_temp_dir, folder) = temp_folder();
-    let range = filled(&folder);
-    let before = files(&folder);
-    fs::write(folder.join("blocks-99999999"), "of a crash").expect("written");
-    let middle = before.keys().filter(|name| *name != "db").nth(1).expect("several").clone();
-    fs::write(folder.join(&middle), "damaged").expect("written");
+    let (floor, newest) = filled(&folder);
+    let sled = open_sled(&folder);
+    let rows: Vec<_> = sled.scan_prefix(b"R").keys().map(|key| key.expect("a key")).collect();
+    let parts = [b"B", &rows[rows.len() / 2][1..]].concat();
+    let first_part = sled.remove([&parts[..], &[0; 4]].concat()).expect("it works");
+    assert!(first_part.is_some() && sled.scan_prefix(&parts).count() > 0);
+    sled.flush().expect("it works");
+    drop(sled);
+
     let history = open(&folder, UNLIMITED, SMALL);
-    read_all(&history, range.1);
-    append(&history, range.1, range.1 + 50);
+    read_all(&history, newest);
+    let [gap] = history.gaps()[..] else { panic!("{:?}", history.gaps()) };
+    assert_eq!(gap.reason, GapReason::Damaged);
+    assert_eq!(assert_right(&history, newest, 50), [(floor, gap.after.0), (gap.upto.0, newest)]);
+    let notes = history.take_log_messages().join(" ");
+    assert!(notes.contains("part 0 of it is missing"), "{notes}");
     history.sync(0).expect("it works");
-    let after = files(&folder);
-    assert!(
-        !after.contains_key("blocks-99999999") && !after.contains_key(&middle),
-        "{:?}",
-        after.keys()
-    );
-    assert!(after.len() > 3, "the others are there: {:?}", after.keys());
+    drop(history);
+    assert_eq!(open_sled(&folder).scan_prefix(&parts).count(), 0);
 }
 
 #[test]
@@ -231,7 +225,7 @@ fn a_folder_that_crashes_every_start_is_set_aside() {
 
 #[test]
 fn a_missing_file_is_never_a_silent_loss() {
-    for file in ["db", "conf", "snap", "blocks-"] {
+    for file in ["db", "conf", "snap"] {
         let (_temp_dir, folder) = temp_folder();
         let (_, newest) = filled(&folder);
         for entry in fs::read_dir(&folder).expect("a folder") {
@@ -251,7 +245,7 @@ proptest! {
     /// writes more changes and reopens the history, which must report any loss as a gap.
     #[test]
     fn flipped_bytes_never_cause_a_wrong_answer_or_a_silent_loss(
-        flips in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..4)
+        flips in vec((any::<Index>(), 1..=255_u8), 1..4)
     ) {
         let original = original();
         let (_temp_dir, folder) = temp_folder();
@@ -262,7 +256,7 @@ proptest! {
 
     #[test]
     fn bytes_flipped_at_run_time_never_cause_a_wrong_answer(
-        flips in vec((any::<Index>(), any::<Index>(), 1..=255_u8), 1..40)
+        flips in vec((any::<Index>(), 1..=255_u8), 1..40)
     ) {
         let original = original();
         let (_temp_dir, folder) = temp_folder();
@@ -276,16 +270,12 @@ proptest! {
     }
 
     #[test]
-    fn a_truncated_file_never_causes_a_wrong_answer_or_a_silent_loss(
-        file: Index, length: Index,
-    ) {
+    fn a_truncated_file_never_causes_a_wrong_answer_or_a_silent_loss(length: Index) {
         let original = original();
         let (_temp_dir, folder) = temp_folder();
         copy(&original.folder, &folder);
-        let (name, bytes) =
-            original.files.iter().nth(file.index(original.files.len())).expect("in range");
-        let length = length.index(bytes.len());
-        fs::write(folder.join(name), &bytes[..length]).expect("written");
+        let length = length.index(original.db.len());
+        fs::write(folder.join("db"), &original.db[..length]).expect("written");
         check_recovery(&folder, original.range.1);
     }
 }
@@ -329,11 +319,8 @@ fn mixed(synced: &[u8], later: &[u8], left: &[Left], cut: bool) -> Vec<u8> {
 
 #[derive(Clone, Debug)]
 struct PowerCut {
-    /// True if the power fails while a sync writes its block files. False if it fails afterwards,
-    /// while the sync writes to sled.
-    in_blocks: bool,
     left: Vec<Left>,
-    /// True if the files still have the length that they had at the last sync.
+    /// True if the file still has the length that it had at the last sync.
     cut: bool,
     /// The number of syncs that complete before the power fails.
     before: u64,
@@ -344,21 +331,20 @@ struct PowerCut {
 
 prop_compose! {
     fn any_power_cut()(
-        in_blocks: bool,
         left in vec(left(), 1..40),
         cut: bool,
         before in 0..16_u64,
         step in prop_oneof![1..60_u64, 100..300_u64],
         bytes_max in prop_oneof![Just(u64::MAX), 5_000..40_000_u64],
     ) -> PowerCut {
-        PowerCut { in_blocks, left, cut, before, step, bytes_max }
+        PowerCut { left, cut, before, step, bytes_max }
     }
 }
 
 /// Simulates a power failure at any moment after a sync completed: any part of the data that the
 /// next sync wrote may be on the disk.
-fn power_cut(cut: PowerCut, strict: bool) {
-    let PowerCut { in_blocks, left, cut, before, step, bytes_max } = cut;
+fn power_cut(cut: PowerCut) {
+    let PowerCut { left, cut, before, step, bytes_max } = cut;
     let (_temp_dir, folder) = temp_folder();
     let limits = HistoryLimits { bytes_max, ..UNLIMITED };
     let mut history = open(&folder, limits, SMALL);
@@ -370,34 +356,16 @@ fn power_cut(cut: PowerCut, strict: bool) {
         append(&history, n * step, (n + 1) * step);
         history.sync(0).expect("it works");
     }
-    let synced = files(&folder);
+    let synced = db(&folder);
     let promised = covered(&history);
     append(&history, before * step, (before + 1) * step);
     history.sync(0).expect("it works");
     // Revisions up to `floor` may be missing after the power failure: the last sync deletes them to
     // limit the history's size, and that deletion may be on disk once sled has begun to write.
     let floor = covered(&history).first().map_or(0, |(from, _)| *from);
-    let floor = if in_blocks { 0 } else { floor };
-    let later = files(&folder);
     let (_other_temp_dir, other) = temp_folder();
     copy(&folder, &other);
-    // Put back the block files that the last sync deleted. A sync deletes files only after sled's
-    // data is on disk, so an interrupted sync would have left them.
-    for (name, bytes) in synced.iter().filter(|(name, _)| !later.contains_key(*name)) {
-        fs::write(other.join(name), bytes).expect("written");
-    }
-    let torn = |name: &str| (name == "db") != in_blocks;
-    for (n, (name, bytes)) in later.iter().filter(|(name, _)| in_blocks || torn(name)).enumerate() {
-        let synced = synced.get(name);
-        // `left` says which pages end up old, new or torn. Rotate it, so that each file is damaged
-        // differently.
-        let left = [&left[n % left.len()..], &left[..n % left.len()]].concat();
-        let bytes = match synced {
-            Some(synced) if !torn(name) => synced.clone(),
-            _ => mixed(synced.map_or(&[], Vec::as_slice), bytes, &left, cut),
-        };
-        fs::write(other.join(name), bytes).expect("written");
-    }
+    fs::write(other.join("db"), mixed(&synced, &db(&folder), &left, cut)).expect("written");
     let newest = (before + 1) * step;
     let mut history = open(&other, limits, SMALL);
     read_all(&history, newest);
@@ -412,7 +380,7 @@ fn power_cut(cut: PowerCut, strict: bool) {
     }
     let visible = assert_right(&history, newest, 50);
     let was_reset = notes.iter().any(|note| note.contains("an empty history was created"));
-    assert!(!was_reset || (!strict && visible.is_empty()), "set aside: {notes:?}, {visible:?}");
+    assert!(!was_reset || visible.is_empty(), "set aside: {notes:?}, {visible:?}");
     assert!(was_reset || notes.is_empty(), "{notes:?}");
     for (from, upto) in promised.into_iter().filter(|_| !was_reset) {
         let from = from.max(floor);
@@ -435,15 +403,7 @@ proptest! {
     fn synced_changes_survive_a_power_failure_or_their_loss_is_reported(
         cut in any_power_cut()
     ) {
-        power_cut(cut, false);
-    }
-
-    #[test]
-    #[ignore = "fails: sled cannot open some mixes, such as of pages that a trim allows it to overwrite"]
-    fn synced_changes_survive_a_power_failure(
-        cut in any_power_cut()
-    ) {
-        power_cut(cut, true);
+        power_cut(cut);
     }
 }
 

@@ -26,7 +26,6 @@ pub const SMALL: Sizes = Sizes {
     growing_bytes: 600,
     value_bytes: 300,
     segment_bytes: 32 * 1024,
-    file_bytes: 4_000,
 };
 
 pub fn app(n: u64) -> AppName {
