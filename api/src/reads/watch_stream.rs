@@ -134,14 +134,22 @@ struct Position {
     id: Option<InstanceId>,
     document: Option<DocumentName>,
     work: Work,
-    /// The lock or election that is being sent; `lock_request` is its last request that was sent.
     /// Locks and elections are sent after all apps.
-    lock: Option<LockKey>,
-    lock_request: Option<Revision>,
+    locks: Locks,
     /// The last self-preservation alarm that was sent, identified by the group that it covers: all
     /// instances, an app or a node. Alarms are sent after locks, and tokens are sent last.
     alarm: Option<Scope>,
     token: Option<TokenName>,
+}
+
+/// A watch's progress in sending the locks and elections of the initial state.
+#[derive(Default)]
+enum Locks {
+    #[default]
+    NotBegun,
+    /// `last` is the revision at which the last sent request of `lock` joined its queue.
+    Sending { lock: LockKey, last: Option<Revision> },
+    Done,
 }
 
 /// A watch's progress in sending the shard assignments of an app's workers, as part of the initial
@@ -470,32 +478,33 @@ impl<'a> InitialState<'a> {
             return false;
         }
         loop {
-            let next = self.position.lock.as_ref().and_then(|key| {
-                let mut rest =
-                    self.catalog.lock(key)?.lock_requests_after(self.position.lock_request);
-                Some((key.clone(), rest.next()?.clone()))
-            });
-            self.position.lock_request = next.as_ref().map(|(_, next)| next.since);
-            if let Some((lock, lock_request)) = next {
-                // The event's revision is the request's last change: when its owner acquired the
-                // lock or, for a waiter, when it joined the queue.
-                let revision = lock_request.fencing_token.unwrap_or(lock_request.since);
-                let kind = lock.kind.into();
-                let put = Event::LockRequestPut { lock, lock_request };
-                self.frames.initial_event(revision, kind, &put);
-                return true;
-            }
-            let Some(key) = self.next_lock() else {
-                // Nothing joins a queue after the last revision, so this lock is not sent again.
-                self.position.lock_request = Some(Revision(u64::MAX));
-                return false;
+            let finished = match &mut self.position.locks {
+                Locks::NotBegun => None,
+                Locks::Sending { lock, last } => {
+                    let queue = self.catalog.lock(lock);
+                    let next = queue.and_then(|queue| queue.lock_requests_after(*last).next());
+                    if let Some(lock_request) = next.cloned() {
+                        *last = Some(lock_request.since);
+                        // The event's revision is the request's last change: when its owner acquired
+                        // the lock or, for a waiter, when it joined the queue.
+                        let revision = lock_request.fencing_token.unwrap_or(lock_request.since);
+                        let put = Event::LockRequestPut { lock: lock.clone(), lock_request };
+                        self.frames.initial_event(revision, lock.kind.into(), &put);
+                        return true;
+                    }
+                    Some(lock.clone())
+                }
+                Locks::Done => return false,
             };
-            self.position.lock = Some(key);
+            self.position.locks = match self.next_lock(finished.as_ref()) {
+                Some(lock) => Locks::Sending { lock, last: None },
+                None => Locks::Done,
+            };
         }
     }
 
-    fn next_lock(&self) -> Option<LockKey> {
-        let (interest, after) = (&self.options.interest, self.position.lock.as_ref());
+    fn next_lock(&self, after: Option<&LockKey>) -> Option<LockKey> {
+        let interest = &self.options.interest;
         let found = |key: &LockKey| {
             let wanted = interest.kinds.has(key.kind.into())
                 && interest.id.as_ref().is_none_or(|id| *id == key.name.as_str());
@@ -639,10 +648,9 @@ impl ChangeStream {
                 let is_costly =
                     options.wanted.is_costly() || change.events.len() > INLINE_ITEMS_MAX;
                 let filtered = filter_change(change, options.clone());
-                self.current = Some(match is_costly {
-                    true => api.run_when_free(filtered).await?,
-                    false => filtered.await,
-                });
+                let filtered =
+                    if is_costly { api.run_when_free(filtered).await? } else { filtered.await };
+                self.current = Some(filtered);
                 self.sent = 0;
             }
             if self.send_current(frames) {

@@ -162,12 +162,11 @@ impl Page {
             Invalid::new("cursor", "is not one that Roster gave for this order of events")
         })?;
         let revision = next.revision;
-        match self.query.newest_first {
-            true => self.query.upto = self.query.upto.min(revision),
-            false => {
-                let before = Revision(revision.0.saturating_sub(1));
-                self.query.after = self.query.after.max(before);
-            }
+        if self.query.newest_first {
+            self.query.upto = self.query.upto.min(revision);
+        } else {
+            let before = Revision(revision.0.saturating_sub(1));
+            self.query.after = self.query.after.max(before);
         }
         self.begun = Some(next);
         Ok(())
@@ -182,9 +181,10 @@ impl Page {
             if let Some(next) = self.take(&step) {
                 return Ok(Some(next));
             }
-            match self.query.newest_first {
-                true => self.query.upto = step.reached,
-                false => self.query.after = step.reached,
+            if self.query.newest_first {
+                self.query.upto = step.reached;
+            } else {
+                self.query.after = step.reached;
             }
             if started.elapsed() > PAGE_TIME && self.query.after < self.query.upto {
                 return Ok(Some(self.rest()));
@@ -195,9 +195,10 @@ impl Page {
 
     /// Returns the cursor position just past the changes read so far, where the next page starts.
     fn rest(&self) -> Next {
-        match self.query.newest_first {
-            true => Next { revision: self.query.upto, ordinal: usize::MAX },
-            false => Next { revision: Revision(self.query.after.0 + 1), ordinal: 0 },
+        if self.query.newest_first {
+            Next { revision: self.query.upto, ordinal: usize::MAX }
+        } else {
+            Next { revision: Revision(self.query.after.0 + 1), ordinal: 0 }
         }
     }
 
@@ -217,10 +218,12 @@ impl Page {
                 .filter(|(_, notice)| self.query.interest.wants(*notice) && has_reason(*notice));
             let mut wanted: Vec<_> = wanted.collect();
             if let Some(begun) = self.begun.filter(|begun| begun.revision == revision) {
-                wanted.retain(|(ordinal, _)| match self.query.newest_first {
-                    true => *ordinal <= begun.ordinal,
-                    false => *ordinal >= begun.ordinal,
-                });
+                let left = if self.query.newest_first {
+                    0..=begun.ordinal
+                } else {
+                    begun.ordinal..=usize::MAX
+                };
+                wanted.retain(|(ordinal, _)| left.contains(ordinal));
             }
             if self.query.newest_first {
                 wanted.reverse();

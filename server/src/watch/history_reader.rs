@@ -1,139 +1,49 @@
-//! Reads past changes: recent ones from memory (the watch cache), older ones from the history on
-//! disk. Skips revisions that this node does not keep; [`Trail::covered_ranges`] lists those that
-//! it keeps.
+//! Answers queries about past changes. They skip revisions that this node does not keep;
+//! [`Trail::covered_ranges`] lists those that it keeps.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use roster_api::registry::{HistoryPage, HistoryQuery};
-use roster_registry::events::Change;
 use roster_registry::names::Revision;
-use roster_storage::history::{Gap, GapReason, History, Since};
+use roster_storage::history::{History, Since};
 use tokio::time::sleep;
 
+use crate::watch::cursor::{Cursor, STEP, Step, next};
 use crate::watch::trail::Trail;
 
-/// Maximum number of changes read at a time from the in-memory cache, to hold its lock briefly.
-const STEP: usize = 1_024;
-
-/// Interval at which a query checks whether the watch cache (the recent changes in memory) has
-/// reached the requested revision.
+/// Interval at which a query checks whether the watch cache has reached the requested revision.
 const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum number of times that a query checks whether the in-memory cache of changes has reached
-/// the requested revision. The query then goes on with what the cache has.
+/// Maximum number of times that a query checks that. It then goes on with what the cache has.
 const CACHE_POLLS_MAX: u32 = 500;
-
-/// Delay before a reader checks again whether changes were written to the history.
-const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Trail {
     /// Reads one page of past changes in the requested order. Returns an empty page while the
     /// changes for it are still being written to disk; the caller then asks again.
     pub async fn query_history(&self, query: HistoryQuery) -> HistoryPage {
-        self.wait_for(query.upto).await;
-        let in_memory = match query.newest_first {
-            true => self.backwards_in_memory(&query),
-            false => self.forwards_in_memory(&query),
+        let HistoryQuery { interest, after, upto, newest_first, count } = query;
+        self.wait_for(upto).await;
+        let position = if newest_first { upto } else { after };
+        let mut cursor = Cursor { position, interest: Arc::new(interest), count };
+        let step =
+            if newest_first { cursor.backwards(self).await } else { cursor.forwards(self).await };
+        let (mut changes, reached) = match step {
+            Step::Changes(changes) => (changes, cursor.position),
+            Step::NotYet => (Vec::new(), cursor.position),
+            Step::Missing { continue_at } => (Vec::new(), continue_at),
         };
-        match in_memory {
-            Ok(read) => read,
-            Err(_) if query.newest_first => self.backwards(query).await,
-            Err(floor) => self.forwards(query, floor).await,
-        }
+        changes.retain(|change| change.at.revision > after && change.at.revision <= upto);
+        HistoryPage { changes, reached: reached.min(upto).max(after) }
     }
 
-    /// Waits, for about a second at most, until the watch cache (the recent changes in memory) has
-    /// reached `revision`. Requests can see a revision in the state a moment before its change is
-    /// in the cache.
+    /// Waits, for about a second at most, until the watch cache has reached `revision`. Requests can
+    /// see a revision in the state a moment before its change is in the cache.
     async fn wait_for(&self, revision: Revision) {
         for _ in 0..CACHE_POLLS_MAX {
             if self.cache().lock().newest() >= revision {
                 return;
             }
             sleep(CACHE_POLL_INTERVAL).await;
-        }
-    }
-
-    /// Reads a page from the watch cache, oldest change first. If the cache no longer has the first
-    /// requested changes, the error holds the revision after which the cache begins.
-    fn forwards_in_memory(&self, query: &HistoryQuery) -> Result<HistoryPage, Revision> {
-        let read = self.cache().lock().after(query.after, STEP);
-        let (changes, upto) = read.map_err(|compacted| compacted.floor)?;
-        Ok(matching(changes, query, upto.min(query.upto)))
-    }
-
-    fn backwards_in_memory(&self, query: &HistoryQuery) -> Result<HistoryPage, Revision> {
-        let (floor, (changes, downto)) = {
-            let cache = self.cache().lock();
-            (cache.floor(), cache.before(next(query.upto), STEP))
-        };
-        if query.upto <= floor {
-            return Err(floor);
-        }
-        Ok(matching(changes, query, downto.max(query.after)))
-    }
-
-    /// Like [`Self::read_history`], but also returns `None` if the history has no changes and none
-    /// are about to be written. A reader must not wait for such a history.
-    async fn read_unless_empty<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&History) -> T + Send + 'static,
-    ) -> Option<T> {
-        let read = move |history: &History| {
-            (history.pending_bytes() > 0 || history.newest().is_some()).then(|| read(history))
-        };
-        self.read_history(read).await.flatten()
-    }
-
-    async fn forwards(&self, query: HistoryQuery, floor: Revision) -> HistoryPage {
-        let to_memory = floor.min(query.upto);
-        let asked = query.clone();
-        let read = move |history: &History| {
-            let read = history.after(asked.after, &asked.interest, asked.count);
-            (read, history.appended())
-        };
-        match self.read_unless_empty(read).await {
-            Some((Ok((changes, upto)), _)) if upto > query.after => {
-                matching(changes, &query, upto.min(query.upto))
-            }
-            // The next changes are still in the history's write buffer, for up to a second. Return
-            // an empty page, so that the caller asks again.
-            Some((Ok(_), appended)) if appended > Some(query.after) => {
-                sleep(HISTORY_POLL_INTERVAL).await;
-                matching(Vec::new(), &query, query.after)
-            }
-            // The history on disk ends before the cache in memory begins. This node does not have
-            // the changes in between, so skip them.
-            Some((Ok(_), _)) | None => matching(Vec::new(), &query, to_memory),
-            Some((Err(gap), _)) => {
-                matching(Vec::new(), &query, gap.upto.max(next(query.after)).min(to_memory))
-            }
-        }
-    }
-
-    async fn backwards(&self, query: HistoryQuery) -> HistoryPage {
-        let asked = query.clone();
-        let read = move |history: &History| {
-            let read = history.before(next(asked.upto), &asked.interest, asked.count);
-            (read, history.newest(), history.appended())
-        };
-        match self.read_unless_empty(read).await {
-            // The next changes are still in the history's write buffer, for up to a second. Return
-            // an empty page, so that the caller asks again.
-            Some((Err(Gap { reason: GapReason::NotYet, .. }), newest, appended))
-                if appended > newest =>
-            {
-                sleep(HISTORY_POLL_INTERVAL).await;
-                matching(Vec::new(), &query, query.upto)
-            }
-            Some((Ok((changes, downto)), ..)) if downto < query.upto => {
-                matching(changes, &query, downto.max(query.after))
-            }
-            // There are no earlier changes.
-            Some((Ok(_), ..)) | None => matching(Vec::new(), &query, query.after),
-            Some((Err(gap), ..)) => {
-                matching(Vec::new(), &query, gap.after.max(query.after).min(query.upto))
-            }
         }
     }
 
@@ -180,7 +90,7 @@ impl Trail {
     /// change is that old. Timestamps need not rise with revisions, because wall clocks may go
     /// back.
     pub async fn last_revision_before(&self, wall_ms: u64) -> Revision {
-        let mut before = Revision(u64::MAX);
+        let mut before = next(self.cache().lock().newest());
         loop {
             // Lock the cache only briefly each time, because applying log entries needs it too.
             let (floor, (changes, downto)) = {
@@ -200,27 +110,13 @@ impl Trail {
     }
 }
 
-fn next(revision: Revision) -> Revision {
-    Revision(revision.0.saturating_add(1))
-}
-
-/// Returns a page with the `changes` that match `query`. `changes` must hold everything
-/// that this node keeps between the request's starting revision and `reached`.
-fn matching(mut changes: Vec<Arc<Change>>, query: &HistoryQuery, reached: Revision) -> HistoryPage {
-    changes.retain(|change| {
-        let revision = change.at.revision;
-        revision > query.after && revision <= query.upto && query.interest.matches_change(change)
-    });
-    HistoryPage { changes, reached }
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
 
     use roster_registry::catalog::At;
     use roster_registry::command::{AppPolicy, Stamp};
-    use roster_registry::events::{Event, EventFilter, Kind, Kinds, Reason, WatchCacheLimits};
+    use roster_registry::events::{Change, Event, EventFilter, Kind, Kinds, Reason, WatchCacheLimits};
     use roster_storage::history::HistoryLimits;
     use roster_storage::raft_types::LogId;
     use roster_storage::version::{Observer, Version};
@@ -316,6 +212,42 @@ mod tests {
         assert_eq!(trail.covered_ranges().await, [(Revision(2), last)]);
         assert_eq!(trail.last_revision_before(15 * 60_000).await, Revision(2));
         restarted.stop();
+    }
+
+    /// Revisions 1 to 3 are on disk, 4 to 10 were replaced by a snapshot, 11 and 12 are on disk and
+    /// 13 is in the watch cache.
+    #[tokio::test]
+    async fn a_cursor_stops_at_a_gap_in_both_directions_and_says_where_it_ends() {
+        let data = tempfile::tempdir().expect("a folder");
+        let cache = WatchCacheLimits { changes_max: 1, bytes_max: u64::MAX };
+        let trail = Trail::new(cache, Handle::current(), CancellationToken::new());
+        let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
+        trail.keep_history(data.path().join("history"), unlimited);
+        let writer = trail.writer().expect("it keeps a history");
+        for revision in [1, 2, 3, 11, 12, 13] {
+            if revision == 11 {
+                trail.cache().lock().reset_to(Revision(10));
+            }
+            trail.cache().lock().push(change(revision, 0));
+            writer.before_snapshot(Revision(revision));
+        }
+        let changes = |revisions: &[u64]| {
+            Step::Changes(revisions.iter().map(|revision| change(*revision, 0)).collect())
+        };
+        let interest = EventFilter { kinds: Kinds::by_default(), ..EventFilter::default() };
+        let mut cursor = Cursor { position: Revision(0), interest: interest.into(), count: 10 };
+        assert!(!cursor.has_all_ahead(&trail).await);
+        assert_eq!(cursor.forwards(&trail).await, changes(&[1, 2, 3]));
+        assert_eq!(cursor.forwards(&trail).await, Step::Missing { continue_at: Revision(10) });
+        assert_eq!(cursor.position, Revision(3));
+        cursor.position = Revision(10);
+        assert!(cursor.has_all_ahead(&trail).await);
+        assert_eq!(cursor.forwards(&trail).await, changes(&[11, 12, 13]));
+        assert_eq!(cursor.backwards(&trail).await, changes(&[13]));
+        assert_eq!(cursor.backwards(&trail).await, changes(&[12, 11]));
+        assert_eq!(cursor.backwards(&trail).await, Step::Missing { continue_at: Revision(3) });
+        assert_eq!(cursor.position, Revision(10));
+        writer.stop();
     }
 
     #[tokio::test]

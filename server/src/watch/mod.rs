@@ -7,6 +7,7 @@
 //! history on disk if the cache no longer has its next changes. A watcher that stops reading
 //! altogether is notified and closed.
 
+mod cursor;
 pub mod history_reader;
 pub mod history_writer;
 pub mod trail;
@@ -36,11 +37,9 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::node::identity::{AUDIT_HISTORY_DIR, HISTORY_DIR, TOKEN_HISTORY_DIR};
+use crate::watch::cursor::{Cursor, STEP, Step};
 use crate::watch::history_writer::HistoryHandle;
 use crate::watch::trail::Trail;
-
-/// Maximum number of changes that one read takes from the watch cache or the history.
-const STEP: usize = 256;
 
 /// Number of watcher filters that the [`dispatch`] task checks before it yields to other tasks.
 const CHECKED_AT_ONCE: usize = 1_000;
@@ -160,7 +159,7 @@ enum Topic {
 
 #[derive(Default)]
 struct Watcher {
-    interest: EventFilter,
+    interest: Arc<EventFilter>,
     queue: Mutex<Queue>,
     /// Set when any access token changes, so that the watcher's permissions are checked again.
     /// Cleared when the watcher gets [`FeedItem::TokensChanged`].
@@ -608,13 +607,14 @@ impl WatcherSlot {
         interest: EventFilter,
         after: Revision,
     ) -> Result<Box<dyn Feed>, SubscribeError> {
-        let watcher = Arc::new(Watcher { interest, ..Watcher::default() });
+        let interest = Arc::new(interest);
+        let watcher = Arc::new(Watcher { interest: interest.clone(), ..Watcher::default() });
         let number = self.0.watchers.write().add(&watcher);
         let subscription = Subscription {
             slot: self,
             number,
             watcher,
-            position: after,
+            cursor: Cursor { position: after, interest, count: STEP },
             behind: true,
             sent_at: None,
             idle: Duration::ZERO,
@@ -623,7 +623,9 @@ impl WatcherSlot {
         };
         // Checks for compacted changes before the response begins, so that the client gets an
         // ordinary HTTP error instead of an error in the stream.
-        subscription.is_kept().await?;
+        if !subscription.cursor.has_all_ahead(&subscription.watches().all).await {
+            return Err(SubscribeError::Compacted { restart_from: subscription.newest() });
+        }
         Ok(Box::new(subscription))
     }
 }
@@ -639,8 +641,8 @@ struct Subscription {
     slot: WatcherSlot,
     number: u64,
     watcher: Arc<Watcher>,
-    /// Revision up to which changes were sent.
-    position: Revision,
+    /// Stands after the changes that were sent.
+    cursor: Cursor,
     /// True while the watcher is catching up, and so reads from the watch cache or the history
     /// instead of its queue.
     behind: bool,
@@ -657,15 +659,6 @@ struct Subscription {
     timer: Pin<Box<Sleep>>,
 }
 
-/// Result of one read of past changes, from the in-memory watch cache or the on-disk history.
-enum Step {
-    FeedItem(FeedItem),
-    /// No matching change.
-    Nothing,
-    /// The changes are no longer in the watch cache.
-    NotCached,
-}
-
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.watches().watchers.write().remove(self.number, &self.watcher);
@@ -677,86 +670,37 @@ impl Subscription {
         &self.slot.0
     }
 
-    /// Checks that this node still has all changes after `self.position`, in the in-memory watch
-    /// cache or the on-disk history.
-    async fn is_kept(&self) -> Result<(), SubscribeError> {
-        let (floor, restart_from) = {
-            let cache = self.watches().cache().lock();
-            (cache.floor(), cache.newest())
-        };
-        if self.position >= floor {
-            return Ok(());
-        }
-        let kept = match self.has_no_history() {
-            true => None,
-            false => {
-                let position = self.position;
-                self.watches()
-                    .all
-                    .read_history(move |history| history.covers_or_will(position, floor))
-                    .await
-            }
-        };
-        match kept {
-            Some(true) => Ok(()),
-            Some(false) | None => Err(SubscribeError::Compacted { restart_from }),
-        }
+    fn newest(&self) -> Revision {
+        self.watches().cache().lock().newest()
     }
 
-    /// Returns whether the history cannot serve this watcher, because the watcher wants session
-    /// events. Those are internal to the node: they are neither sent to clients nor kept on disk.
-    fn has_no_history(&self) -> bool {
-        self.watcher.interest.kinds.has(Kind::Session)
-    }
-
-    /// Reads the changes after `self.position` from the in-memory cache of recent changes.
-    fn read_cache(&mut self) -> Step {
-        // Clears `overflowed` before reading the cache. An overflowed queue ignores new changes, so
-        // a change that arrives just after the read would otherwise be lost.
+    /// Reads the next changes from the watch cache or the history; `None` if none of them matches.
+    async fn catch_up(&mut self) -> Option<FeedItem> {
+        // Clears `overflowed` first. An overflowed queue ignores new changes, so a change that
+        // arrives just after `newest` would otherwise be lost.
         self.watcher.queue.lock().overflowed = false;
-        let (newest, read) = {
-            let cache = self.watches().cache().lock();
-            (cache.newest(), cache.after(self.position, STEP))
-        };
-        let Ok((changes, upto)) = read else { return Step::NotCached };
-        self.behind = upto < newest;
-        self.missing_since = None;
-        self.item(changes, upto)
-    }
-
-    /// Reads the changes after `self.position` from the on-disk event history.
-    async fn read_history(&mut self) -> Step {
-        if self.has_no_history() {
-            return Step::FeedItem(self.compacted());
-        }
-        let (watcher, position) = (self.watcher.clone(), self.position);
-        let read = move |history: &History| history.after(position, &watcher.interest, STEP);
-        let read = self.watches().all.read_history(read).await;
-        match read {
-            Some(Ok((changes, upto))) if upto > position => {
+        let newest = self.newest();
+        match self.cursor.forwards(&self.slot.0.all).await {
+            Step::Changes(mut changes) => {
+                self.limit_to_queue_size(&mut changes);
+                self.behind = self.cursor.position < newest;
                 self.missing_since = None;
-                self.item(changes, upto)
+                (!changes.is_empty()).then_some(FeedItem::Changes(changes))
             }
-            // The next changes are not written to the history yet.
-            Some(Ok(_)) => match self.missing_since.get_or_insert_with(Instant::now).elapsed() {
-                waited if waited > HISTORY_WAIT_MAX => Step::FeedItem(self.compacted()),
-                _ => {
-                    sleep(HISTORY_PAUSE).await;
-                    Step::Nothing
-                }
-            },
-            Some(Err(_)) | None => Step::FeedItem(self.compacted()),
+            Step::NotYet => {
+                let waited = self.missing_since.get_or_insert_with(Instant::now).elapsed();
+                (waited > HISTORY_WAIT_MAX).then(|| self.compacted())
+            }
+            Step::Missing { .. } => Some(self.compacted()),
         }
     }
 
     fn compacted(&self) -> FeedItem {
-        FeedItem::Compacted { restart_from: self.watches().cache().lock().newest() }
+        FeedItem::Compacted { restart_from: self.newest() }
     }
 
-    fn item(&mut self, mut changes: Vec<Arc<Change>>, upto: Revision) -> Step {
-        self.position = upto;
-        changes.retain(|change| self.watcher.interest.matches_change(change));
-        // A watcher gets no more at once than its queue would hold.
+    /// Leaves the changes that the watcher's queue would not hold to the next read.
+    fn limit_to_queue_size(&mut self, changes: &mut Vec<Arc<Change>>) {
         let mut bytes = 0;
         let too_many = changes.iter().position(|change| {
             bytes += change.bytes();
@@ -764,9 +708,8 @@ impl Subscription {
         });
         if let Some(last) = too_many {
             changes.truncate(last + 1);
-            (self.position, self.behind) = (changes[last].at.revision, true);
+            self.cursor.position = changes[last].at.revision;
         }
-        if changes.is_empty() { Step::Nothing } else { Step::FeedItem(FeedItem::Changes(changes)) }
     }
 
     /// Reads the queued changes; `None` if none is new.
@@ -780,9 +723,9 @@ impl Subscription {
             Err(passed) => return self.fall_behind(passed),
         };
         let new: Vec<_> =
-            changes.into_iter().filter(|change| change.at.revision > self.position).collect();
+            changes.into_iter().filter(|change| change.at.revision > self.cursor.position).collect();
         let last = new.last().map_or(dispatched, |last| last.at.revision);
-        self.position = self.position.max(last);
+        self.cursor.position = self.cursor.position.max(last);
         (!new.is_empty()).then_some(FeedItem::Changes(new))
     }
 
@@ -791,8 +734,8 @@ impl Subscription {
     fn fall_behind(&mut self, passed: Revision) -> Option<FeedItem> {
         self.watches().counts.overflows.fetch_add(1, Ordering::Relaxed);
         self.behind = true;
-        self.position = self.position.max(passed);
-        (self.idle > STALLED).then_some(FeedItem::Lagging(self.position))
+        self.cursor.position = self.cursor.position.max(passed);
+        (self.idle > STALLED).then_some(FeedItem::Lagging(self.cursor.position))
     }
 
     async fn read(&mut self, max_wait: Duration) -> FeedItem {
@@ -800,21 +743,17 @@ impl Subscription {
         loop {
             let watches = self.watches();
             if watches.stopping.is_cancelled() || watches.behind.load(Ordering::Relaxed) {
-                return FeedItem::Stopping(self.position);
+                return FeedItem::Stopping(self.cursor.position);
             }
             if self.watcher.tokens_changed.swap(false, Ordering::Acquire) {
                 return FeedItem::TokensChanged;
             }
             if self.behind {
-                let mut step = self.read_cache();
-                if let Step::NotCached = step {
-                    step = self.read_history().await;
-                }
-                if let Step::FeedItem(item) = step {
+                if let Some(item) = self.catch_up().await {
                     return item;
                 }
                 if Instant::now() >= deadline {
-                    return FeedItem::UpTo(self.position);
+                    return FeedItem::UpTo(self.cursor.position);
                 }
                 yield_now().await;
                 continue;
@@ -827,7 +766,7 @@ impl Subscription {
             }
             self.idle = Duration::ZERO;
             if Instant::now() >= deadline {
-                return FeedItem::UpTo(self.position);
+                return FeedItem::UpTo(self.cursor.position);
             }
             self.wait(deadline).await;
         }
