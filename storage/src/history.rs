@@ -316,8 +316,7 @@ impl History {
 
     fn opened(folder: &Path, limits: HistoryLimits, sizes: Sizes) -> Result<Self, HistoryError> {
         let mut notes = Vec::new();
-        let Contents { store, rows, gap_records, lost } =
-            folder::open(folder, sizes, &mut notes)?;
+        let Contents { store, rows, gap_records, lost } = folder::open(folder, sizes, &mut notes)?;
         let mut pending = Pending { lost, ..Pending::default() };
         let mut coverage = Coverage::default();
         for row in rows {

@@ -148,7 +148,10 @@ enum Locks {
     #[default]
     NotBegun,
     /// `last` is the revision at which the last sent request of `lock` joined its queue.
-    Sending { lock: LockKey, last: Option<Revision> },
+    Sending {
+        lock: LockKey,
+        last: Option<Revision>,
+    },
     Done,
 }
 

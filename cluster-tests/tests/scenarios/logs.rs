@@ -17,7 +17,8 @@ fn lines(cluster: &Cluster, node: u64) -> Vec<Value> {
 }
 
 fn of_request<'a>(lines: &'a [Value], id: &str) -> Vec<&'a Value> {
-    lines.iter().filter(|line| line["request_id"] == id).collect()
+    let has_id = |line: &&Value| line["request_id"] == id || line["span"]["request_id"] == id;
+    lines.iter().filter(has_id).collect()
 }
 
 /// Sends a request with the given request id and ignores the result.

@@ -84,28 +84,14 @@ impl EvictionLog {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
-    use parking_lot::Mutex;
     use roster_registry::catalog::{At, Instance, State};
     use roster_registry::command::{Profile, Stamp};
     use roster_registry::events::{InstanceState, Reason};
     use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, SessionId};
 
     use super::*;
-
-    #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<u8>>>);
-
-    impl Write for Lines {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().write(bytes)
-        }
-
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
+    use crate::logging::LogFormat;
+    use crate::logging::tests::logged_by;
 
     /// Returns the lines logged at `info` for an entry that removes `count` instances.
     fn logged(eviction_log: &EvictionLog, revision: u64, count: usize) -> Vec<String> {
@@ -125,13 +111,7 @@ mod tests {
         let stamp = Stamp { cluster_ms: 0, wall_ms: 0 };
         let at = At { revision: Revision(revision), term: 1, stamp };
         let change = Arc::new(Change::new(at, (0..count).map(one).collect()));
-        let lines = Lines::default();
-        let writer = lines.clone();
-        let subscriber =
-            tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
-        tracing::subscriber::with_default(subscriber, || eviction_log.report(&[change]));
-        let text = String::from_utf8(lines.0.lock().clone()).expect("text");
-        text.lines().map(Into::into).collect()
+        logged_by(LogFormat::Text, || eviction_log.report(&[change]))
     }
 
     #[test]

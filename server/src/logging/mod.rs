@@ -1,7 +1,6 @@
 //! Logging: lines of text or JSON on standard error.
 
 pub mod eviction_log;
-mod json;
 pub mod recent;
 pub mod repeated_problem;
 
@@ -9,9 +8,10 @@ use std::io::IsTerminal;
 
 use roster_api::AUDIT;
 use serde::{Deserialize, Serialize};
+use tracing::Dispatch;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::format::JsonFields;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -43,30 +43,87 @@ pub fn filter(filter: &str) -> Result<Targets, String> {
 
 /// Starts logging. Call it once per process.
 pub fn start(given: &str, format: LogFormat) -> Result<(), String> {
-    let filter = filter(given)?;
+    let writer = std::io::stderr.and(|| recent::Recent);
+    let has_colours = std::io::stderr().is_terminal();
+    subscriber(filter(given)?, format, writer, has_colours).try_init().map_err(|e| e.to_string())
+}
+
+fn subscriber(
+    filter: Targets,
+    format: LogFormat,
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+    has_colours: bool,
+) -> Dispatch {
     let lines = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
-        .with_writer(std::io::stderr.and(|| recent::Recent))
-        .with_ansi(std::io::stderr().is_terminal())
+        .with_writer(writer)
+        .with_ansi(has_colours)
         // Otherwise a failed write to standard error would be reported on standard error, which
         // panics if standard error is closed.
         .log_internal_errors(false)
         .with_target(false);
-    let started = match format {
-        LogFormat::Text => lines.finish().with(filter).try_init(),
+    match format {
+        LogFormat::Text => lines.finish().with(filter).into(),
         LogFormat::Json => {
-            let lines = lines.fmt_fields(JsonFields::new()).event_format(json::JsonLines);
-            lines.finish().with(filter).try_init()
+            lines.json().flatten_event(true).with_span_list(false).finish().with(filter).into()
         }
-    };
-    started.map_err(|e| e.to_string())
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{self, Write};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+    use serde_json::{Value, json};
     use tracing::Level;
 
     use super::*;
+
+    #[derive(Clone, Default)]
+    struct Lines(Arc<Mutex<Vec<u8>>>);
+
+    impl Write for Lines {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// Returns the lines that `run` logs at `info` and above.
+    pub(super) fn logged_by(format: LogFormat, run: impl FnOnce()) -> Vec<String> {
+        let lines = Lines::default();
+        let writer = lines.clone();
+        let filter = filter("info").expect("a filter");
+        let subscriber = subscriber(filter, format, move || writer.clone(), false);
+        tracing::dispatcher::with_default(&subscriber, run);
+        let text = String::from_utf8(lines.0.lock().clone()).expect("text");
+        text.lines().map(Into::into).collect()
+    }
+
+    #[test]
+    fn a_json_line_has_its_fields_at_the_top_and_text_from_clients_stays_within_them() {
+        let forged = "\"}\n{\"level\":\"ERROR\"";
+        let lines = logged_by(LogFormat::Json, || {
+            let _entered = tracing::info_span!("request", request_id = forged).entered();
+            tracing::warn!(term = 3_u64, why = forged, "it failed: {forged}");
+        });
+        let [line] = &lines[..] else { panic!("{lines:?}") };
+        let line: Value = serde_json::from_str(line).expect("JSON");
+        let expected = json!({
+            "timestamp": line["timestamp"].as_str().expect("a time"),
+            "level": "WARN",
+            "message": format!("it failed: {forged}"),
+            "term": 3,
+            "why": forged,
+            "span": { "name": "request", "request_id": forged },
+        });
+        assert_eq!(line, expected);
+    }
 
     #[test]
     fn audit_lines_are_dropped_only_by_a_filter_that_names_them() {

@@ -116,7 +116,9 @@ mod tests {
 
     use roster_registry::catalog::At;
     use roster_registry::command::{AppPolicy, Stamp};
-    use roster_registry::events::{Change, Event, EventFilter, Kind, Kinds, Reason, WatchCacheLimits};
+    use roster_registry::events::{
+        Change, Event, EventFilter, Kind, Kinds, Reason, WatchCacheLimits,
+    };
     use roster_storage::history::HistoryLimits;
     use roster_storage::raft_types::LogId;
     use roster_storage::version::{Observer, Version};

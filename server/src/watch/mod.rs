@@ -722,8 +722,10 @@ impl Subscription {
             Ok(changes) => changes,
             Err(passed) => return self.fall_behind(passed),
         };
-        let new: Vec<_> =
-            changes.into_iter().filter(|change| change.at.revision > self.cursor.position).collect();
+        let new: Vec<_> = changes
+            .into_iter()
+            .filter(|change| change.at.revision > self.cursor.position)
+            .collect();
         let last = new.last().map_or(dispatched, |last| last.at.revision);
         self.cursor.position = self.cursor.position.max(last);
         (!new.is_empty()).then_some(FeedItem::Changes(new))

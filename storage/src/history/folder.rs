@@ -87,11 +87,7 @@ fn opened(folder: &Path, sizes: Sizes, notes: &mut Vec<String>) -> Result<Conten
     read
 }
 
-fn read(
-    folder: &Path,
-    store: Store,
-    notes: &mut Vec<String>,
-) -> Result<Contents, StoreError> {
+fn read(folder: &Path, store: Store, notes: &mut Vec<String>) -> Result<Contents, StoreError> {
     let (mut rows, mut gap_records, mut lost) = (Vec::new(), Vec::new(), Vec::new());
     let mut unreadable = |what: &str, key: &[u8], why: &str| {
         notes.push(format!("{what} {key:02x?} of the history in {} {why}", folder.display()));

@@ -21,12 +21,8 @@ pub const UNLIMITED: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_ma
 
 /// Small size limits for the history's storage, so that a few changes already fill many blocks and
 /// many pages and segments of its database (sled).
-pub const SMALL: Sizes = Sizes {
-    block_bytes: 2_000,
-    growing_bytes: 600,
-    value_bytes: 300,
-    segment_bytes: 32 * 1024,
-};
+pub const SMALL: Sizes =
+    Sizes { block_bytes: 2_000, growing_bytes: 600, value_bytes: 300, segment_bytes: 32 * 1024 };
 
 pub fn app(n: u64) -> AppName {
     AppName::new(format!("app-{n}")).expect("a name")
