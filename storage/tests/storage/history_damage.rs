@@ -342,8 +342,8 @@ prop_compose! {
 }
 
 /// Simulates a power failure at any moment after a sync completed: any part of the data that the
-/// next sync wrote may be on the disk.
-fn power_cut(cut: PowerCut) {
+/// next sync wrote may be on the disk. Returns whether the history had to be set aside.
+fn power_cut(cut: PowerCut) -> bool {
     let PowerCut { left, cut, before, step, bytes_max } = cut;
     let (_temp_dir, folder) = temp_folder();
     let limits = HistoryLimits { bytes_max, ..UNLIMITED };
@@ -392,6 +392,16 @@ fn power_cut(cut: PowerCut) {
     drop(history);
     let (_, after_more) = check_recovery(&other, newest);
     assert_eq!(after_more.last().map(|(_, upto)| *upto), Some(newest + 100), "it goes on");
+    was_reset
+}
+
+/// Only a mix of old and new pages can cost the history. A crash between two syncs leaves none.
+#[test]
+fn synced_changes_survive_if_the_disk_has_all_or_nothing_of_the_next_sync() {
+    for (left, cut) in [(Left::Old, true), (Left::Old, false), (Left::New, false)] {
+        let cut = PowerCut { left: vec![left], cut, before: 12, step: 100, bytes_max: 20_000 };
+        assert!(!power_cut(cut.clone()), "{cut:?}");
+    }
 }
 
 proptest! {
