@@ -14,6 +14,7 @@ mod compat;
 mod convert;
 mod error;
 mod http;
+pub mod log_limiter;
 mod openapi;
 pub mod options;
 mod reads;

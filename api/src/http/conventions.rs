@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::LocalKey;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
@@ -27,6 +28,7 @@ use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
 use crate::http::retry_after::RetryAfter;
 use crate::http::traffic::{AccessIssue, CountedRequest, RequestOutcome, Traffic};
+use crate::log_limiter::{LogLimiter, LogLimits};
 use crate::options::{ApiOptions, Authentication};
 use crate::registry::{Consistency, Registry, ResponseHeader, Unavailable};
 
@@ -304,11 +306,13 @@ fn is_sane(id: &[u8]) -> bool {
 
 /// Logs failed or refused requests, at most [`LINES_PER_SECOND_MAX`] lines per second. The next
 /// line says how many were omitted.
-#[derive(Default)]
-pub(crate) struct FailureLog {
-    second: AtomicU64,
-    logged: AtomicU64,
-    suppressed_lines: AtomicU64,
+pub(crate) struct FailureLog(LogLimiter<()>);
+
+impl Default for FailureLog {
+    fn default() -> Self {
+        let (lines_max, period) = (LINES_PER_SECOND_MAX, Duration::from_secs(1));
+        Self(LogLimiter::new(LogLimits { lines_max, period, keys_max: 1 }))
+    }
 }
 
 impl FailureLog {
@@ -316,7 +320,7 @@ impl FailureLog {
         if !error.status().is_server_error() || PROBES.contains(&route) {
             return;
         }
-        let Some(suppressed_lines) = self.admit(unix_ms() / 1_000) else { return };
+        let Some(suppressed_lines) = self.0.admit(()) else { return };
         let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let status = error.status().as_u16();
         let (code, detail, outcome) = (error.code(), error.detail(), error.outcome().as_str());
@@ -341,7 +345,7 @@ impl FailureLog {
         request_id: Option<&str>,
         (method, route): (&str, &str),
     ) {
-        let Some(suppressed_lines) = self.admit(unix_ms() / 1_000) else { return };
+        let Some(suppressed_lines) = self.0.admit(()) else { return };
         let suppressed_lines = Some(suppressed_lines).filter(|count| *count > 0);
         let client = error.client().map(tracing::field::display);
         let code = error.code();
@@ -356,32 +360,5 @@ impl FailureLog {
             "request refused: {}",
             error.detail()
         );
-    }
-
-    /// Applies the rate limit to one log line. Returns `None` if the line must be dropped, or else
-    /// the number of lines dropped since the last logged one.
-    fn admit(&self, second: u64) -> Option<u64> {
-        if self.second.swap(second, Ordering::Relaxed) != second {
-            self.logged.store(0, Ordering::Relaxed);
-        }
-        if self.logged.fetch_add(1, Ordering::Relaxed) < LINES_PER_SECOND_MAX {
-            return Some(self.suppressed_lines.swap(0, Ordering::Relaxed));
-        }
-        self.suppressed_lines.fetch_add(1, Ordering::Relaxed);
-        None
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_burst_is_logged_up_to_the_limit_with_the_number_omitted() {
-        let failures = FailureLog::default();
-        let logged = (0..1_000).filter_map(|_| failures.admit(7)).count();
-        assert_eq!(logged as u64, LINES_PER_SECOND_MAX);
-        assert_eq!(failures.admit(8), Some(1_000 - LINES_PER_SECOND_MAX));
-        assert_eq!(failures.admit(8), Some(0));
     }
 }

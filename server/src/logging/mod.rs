@@ -2,7 +2,6 @@
 
 pub mod eviction_log;
 pub mod recent;
-pub mod repeated_problem;
 
 use std::io::IsTerminal;
 

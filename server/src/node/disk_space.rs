@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
 
 /// Interval at which free space is checked. Even writes of 500 MB/s need two intervals to use up a
@@ -33,7 +33,7 @@ pub struct DiskGuard {
     /// Nodes whose last status answer reported a full disk. Updated only while this node leads.
     full_nodes: Mutex<BTreeSet<NodeId>>,
     /// Logs failures to check the free space, without repeating the same message.
-    problem: Mutex<RepeatedProblem>,
+    warnings: LogLimiter,
 }
 
 /// Lack of disk space, on this node or across the cluster, that keeps this node from accepting
@@ -63,8 +63,8 @@ impl Full {
 
 impl DiskGuard {
     pub fn new(node: NodeId, path: PathBuf, reserve_bytes: u64) -> Self {
-        let (full, full_nodes, problem) = Default::default();
-        let guard = Self { node, path, reserve_bytes, full, full_nodes, problem };
+        let (full, full_nodes, warnings) = Default::default();
+        let guard = Self { node, path, reserve_bytes, full, full_nodes, warnings };
         guard.measure();
         guard
     }
@@ -151,7 +151,7 @@ impl DiskGuard {
             Err(e) => {
                 let folder = self.path.display();
                 let problem = format!("cannot check the free disk space of {folder}: {e}");
-                return self.problem.lock().report(problem);
+                return self.warnings.warn(problem);
             }
         };
         self.full.send_if_modified(|full| self.judge(free, &mut full.own));

@@ -21,6 +21,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulConnection;
 use parking_lot::Mutex;
+use roster_api::log_limiter::LogLimiter;
 use roster_api::{ApiService, ClientConnection, ConnectionKind, InUse};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -33,7 +34,6 @@ use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use crate::config::ConfigError;
-use crate::logging::repeated_problem::RepeatedProblem;
 use crate::raft::connection::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT, keep_alive};
 use crate::raft::refusals::Refusals;
 use crate::raft::rpc::header::FROM;
@@ -205,7 +205,7 @@ pub async fn serve(
     let (connections, opening) = (limit.open.clone(), limit.opening.clone());
     let port = Arc::new(Port { handler, callers, encryption, opening, stop: stop.clone() });
     let refused = TaskTracker::new();
-    let mut problem = RepeatedProblem::default();
+    let warnings = LogLimiter::default();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -235,7 +235,7 @@ pub async fn serve(
                 }
             }
             Err(e) => {
-                problem.report(format!("cannot accept connections: {e}"));
+                warnings.warn(format!("cannot accept connections: {e}"));
                 sleep(ACCEPT_PAUSE).await;
             }
         }

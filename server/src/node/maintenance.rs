@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
+use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Unavailable;
 use roster_storage::raft_types::{LogId, TypeConfig};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::disk_space::CHECK_EVERY;
 use super::raft_node::RaftNode;
-use crate::logging::repeated_problem::RepeatedProblem;
 
 type Fatal = openraft::errors::Fatal<TypeConfig>;
 
@@ -34,7 +34,7 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut growth = Growth::default();
     let mut was_writable = true;
-    let mut problem = RepeatedProblem::default();
+    let warnings = LogLimiter::default();
     let mut newest = running.snapshots.newest().map(|snapshot| snapshot.index());
     loop {
         ticks.tick().await;
@@ -42,7 +42,7 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
         growth.measure(running.log.bytes());
         log_new_snapshot(&running, &mut newest);
         if let Err(e) = running.log.write_committed() {
-            problem.report(format!("cannot write to the Raft log: {e}"));
+            warnings.warn(format!("cannot write to the Raft log: {e}"));
         }
         let writable = running.disk.writable().is_ok();
         // Such a node leads only as a last resort, until another one has caught up.
@@ -50,10 +50,10 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
             && running.leader.has_newest_state()
             && let Err(why) = running.hand_over(None).await
         {
-            problem.report(format!("cannot hand over the leadership: {why}"));
+            warnings.warn(format!("cannot hand over the leadership: {why}"));
         }
         let done = if writable {
-            snapshot_if_due(&running, &mut growth, &mut problem).await
+            snapshot_if_due(&running, &mut growth, &warnings).await
         } else {
             // A leader with a full disk transfers its leadership, but only if a majority of the
             // nodes has free disk space. Without such a majority, the new leader could not commit
@@ -62,9 +62,9 @@ pub async fn run_maintenance(running: Arc<RaftNode>) {
                 && running.find_full_majority().await.is_none()
                 && let Err(why) = running.hand_over(None).await
             {
-                problem.report(format!("cannot hand over the leadership: {why}"));
+                warnings.warn(format!("cannot hand over the leadership: {why}"));
             }
-            free_disk_space(&running, &mut growth, was_writable, &mut problem).await
+            free_disk_space(&running, &mut growth, was_writable, &warnings).await
         };
         running.watches.set_behind(running.can_apply(running.commit()).is_err());
         was_writable = writable;
@@ -134,7 +134,7 @@ impl Progress {
 async fn snapshot_if_due(
     running: &RaftNode,
     growth: &mut Growth,
-    problem: &mut RepeatedProblem,
+    warnings: &LogLimiter,
 ) -> Result<(), Fatal> {
     let progress = Progress::of(running);
     let position = u64::from(running.candidacy.position());
@@ -149,7 +149,7 @@ async fn snapshot_if_due(
     // `growth_max` estimates the state's growth since the last snapshot. It is the log's growth,
     // but capped, because most log entries only overwrite existing records.
     let growth_max = growth.bytes.min(newest / 4 + USUAL_GROWTH_BYTES);
-    if is_due && has_room_for_snapshot(running, growth_max, problem) {
+    if is_due && has_room_for_snapshot(running, growth_max, warnings) {
         growth.bytes = 0;
         running.raft.trigger().snapshot().await?;
     }
@@ -161,7 +161,7 @@ async fn snapshot_if_due(
 
 /// Returns whether the disk has room for a snapshot that is `growth` bytes larger than the last
 /// one. Logs a warning if not.
-fn has_room_for_snapshot(running: &RaftNode, growth: u64, problem: &mut RepeatedProblem) -> bool {
+fn has_room_for_snapshot(running: &RaftNode, growth: u64, warnings: &LogLimiter) -> bool {
     let newest = running.snapshots.newest().map_or(0, |snapshot| snapshot.bytes);
     let needed = newest.saturating_add(growth).saturating_add(VOTES_BYTES);
     let spare = running.snapshots.spare_bytes();
@@ -169,7 +169,7 @@ fn has_room_for_snapshot(running: &RaftNode, growth: u64, problem: &mut Repeated
     if !has_room {
         let why = "not enough disk space for a snapshot, so the Raft log cannot be shortened: \
                    delete other files on this disk";
-        problem.report(why.into());
+        warnings.warn(why.into());
     }
     has_room
 }
@@ -181,13 +181,13 @@ async fn free_disk_space(
     running: &RaftNode,
     growth: &mut Growth,
     was_writable: bool,
-    problem: &mut RepeatedProblem,
+    warnings: &LogLimiter,
 ) -> Result<(), Fatal> {
     let progress = Progress::of(running);
     // The state cannot have grown more than the log, so `growth.bytes` is a safe estimate.
     if was_writable
         && progress.applied > progress.snapshot
-        && has_room_for_snapshot(running, growth.bytes, problem)
+        && has_room_for_snapshot(running, growth.bytes, warnings)
     {
         growth.bytes = 0;
         running.raft.trigger().snapshot().await?;
@@ -195,7 +195,7 @@ async fn free_disk_space(
     // The spare file reserves disk space for the next snapshot. If the disk has just become full,
     // the snapshot above needs the file. Afterwards no snapshot is due soon, so delete it.
     if !was_writable && let Err(e) = running.snapshots.delete_spare() {
-        problem.report(format!("cannot release the disk space reserved for snapshots: {e}"));
+        warnings.warn(format!("cannot release the disk space reserved for snapshots: {e}"));
     }
     purge(running, &progress).await
 }

@@ -10,6 +10,7 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, R
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
 use roster_api::AUDIT;
+use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::{NodeChange, NodeRefusal, Unavailable};
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig};
@@ -17,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::raft_node::RaftNode;
 use crate::leader::named;
-use crate::logging::repeated_problem::RepeatedProblem;
 use crate::metrics::counts::Counts;
 use crate::raft::candidacy::SILENT_TIMEOUTS;
 use crate::raft::link::Protocol;
@@ -539,12 +539,14 @@ pub async fn adjust_voters(running: Arc<RaftNode>) {
         let running = &running;
         async move {
             let elected = Instant::now();
-            let mut problem = RepeatedProblem::default();
+            let warnings = LogLimiter::default();
+            // The change that failed last. It is announced only at its first attempt.
+            let mut failed = None;
             while running.leader.term() == Some(term) {
                 sleep(CHECK_EVERY).await;
                 let seen = running.see_members(elected.elapsed());
                 let Some(change) = running.next_change(&seen) else { continue };
-                if problem.recent().is_none() {
+                if failed.take().as_ref() != Some(&change) {
                     let applied = running.applied();
                     match seen.is_joint {
                         true => tracing::info!(
@@ -557,8 +559,9 @@ pub async fn adjust_voters(running: Arc<RaftNode>) {
                         }
                     }
                 }
-                if let Err(e) = running.change_members(seen.entry, change, true).await {
-                    problem.report(format!("cannot change the voters yet: {e}"));
+                if let Err(e) = running.change_members(seen.entry, change.clone(), true).await {
+                    warnings.warn(format!("cannot change the voters yet: {e}"));
+                    failed = Some(change);
                 }
             }
         }

@@ -5,12 +5,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use roster_api::log_limiter::LogLimiter;
 use roster_registry::access::Access;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::identity::DataDir;
 use super::raft_node::RaftNode;
-use crate::logging::repeated_problem::RepeatedProblem;
 
 const FILE: &str = "access.json";
 
@@ -43,7 +43,7 @@ pub async fn keep(running: Arc<RaftNode>, data: Arc<DataDir>) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut written = load(&data).unwrap_or_default();
-    let mut problem = RepeatedProblem::default();
+    let warnings = LogLimiter::default();
     loop {
         ticks.tick().await;
         let access = running.published.load().catalog.access().clone();
@@ -53,7 +53,7 @@ pub async fn keep(running: Arc<RaftNode>, data: Arc<DataDir>) {
         if *access != *written
             && let Err(e) = write(&data, access.clone()).await
         {
-            problem.report(format!("cannot write {FILE} in the data folder: {e}"));
+            warnings.warn(format!("cannot write {FILE} in the data folder: {e}"));
             continue;
         }
         written = access;

@@ -23,6 +23,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
+use roster_api::log_limiter::LogLimiter;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
@@ -34,7 +35,6 @@ use tokio::time::timeout;
 use super::link::{CallError, Link, Protocol};
 use super::peers::{Peers, Purpose};
 use super::rpc::{Append, LogEnd, SnapshotHead, path};
-use crate::logging::repeated_problem::RepeatedProblem;
 
 /// Minimum time limit for a peer to append a batch of entries. openraft suggests its much shorter
 /// heartbeat interval, but timing out and sending the batch again does not help a peer with a slow
@@ -119,7 +119,8 @@ impl Network {
             acknowledged: self.acknowledged.clone(),
             sending: self.sending.clone(),
             lane,
-            problem: RepeatedProblem::default(),
+            is_retry: false,
+            warnings: LogLimiter::default(),
         }
     }
 }
@@ -171,8 +172,9 @@ pub struct Client {
     acknowledged: Acknowledged,
     sending: Arc<Semaphore>,
     lane: Lane,
-    /// Reason why the last snapshot was not sent.
-    problem: RepeatedProblem,
+    /// True if the last snapshot was not sent, so that the next attempt is not announced again.
+    is_retry: bool,
+    warnings: LogLimiter,
 }
 
 impl Client {
@@ -280,7 +282,7 @@ impl Client {
             return Err(unreachable(&CallError::NotSent("the snapshot is damaged".into())));
         }
         let (bytes, index) = (snapshot.bytes, snapshot.index());
-        if self.problem.recent().is_none() {
+        if !self.is_retry {
             tracing::info!(
                 peer = self.link.to_string(),
                 bytes,
@@ -305,8 +307,9 @@ impl Client {
                 Err(CallError::Unanswered(what))
             }
         };
+        self.is_retry = answer.is_err();
         let answer = answer.map_err(|e| {
-            self.problem.report(format!("cannot send a snapshot, trying again: {e}"));
+            self.warnings.warn(format!("cannot send a snapshot, trying again: {e}"));
             match e {
                 CallError::NotSent(_) | CallError::Refused(_) => unreachable(&e),
                 CallError::Unanswered(_) => StreamingError::Timeout(Timeout {

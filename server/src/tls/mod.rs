@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 use rustls::pki_types::ServerName;
@@ -25,7 +26,6 @@ use webpki::EndEntityCert;
 
 use self::folder::{CertificateSet, Unusable};
 use crate::config::{ConfigError, Security};
-use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
 
 /// DNS name that marks a certificate as a node's. No other certificate of the same CA may have it.
@@ -97,13 +97,13 @@ impl Certificates {
     /// issuer may be ahead, or that of this machine may not be set yet.
     async fn load(folder: &Path) -> Result<Self, ConfigError> {
         let setting = format!("--certs {}", folder.display());
-        let mut waiting = RepeatedProblem::default();
+        let warnings = LogLimiter::default();
         let set = loop {
             match CertificateSet::read(folder) {
                 Ok(set) => break set,
                 Err(Unusable::Wrong(problem)) => return Err(ConfigError { setting, problem }),
                 Err(why @ Unusable::NotValidYet { .. }) => {
-                    waiting.report(format!("{setting}: waiting to start: {why}"));
+                    warnings.warn(format!("{setting}: waiting to start: {why}"));
                 }
             }
             sleep(READ_EVERY).await;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 use tokio::task::spawn_blocking;
@@ -9,13 +10,12 @@ use tokio::time::sleep;
 
 use super::folder::{self, CertificateSet, Files, Unusable};
 use super::{Certificates, READ_EVERY};
-use crate::logging::repeated_problem::RepeatedProblem;
 use crate::wall_ms;
 
 impl Certificates {
     /// Uses new certificate files as soon as they are valid. Open connections are not closed.
     pub async fn reload_on_change(self: Arc<Self>) {
-        let mut problem = RepeatedProblem::default();
+        let warnings = LogLimiter::default();
         let mut last_read = Ok(self.current.load().files.clone());
         loop {
             sleep(READ_EVERY).await;
@@ -46,7 +46,7 @@ impl Certificates {
                     let folder = self.folder.display();
                     let message = format!("--certs {folder}: the new files are not used: {why}");
                     self.unused.lock().get_or_insert_with(|| (wall_ms(), String::new())).1 = why;
-                    problem.report(message);
+                    warnings.warn(message);
                 }
             }
         }

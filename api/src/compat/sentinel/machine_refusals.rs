@@ -2,20 +2,16 @@
 //! machines to Sentinel's dashboard. A refusal has HTTP status 200, which a transport treats as
 //! success. So only this node's log and metrics show why a machine is missing.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use smol_str::SmolStr;
 
-/// Time after which a refused heartbeat is logged again for the same Sentinel client and reason.
-const LOGGED_EVERY: Duration = Duration::from_secs(60 * 60);
+use crate::log_limiter::{LogLimiter, LogLimits};
 
-/// Maximum number of logged refusals that are remembered to suppress duplicate log lines. At the
-/// limit, new refusals are counted but not logged until older entries expire after
-/// [`LOGGED_EVERY`].
-const LOGGED_MAX: usize = 1_000;
+/// A refused heartbeat is logged once an hour for the same Sentinel client and reason.
+const LOG_LIMITS: LogLimits =
+    LogLimits { lines_max: 1, period: Duration::from_secs(60 * 60), keys_max: 1_000 };
 
 /// The reason why the heartbeat of a Sentinel client (a "machine") was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -70,10 +66,15 @@ impl MachineRefusal {
 
 /// Counts refused heartbeats of Sentinel clients by reason. Logs each reason at most once per
 /// client and hour.
-#[derive(Default)]
 pub(crate) struct MachineRefusals {
     counts: [AtomicU64; ALL.len()],
-    logged: Mutex<HashMap<(MachineRefusal, SmolStr), Instant>>,
+    log: LogLimiter<(MachineRefusal, SmolStr)>,
+}
+
+impl Default for MachineRefusals {
+    fn default() -> Self {
+        Self { counts: Default::default(), log: LogLimiter::new(LOG_LIMITS) }
+    }
 }
 
 impl MachineRefusals {
@@ -86,29 +87,12 @@ impl MachineRefusals {
     /// the Sentinel client that sent the heartbeat.
     pub fn record(&self, why: MachineRefusal, machine: SmolStr, detail: &str) {
         self.counts[why as usize].fetch_add(1, Ordering::Relaxed);
-        if self.should_log(why, &machine, Instant::now()) {
+        if self.log.admit((why, machine.clone())).is_some() {
             let (reason, remedy) = (why.as_str(), why.remedy());
             // Truncate `detail`, which may quote a value of any length from the client.
             let detail = format!("{detail:.200}");
             tracing::warn!(reason, machine = %machine, "Sentinel heartbeat refused: {detail:?}; {remedy}");
         }
-    }
-
-    fn should_log(&self, why: MachineRefusal, machine: &SmolStr, now: Instant) -> bool {
-        let mut logged = self.logged.lock();
-        let key = (why, machine.clone());
-        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < LOGGED_EVERY;
-        if logged.get(&key).is_some_and(is_recent) {
-            return false;
-        }
-        if logged.len() >= LOGGED_MAX {
-            logged.retain(|_, at| is_recent(at));
-        }
-        let has_room = logged.len() < LOGGED_MAX;
-        if has_room {
-            logged.insert(key, now);
-        }
-        has_room
     }
 }
 
@@ -116,23 +100,17 @@ impl MachineRefusals {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_refusal_is_logged_once_per_cause_machine_and_hour() {
-        let (refusals, now) = (MachineRefusals::default(), Instant::now());
-        let logs = |why, machine: &str, minutes: u64| {
-            refusals.should_log(why, &machine.into(), now + Duration::from_secs(minutes * 60))
-        };
-        assert!(logs(MachineRefusal::InvalidIp, "a", 0));
-        assert!(!logs(MachineRefusal::InvalidIp, "a", 59));
-        assert!(logs(MachineRefusal::InvalidPort, "a", 59));
-        assert!(logs(MachineRefusal::InvalidIp, "b", 59));
-        assert!(logs(MachineRefusal::InvalidIp, "a", 60));
-        for machine in 0..2 * LOGGED_MAX {
-            logs(MachineRefusal::InvalidIp, &machine.to_string(), 61);
-        }
-        assert_eq!(refusals.logged.lock().len(), LOGGED_MAX);
-        assert!(!logs(MachineRefusal::InvalidIp, "one more", 62));
-        assert!(logs(MachineRefusal::InvalidIp, "one more", 122));
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_is_logged_once_per_cause_machine_and_hour() {
+        let refusals = MachineRefusals::default();
+        let would_log = |why, machine: &str| refusals.log.admit((why, machine.into())).is_some();
+        refusals.record(MachineRefusal::InvalidIp, "a".into(), "");
+        tokio::time::advance(Duration::from_secs(59 * 60)).await;
+        assert!(!would_log(MachineRefusal::InvalidIp, "a"));
+        assert!(would_log(MachineRefusal::InvalidPort, "a"));
+        assert!(would_log(MachineRefusal::InvalidIp, "b"));
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert!(would_log(MachineRefusal::InvalidIp, "a"));
     }
 
     #[test]
