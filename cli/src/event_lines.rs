@@ -3,37 +3,36 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
+use ratatui::style::Stylize;
+use ratatui::text::Line;
 use roster_client::{Action, Event};
 use serde_json::Value;
+use unicode_width::UnicodeWidthStr;
 
 use crate::table::address;
 
 /// The header for the lines of [`row`].
 pub(super) const HEADER: &str = "TIME                              REVISION  CHANGE    KIND      NAME                            DETAILS";
 
+/// The width of the column NAME in [`HEADER`].
+const NAME_WIDTH: usize = 30;
+
 /// Formats an event as a table row. `is_listed` is true if the event is part of a watch's initial
 /// state rather than a change.
-pub(super) fn row(event: &Event, is_listed: bool, coloured: bool) -> String {
-    // The numbers are ANSI colour codes: 32 is green, 31 is red.
-    let (action, colour) = match event.action {
-        _ if is_listed => ("initial", None),
-        Action::Put => ("put", Some(32)),
-        Action::Delete => ("delete", Some(31)),
+pub(super) fn row(event: &Event, is_listed: bool) -> Line<'static> {
+    let action = match event.action {
+        _ if is_listed => "initial ".into(),
+        Action::Put => "put     ".green(),
+        Action::Delete => "delete  ".red(),
     };
-    let action = format!("{action:<8}");
-    let row = format!(
-        "{:<24}  {:>16}  {}  {:<8}  {:<30}  {}",
-        escaped(event.time.as_deref().unwrap_or("-")),
-        event.revision,
-        match colour.filter(|_| coloured) {
-            Some(colour) => format!("\x1b[{colour}m{action}\x1b[0m"),
-            None => action,
-        },
-        escaped(&event.kind),
-        escaped(&name(event)),
-        details(event),
-    );
-    row.trim_end().to_owned()
+    let time = escaped(event.time.as_deref().unwrap_or("-"));
+    let (kind, name) = (escaped(&event.kind), escaped(&name(event)));
+    let space = " ".repeat(NAME_WIDTH.saturating_sub(name.width()));
+    Line::from(vec![
+        format!("{time:<24}  {:>16}  ", event.revision).into(),
+        action,
+        format!("  {kind:<8}  {name}{space}  {}", details(event)).into(),
+    ])
 }
 
 /// The name of a changed object: the app for apps and rings; the id for shards, locks, elections

@@ -6,6 +6,7 @@ mod app;
 pub mod cert;
 pub mod child_guard;
 mod cluster;
+mod colour;
 pub mod completion;
 pub mod connection;
 mod demo;

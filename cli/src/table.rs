@@ -1,9 +1,11 @@
 //! Text tables with columns as wide as their contents.
 
-use std::fmt::Write as _;
-
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
 use serde_json::Value;
+use unicode_width::UnicodeWidthStr;
 
+use crate::colour::{state_style, text_of};
 use crate::event_lines::escaped;
 
 /// The style of a table.
@@ -43,6 +45,12 @@ impl Column {
         let name = text.trim_start_matches(['+', '>']);
         let signs = &text[..text.len() - name.len()];
         Self { name, right: signs.contains('>'), wide_only: signs.contains('+') }
+    }
+
+    /// Returns the style of a cell in this column. Only states have colours.
+    fn style_of(&self, cell: &str) -> Style {
+        let has_states = ["STATE", "HEALTH", "ROLE", "RESULT"].contains(&self.name);
+        if has_states { state_style(cell) } else { Style::new() }
     }
 }
 
@@ -85,47 +93,48 @@ impl Table {
         self.next_text().unwrap_or_default()
     }
 
-    /// Formats the rows added since the last call; `None` if there is nothing to print. The first
-    /// call includes the header. Columns never get narrower between calls.
+    /// Returns [`Self::next_lines`] as text; `None` if there is nothing to print.
     pub fn next_text(&mut self) -> Option<String> {
-        let rows = self.take_rows();
-        let header = (self.style.headers && !self.begun).then(|| self.header());
+        let lines = self.next_lines();
+        let lines: Vec<_> = lines.iter().map(|line| text_of(line, self.style.colours)).collect();
+        (!lines.is_empty()).then(|| lines.join("\n"))
+    }
+
+    /// Formats the rows added since the last call. The first call includes the header. Columns
+    /// never get narrower between calls.
+    pub fn next_lines(&mut self) -> Vec<Line<'static>> {
+        let mut rows = self.take_rows();
+        if self.style.headers && !self.begun {
+            rows.insert(0, self.header());
+        }
         self.begun = true;
-        for row in header.iter().chain(&rows) {
+        for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
-                *width = columns(cell).max(*width);
+                *width = cell.width().max(*width);
             }
         }
-        let header = header.iter().map(|row| self.line(row, false));
-        let lines: Vec<String> =
-            header.chain(rows.iter().map(|row| self.line(row, true))).collect();
-        (!lines.is_empty()).then(|| lines.join("\n"))
+        rows.into_iter().map(|row| self.line(row)).collect()
     }
 
     fn header(&self) -> Vec<String> {
         self.columns.iter().map(|column| column.name.to_owned()).collect()
     }
 
-    fn line(&self, row: &[String], is_data: bool) -> String {
-        let mut line = String::new();
-        for ((cell, width), column) in row.iter().zip(&self.widths).zip(&self.columns) {
+    fn line(&self, row: Vec<String>) -> Line<'static> {
+        let mut spans = Vec::new();
+        for ((cell, width), column) in row.into_iter().zip(&self.widths).zip(&self.columns) {
             if column.wide_only && !self.style.wide {
                 continue;
             }
-            let separator = if line.is_empty() { "" } else { "  " };
-            let space = " ".repeat(width - columns(cell));
-            let colour = (is_data && self.style.colours).then(|| colour_of(column.name, cell));
-            let cell = match colour.flatten() {
-                Some(colour) => format!("\x1b[{colour}m{cell}\x1b[0m"),
-                None => cell.clone(),
-            };
-            // Writing to a String cannot fail.
-            let _ = match column.right {
-                true => write!(line, "{separator}{space}{cell}"),
-                false => write!(line, "{separator}{cell}{space}"),
-            };
+            if !spans.is_empty() {
+                spans.push(Span::raw("  "));
+            }
+            let space = Span::raw(" ".repeat(width - cell.width()));
+            let style = column.style_of(&cell);
+            let cell = Span::styled(cell, style);
+            spans.extend(if column.right { [space, cell] } else { [cell, space] });
         }
-        line.trim_end().to_owned()
+        Line::from(spans)
     }
 }
 
@@ -143,52 +152,6 @@ pub(crate) fn address(instance: &Value) -> String {
         (Some(ip), Some(port)) => format!("{ip}:{port}"),
         (Some(ip), None) => ip.to_owned(),
         (None, _) => "-".into(),
-    }
-}
-
-/// Returns the width of a text in terminal columns.
-fn columns(text: &str) -> usize {
-    text.chars().map(columns_of).sum()
-}
-
-/// Returns the width of a character: 2 for most East Asian characters and emoji, 1 for all others.
-pub(crate) fn columns_of(c: char) -> usize {
-    match u32::from(c) {
-        0x1100..=0x115f
-        | 0x2e80..=0xa4cf
-        | 0xac00..=0xd7a3
-        | 0xf900..=0xfaff
-        | 0xfe30..=0xfe6f
-        | 0xff00..=0xff60
-        | 0xffe0..=0xffe6
-        | 0x1f300..=0x1faff
-        | 0x20000..=0x3fffd => 2,
-        _ => 1,
-    }
-}
-
-const GREEN: u8 = 32;
-const RED: u8 = 31;
-const YELLOW: u8 = 33;
-const BLUE: u8 = 34;
-
-/// Returns the ANSI colour code for a cell in one of the state columns.
-fn colour_of(column: &str, cell: &str) -> Option<u8> {
-    if !["STATE", "HEALTH", "ROLE", "RESULT"].contains(&column) {
-        return None;
-    }
-    state_colour(cell)
-}
-
-/// Returns the ANSI colour code for a state, role or result, chosen by its first word.
-pub(crate) fn state_colour(text: &str) -> Option<u8> {
-    let first = text.split([' ', ',', ':']).next().unwrap_or_default();
-    match first {
-        "up" | "ok" | "leader" | "held" | "registered" | "deregistered" | "released" => Some(GREEN),
-        "suspect" | "unassigned" | "unreachable" | "deleted" | "failed" | "expired" => Some(RED),
-        "draining" | "moving" | "candidate" | "standby" => Some(YELLOW),
-        "maintenance" => Some(BLUE),
-        _ => None,
     }
 }
 

@@ -11,11 +11,12 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use ratatui::text::Text;
 use roster_client::Error;
 use roster_registry::duration::Span;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::colour::text_of;
 use crate::connection::ConnectionOptions;
 use crate::output::{Colours, CommandError, print};
 use crate::shutdown;
@@ -58,24 +59,24 @@ impl Top {
 
     async fn print_once(&self, mut poller: Poller) -> Result<(), CommandError> {
         let reading = poller.read_from_any().await?;
-        let frame =
-            Frame { reading: &reading, view: &View::default(), colours: self.color.wanted() };
-        let lines = frame.all_lines();
+        let lines = Frame { reading: &reading, view: &View::default() }.all_lines();
+        let lines: Vec<_> = lines.iter().map(|line| text_of(line, self.color.wanted())).collect();
         print(&lines.join("\n"))
     }
 
     async fn live(&self, poller: Poller) -> Result<(), CommandError> {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
-        let mut resized = signal(SignalKind::window_change()).map_err(CommandError::Signals)?;
-        let mut screen = Screen::open()?;
+        let mut screen = Screen::open(self.color.wanted())?;
         let mut keys = screen::keys();
         let mut live_view = LiveView::new(poller, self.interval.0.max(INTERVAL_MIN));
-        let colours = self.color.wanted();
         loop {
-            screen.draw(|width, height| live_view.lines(width, height, colours))?;
+            match screen.draw(|height| live_view.text(height)) {
+                // A terminal that has been closed ends the overview as `q` does.
+                Err(_) if !io::stdout().is_terminal() => return Ok(()),
+                drawn => drawn?,
+            }
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                _ = resized.recv() => {}
                 key = keys.recv() => match key {
                     None | Some(Key::Quit) => return Ok(()),
                     Some(key) => live_view.press(key),
@@ -103,18 +104,19 @@ impl LiveView {
         Self { poller, asked: None, reading: None, view, every, next }
     }
 
-    /// Returns the lines to draw; none before the first answer.
-    fn lines(&mut self, width: usize, height: usize, colours: bool) -> Vec<String> {
-        let Some(reading) = &self.reading else { return Vec::new() };
+    /// Returns the text to draw, which is empty before the first answer.
+    fn text(&mut self, height: usize) -> Text<'static> {
+        let Some(reading) = &self.reading else { return Text::default() };
         self.view.clamp_scroll(reading, height);
-        Frame { reading, view: &self.view, colours }.lines(width, height)
+        Frame { reading, view: &self.view }.lines(height).into()
     }
 
     /// Polls the node once the interval has passed. Cancel safe: if a key press drops this future,
     /// the next call continues the same request, so key presses do not restart its timeout.
     async fn read_when_due(&mut self) {
         if self.view.is_paused {
-            return std::future::pending().await;
+            // Keep drawing: without SIGHUP, only a failed write shows that the terminal is closed.
+            return sleep(self.every).await;
         }
         if self.asked.is_none() {
             sleep_until(self.next).await;

@@ -20,7 +20,9 @@ struct Terminal {
     keys: File,
     user_side: OwnedFd,
     output: mpsc::UnboundedReceiver<Vec<u8>>,
-    seen: String,
+    /// The output that `emulator` has not got yet.
+    seen: Vec<u8>,
+    emulator: vt100::Parser,
 }
 
 impl Terminal {
@@ -41,14 +43,16 @@ impl Terminal {
                 }
             }
         });
-        let terminal = Self { keys, user_side, output, seen: String::new() };
+        let emulator = vt100::Parser::default();
+        let mut terminal = Self { keys, user_side, output, seen: Vec::new(), emulator };
         terminal.resize(width, height);
         terminal
     }
 
-    fn resize(&self, width: u16, height: u16) {
+    fn resize(&mut self, width: u16, height: u16) {
         let size = Winsize { ws_col: width, ws_row: height, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&self.keys, size).expect("a size");
+        self.emulator.screen_mut().set_size(height, width);
     }
 
     fn press(&mut self, keys: &str) {
@@ -60,37 +64,41 @@ impl Terminal {
         !modes.contains(LocalModes::ICANON)
     }
 
-    /// Returns the next complete screen that matches `fits`.
+    /// Returns the text of the next complete screen that matches `fits`.
     async fn picture(&mut self, what: &str, fits: impl Fn(&str) -> bool) -> String {
         let found = async {
             loop {
-                while let Some(at) = self.seen.find("\x1b[?2026l") {
-                    let picture = self.seen[..at].to_owned();
-                    self.seen.drain(..at + 8);
-                    if fits(&picture) {
-                        return picture;
-                    }
+                self.read_up_to(END_OF_UPDATE).await;
+                let picture = self.emulator.screen().contents();
+                if fits(&picture) {
+                    return picture;
                 }
-                let more = self.output.recv().await.expect("it goes on");
-                self.seen.push_str(&String::from_utf8_lossy(&more));
             }
         };
         within(what, found).await
     }
 
-    /// Reads until this text appears.
-    async fn read_up_to(&mut self, text: &str) {
-        let found = async {
-            while !self.seen.contains(text) {
-                let more = self.output.recv().await.expect("it goes on");
-                self.seen.push_str(&String::from_utf8_lossy(&more));
+    /// Waits until the program has left its screen, and checks that it has restored the terminal.
+    async fn restored(&mut self) {
+        within("the normal screen", self.read_up_to(LEAVE)).await;
+        assert!(!self.emulator.screen().hide_cursor());
+        assert!(!self.is_raw());
+    }
+
+    /// Passes the output to the emulator, up to the end of this escape sequence.
+    async fn read_up_to(&mut self, sequence: &[u8]) {
+        loop {
+            if let Some(at) = self.seen.windows(sequence.len()).position(|seen| seen == sequence) {
+                return self.emulator.process(self.seen.drain(..at + sequence.len()).as_slice());
             }
-        };
-        within(text, found).await;
+            self.seen.extend(self.output.recv().await.expect("it goes on"));
+        }
     }
 }
 
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+/// The escape sequences that end a synchronized update, and that leave the alternate screen.
+const END_OF_UPDATE: &[u8] = b"\x1b[?2026l";
+const LEAVE: &[u8] = b"\x1b[?1049l";
 
 fn start(terminal: &Terminal, endpoints: &str) -> Child {
     let side = || terminal.user_side.try_clone().expect("the same terminal");
@@ -141,9 +149,11 @@ async fn top_switches_nodes_when_one_dies_and_restores_the_terminal() {
 
     terminal.resize(50, 12);
     signal(&top, Signal::WINCH);
-    let small = terminal.picture("a small picture", |p| p.lines().count() <= 12).await;
-    let widest = small.lines().map(|line| line.replace("\x1b[K", "").trim().chars().count()).max();
-    assert!(widest <= Some(50 + "\x1b[?2026h\x1b[H".len()), "{small}");
+    // The help is in the last line, and it is cut, not wrapped.
+    let help = "q quit  p pause  s sort  n next node  Tab section";
+    let is_small = |p: &str| p.lines().nth(11).is_some_and(|line| line.trim_end() == help);
+    let small = terminal.picture("a small picture", is_small).await;
+    assert!(small.starts_with("roster top"), "{small}");
     terminal.resize(120, 40);
     signal(&top, Signal::WINCH);
 
@@ -153,10 +163,9 @@ async fn top_switches_nodes_when_one_dies_and_restores_the_terminal() {
     assert!(!picture.contains(&of(second)), "{picture}");
 
     signal(&top, Signal::TERM);
-    terminal.read_up_to(LEAVE).await;
+    terminal.restored().await;
     let status = within("its end", top.wait()).await.expect("a status");
     assert_eq!(status.code(), Some(0));
-    assert!(!terminal.is_raw());
     cluster.stop().await;
 }
 
@@ -168,9 +177,8 @@ async fn ctrl_c_and_q_quit_even_if_no_node_answers() {
         let mut top = start(&terminal, &nobody);
         terminal.picture("why there is nothing", |p| p.contains("no newer data")).await;
         terminal.press(key);
-        terminal.read_up_to(LEAVE).await;
+        terminal.restored().await;
         assert_eq!(within("its end", top.wait()).await.expect("a status").code(), Some(0));
-        assert!(!terminal.is_raw());
     }
 }
 
@@ -196,7 +204,27 @@ async fn an_unresponsive_node_is_skipped_even_while_keys_are_pressed() {
     };
     within("the other node", pressed).await;
     terminal.press("q");
-    terminal.read_up_to(LEAVE).await;
+    terminal.restored().await;
     assert_eq!(within("its end", top.wait()).await.expect("a status").code(), Some(0));
     cluster.stop().await;
+}
+
+#[tokio::test]
+async fn arrows_and_tab_select_a_section_on_a_terminal_that_reports_no_size() {
+    let mut terminal = Terminal::open(80, 24);
+    let no_size = Winsize { ws_col: 0, ws_row: 0, ws_xpixel: 0, ws_ypixel: 0 };
+    tcsetwinsize(&terminal.keys, no_size).expect("a size");
+    let _top = start(&terminal, &crate::scripted::unused_address().to_string());
+    terminal.picture("the first section", |p| p.contains("> Apps")).await;
+    for (key, selected) in [
+        ("\t", "> Shard sets"),
+        ("\x1b[C", "> Last events"),
+        ("\x1b[Z", "> Shard sets"),
+        ("\x1bOD", "> Apps"),
+    ] {
+        terminal.press(key);
+        terminal.picture(selected, |p| p.contains(selected)).await;
+    }
+    terminal.press("\x04");
+    terminal.restored().await;
 }

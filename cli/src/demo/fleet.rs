@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::connection::Connection;
 use crate::demo::assignment_diff::Holders;
-use crate::progress::Progress;
+use crate::progress;
 
 /// TTL of all instances. Short, so that the demo does not take long.
 pub(super) const TTL: Duration = Duration::from_secs(5);
@@ -207,12 +207,12 @@ impl Fleet {
             }
         });
         let registering: Vec<_> = registering.collect();
-        let mut progress = Progress::of("registering instances", count as u64);
+        let progress = progress::bar("registering instances", count as u64);
         let mut registered = Vec::new();
         let mut all = iter(registering).buffered(AT_ONCE);
         while let Some(instance) = all.try_next().await? {
             registered.push(instance);
-            progress.at(registered.len() as u64);
+            progress.inc(1);
         }
         Ok(registered)
     }

@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use indicatif::ProgressBar;
 use roster_client::{
     Call, Client, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
     SessionSettings, Status,
@@ -21,7 +22,7 @@ use crate::output::{
     CONFLICT, CommandError, Output, Target, confirm, note, print, print_answer, print_json,
     print_name, qualified,
 };
-use crate::progress::Progress;
+use crate::progress;
 use crate::session::report_heartbeats;
 use crate::shutdown;
 use crate::table::str_or_dash;
@@ -337,7 +338,7 @@ struct Batches<'a> {
     output: Output,
     /// Past participle for messages: "registered" or "deregistered".
     done: &'static str,
-    progress: Progress,
+    progress: ProgressBar,
     items: Vec<Item>,
     bytes: usize,
     succeeded: u64,
@@ -353,7 +354,7 @@ struct Item {
 
 impl<'a> Batches<'a> {
     fn new(client: &'a Client, output: Output, done: &'static str) -> Self {
-        let progress = Progress::of(done, 0);
+        let progress = progress::counter(done);
         let items = Vec::new();
         Self { client, output, done, progress, items, bytes: 0, succeeded: 0, failed: 0 }
     }
@@ -430,7 +431,7 @@ impl<'a> Batches<'a> {
         for item in items.iter().skip(results.len()) {
             self.refused(item.line, &format!("{}: no result in the answer", item.name));
         }
-        self.progress.at(self.succeeded + self.failed);
+        self.progress.set_position(self.succeeded + self.failed);
         Ok(())
     }
 
@@ -442,7 +443,7 @@ impl<'a> Batches<'a> {
 
     /// Reports how far the file was processed, so that the user can continue from there.
     fn report_stop(&self, line: u64, outcome: Outcome) {
-        self.progress.clear();
+        self.progress.finish_and_clear();
         let (done, what) = (self.succeeded, self.done);
         let rest = match outcome {
             Outcome::Nothing => format!("No instances from line {line} onward were {what}"),
@@ -462,8 +463,10 @@ impl<'a> Batches<'a> {
             None => self.succeeded += 1,
         }
         match self.output {
-            Output::Json => print_json(&result.to_string()),
-            Output::Name if result["code"].is_null() => print_name(&item.name),
+            Output::Json => self.progress.suspend(|| print_json(&result.to_string())),
+            Output::Name if result["code"].is_null() => {
+                self.progress.suspend(|| print_name(&item.name))
+            }
             Output::Name | Output::Table | Output::Wide => Ok(()),
         }
     }
@@ -471,8 +474,7 @@ impl<'a> Batches<'a> {
     fn refused(&mut self, line: u64, problem: &str) {
         self.failed += 1;
         if self.failed <= REFUSALS_SHOWN_MAX {
-            self.progress.clear();
-            note(&format!("line {line}: {problem}"));
+            self.progress.suspend(|| note(&format!("line {line}: {problem}")));
         }
     }
 

@@ -1,10 +1,12 @@
 //! Renders the data of `roster top` as lines of text.
 
+use ratatui::style::{Style, Stylize};
+use ratatui::text::{Line, Span};
 use serde_json::Value;
 
+use crate::colour::state_style;
 use crate::event_lines::{escaped, row};
-use crate::table::str_or_dash;
-use crate::table::{Table, TableStyle, columns_of, state_colour};
+use crate::table::{Table, str_or_dash};
 use crate::top::reading::{Agreement, AppStatus, Health, NodeStatus, Reading, preserved_scopes};
 
 /// Maximum number of apps, of shard sets and of events that `roster top --once` prints.
@@ -94,7 +96,7 @@ impl View {
     /// Limits the scroll positions to the number of rows. Otherwise, after scrolling past the end,
     /// the first steps back would have no effect.
     pub fn clamp_scroll(&mut self, reading: &Reading, height: usize) {
-        let shown = Frame { reading, view: self, colours: false }.rows(height);
+        let shown = Frame { reading, view: self }.rows(height);
         for part in Part::ALL {
             let index = part as usize;
             self.scrolled[index] = self.first(part, reading.count(part), shown[index]);
@@ -110,12 +112,11 @@ impl View {
 pub(super) struct Frame<'a> {
     pub reading: &'a Reading,
     pub view: &'a View,
-    pub colours: bool,
 }
 
 impl Frame<'_> {
-    /// Renders at most `height` lines of at most `width` columns.
-    pub fn lines(&self, width: usize, height: usize) -> Vec<String> {
+    /// Renders at most `height` lines.
+    pub fn lines(&self, height: usize) -> Vec<Line<'static>> {
         let mut lines = self.head();
         lines.extend(self.nodes());
         let [apps, sets, events] = self.rows(height);
@@ -123,9 +124,9 @@ impl Frame<'_> {
         lines.extend(self.sets(sets));
         lines.extend(self.events(events));
         lines.truncate(height.saturating_sub(1));
-        lines.push(self.dim("q quit  p pause  s sort  n next node  Tab section  arrows scroll"));
+        lines.push("q quit  p pause  s sort  n next node  Tab section  arrows scroll".dim().into());
         lines.truncate(height);
-        lines.iter().map(|line| clipped(line, width)).collect()
+        lines
     }
 
     /// Returns how many rows of apps, shard sets and events fit into `height` lines. Each section
@@ -142,7 +143,7 @@ impl Frame<'_> {
     }
 
     /// Renders the sections with a fixed number of rows, for output without a terminal.
-    pub fn all_lines(&self) -> Vec<String> {
+    pub fn all_lines(&self) -> Vec<Line<'static>> {
         let mut lines = self.head();
         lines.extend(self.nodes());
         lines.extend(self.apps(LINES_WITHOUT_TERMINAL));
@@ -151,39 +152,23 @@ impl Frame<'_> {
         lines
     }
 
-    fn styled(&self, style: u8, text: &str) -> String {
-        match self.colours {
-            true => format!("\x1b[{style}m{text}\x1b[0m"),
-            false => text.to_owned(),
-        }
-    }
-
-    fn dim(&self, text: &str) -> String {
-        self.styled(2, text)
-    }
-
-    fn style(&self) -> TableStyle {
-        TableStyle { colours: self.colours, ..TableStyle::default() }
-    }
-
-    fn head(&self) -> Vec<String> {
+    fn head(&self) -> Vec<Line<'static>> {
         let Reading { node, at, cluster, problem, .. } = self.reading;
         let time = humantime::format_rfc3339_seconds(*at).to_string();
         let time = time.split(['T', 'Z']).nth(1).unwrap_or_default().to_owned();
         let health = Health::of(self.reading);
         let paused = if self.view.is_paused { "   PAUSED" } else { "" };
-        let label = self.styled(health.colour, health.label);
         let mut lines = vec![
-            format!("roster top   {}   {time} UTC{paused}", escaped(node)),
-            format!("{label}: {}", escaped(&health.why)),
-            self.figures(),
+            format!("roster top   {}   {time} UTC{paused}", escaped(node)).into(),
+            health.label.fg(health.colour) + Span::raw(format!(": {}", escaped(&health.why))),
+            self.figures().into(),
             self.instances(),
         ];
         if preserved_scopes(cluster) > 0 {
-            lines.push(self.self_preservation());
+            lines.push(self.self_preservation().yellow().into());
         }
         if let Some(problem) = problem {
-            lines.push(self.styled(31, &escaped(problem)));
+            lines.push(escaped(problem).red().into());
         }
         lines
     }
@@ -210,16 +195,16 @@ impl Frame<'_> {
         )
     }
 
-    fn instances(&self) -> String {
+    fn instances(&self) -> Line<'static> {
         let counts = &self.reading.cluster.counts;
         let all: u64 = counts.values().sum();
-        let states = ["up", "suspect", "draining", "maintenance"].map(|state| {
+        let mut line = Line::from(format!("instances {all}: "));
+        for state in ["up", "suspect", "draining", "maintenance"] {
             let count = counts.get(state).copied().unwrap_or(0);
-            let colour = state_colour(state).filter(|_| count > 0);
-            let text = format!("{state} {count}");
-            colour.map_or(text.clone(), |colour| self.styled(colour, &text))
-        });
-        format!("instances {all}: {}", states.join("   "))
+            let style = if count > 0 { state_style(state) } else { Style::new() };
+            line.extend([Span::styled(format!("{state} {count}"), style), Span::raw("   ")]);
+        }
+        line
     }
 
     fn self_preservation(&self) -> String {
@@ -238,28 +223,25 @@ impl Frame<'_> {
         );
         let [missing, of, rate] = ["missing", "of", "evictions_per_minute"]
             .map(|field| escaped(&worst[field].to_string()));
-        let text = format!(
+        format!(
             "self-preservation: {missing} of {of} instances expired ({whose}), {rate} evictions/min"
-        );
-        self.styled(33, &text)
+        )
     }
 
-    fn nodes(&self) -> Vec<String> {
+    fn nodes(&self) -> Vec<Line<'static>> {
         let nodes = &self.reading.cluster.nodes;
-        let mut table = Table::with(
-            &["NODE", "ROLE", ">APPLIED", ">LAG", "STATE HASH", "ADDRESS", "VERSION"],
-            self.style(),
-        );
+        let mut table =
+            Table::new(&["NODE", "ROLE", ">APPLIED", ">LAG", "STATE HASH", "ADDRESS", "VERSION"]);
         nodes.iter().for_each(|node| node_row(&mut table, node));
-        lines_of(table, String::new())
+        lines_of(table, None)
     }
 
-    fn title(&self, part: Part, text: &str) -> String {
+    fn title(&self, part: Part, text: &str) -> Line<'static> {
         let mark = if self.view.part == part { ">" } else { " " };
-        self.styled(1, &format!("{mark} {text}"))
+        format!("{mark} {text}").bold().into()
     }
 
-    fn apps(&self, rows: usize) -> Vec<String> {
+    fn apps(&self, rows: usize) -> Vec<Line<'static>> {
         let mut apps: Vec<&AppStatus> = self.reading.apps.iter().collect();
         match self.view.sort {
             // The API returns the apps sorted by name.
@@ -271,7 +253,7 @@ impl Frame<'_> {
         let first = self.view.first(Part::Apps, apps.len(), rows);
         let columns =
             ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", ">CHANGES"];
-        let mut table = Table::with(&columns, self.style());
+        let mut table = Table::new(&columns);
         for app in apps.iter().skip(first).take(rows) {
             let [up, suspect, draining, maintenance] =
                 ["up", "suspect", "draining", "maintenance"].map(|state| app.count(state));
@@ -280,10 +262,10 @@ impl Frame<'_> {
         }
         let count = counted(apps.len(), self.reading.more_apps);
         let title = format!("Apps: {count}, by {}", self.view.sort.label());
-        lines_of(table, self.title(Part::Apps, &title))
+        lines_of(table, Some(self.title(Part::Apps, &title)))
     }
 
-    fn sets(&self, rows: usize) -> Vec<String> {
+    fn sets(&self, rows: usize) -> Vec<Line<'static>> {
         let sets = &self.reading.sets;
         let first = self.view.first(Part::Sets, sets.len(), rows);
         let columns = [
@@ -296,7 +278,7 @@ impl Frame<'_> {
             ">SUSPECT",
             ">AVAILABLE",
         ];
-        let mut table = Table::with(&columns, self.style());
+        let mut table = Table::new(&columns);
         for set in sets.iter().skip(first).take(rows) {
             let numbers =
                 ["shards", "assigned", "pending", "unassigned", "suspect", "available_workers"];
@@ -306,15 +288,15 @@ impl Frame<'_> {
             table.row(&[&name, &app, shards, assigned, moving, unassigned, suspect, workers]);
         }
         let count = counted(sets.len(), self.reading.more_sets);
-        lines_of(table, self.title(Part::Sets, &format!("Shard sets: {count}")))
+        lines_of(table, Some(self.title(Part::Sets, &format!("Shard sets: {count}"))))
     }
 
-    fn events(&self, rows: usize) -> Vec<String> {
+    fn events(&self, rows: usize) -> Vec<Line<'static>> {
         let events = &self.reading.events;
         let first = self.view.first(Part::Events, events.len(), rows);
-        let mut lines = vec![String::new(), self.title(Part::Events, "Last events")];
+        let mut lines = vec![Line::default(), self.title(Part::Events, "Last events")];
         let shown = events.iter().skip(first).take(rows);
-        lines.extend(shown.map(|event| row(event, false, self.colours)));
+        lines.extend(shown.map(|event| row(event, false)));
         lines
     }
 }
@@ -334,40 +316,16 @@ fn node_row(table: &mut Table, node: &NodeStatus) {
 }
 
 /// Returns a blank line, the title, if any, and the table.
-fn lines_of(table: Table, title: String) -> Vec<String> {
-    let mut lines = vec![String::new()];
-    if !title.is_empty() {
-        lines.push(title);
-    }
-    lines.extend(table.text().lines().map(str::to_owned));
+fn lines_of(mut table: Table, title: Option<Line<'static>>) -> Vec<Line<'static>> {
+    let mut lines = vec![Line::default()];
+    lines.extend(title);
+    lines.extend(table.next_lines());
     lines
-}
-
-/// Cuts a line to the width of the terminal. Escape sequences for colours take no space.
-fn clipped(line: &str, width: usize) -> String {
-    let (mut text, mut used, mut in_escape, mut is_coloured) = (String::new(), 0, false, false);
-    for c in line.chars() {
-        if in_escape || c == '\x1b' {
-            text.push(c);
-            in_escape = c == '\x1b' || (in_escape && !c.is_ascii_alphabetic());
-            is_coloured = true;
-            continue;
-        }
-        let wide = columns_of(c);
-        if used + wide > width {
-            break;
-        }
-        used += wide;
-        text.push(c);
-    }
-    if is_coloured {
-        text.push_str("\x1b[0m");
-    }
-    text
 }
 
 #[cfg(test)]
 mod tests {
+    use ratatui::text::Text;
     use roster_client::Error;
     use serde_json::json;
 
@@ -377,10 +335,6 @@ mod tests {
         let app = |name: &str| serde_json::from_value(json!({"app": name})).expect("an app");
         let apps = ["a", "b", "c"].map(app).to_vec();
         Reading { apps, ..Reading::without(&Error::Invalid("nobody answers".into())) }
-    }
-
-    fn picture(reading: &Reading, view: &View) -> Vec<String> {
-        Frame { reading, view, colours: false }.lines(80, 1)
     }
 
     #[test]
@@ -397,20 +351,13 @@ mod tests {
     #[test]
     fn the_smallest_terminal_shows_one_line_and_incomplete_data_is_marked() {
         let mut reading = reading();
-        assert_eq!(picture(&reading, &View::default()).len(), 1);
+        assert_eq!(Frame { reading: &reading, view: &View::default() }.lines(1).len(), 1);
         let all = |reading: &Reading| {
-            Frame { reading, view: &View::default(), colours: false }.all_lines().join("\n")
+            Text::from(Frame { reading, view: &View::default() }.all_lines()).to_string()
         };
         assert!(all(&reading).contains("Apps: 3, by"));
         reading.more_apps = true;
         assert!(all(&reading).contains("Apps: 3 and more, by"));
         assert!(all(&reading).contains("no newer data: nobody answers"));
-    }
-
-    #[test]
-    fn lines_are_cut_at_the_terminal_width_without_counting_colours() {
-        assert_eq!(clipped("abcdef", 4), "abcd");
-        assert_eq!(clipped("\x1b[31mabc\x1b[0mdef", 4), "\x1b[31mabc\x1b[0md\x1b[0m");
-        assert_eq!(clipped("应用应用", 5), "应用", "half of a character does not fit");
     }
 }

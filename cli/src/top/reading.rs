@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::BoxFuture;
+use ratatui::style::Color;
 use roster_client::{Call, Client, Error, Event, EventsRequest, Options, Order};
 use serde::Deserialize;
 use serde_json::Value;
@@ -347,14 +348,13 @@ async fn newest_events(client: &Client) -> Result<Vec<Event>, Error> {
 pub(super) struct Health {
     pub label: &'static str,
     pub why: String,
-    /// ANSI colour code.
-    pub colour: u8,
+    pub colour: Color,
 }
 
 impl Health {
-    const GOOD: u8 = 32;
-    const WARNING: u8 = 33;
-    const BAD: u8 = 31;
+    const GOOD: Color = Color::Green;
+    const WARNING: Color = Color::Yellow;
+    const BAD: Color = Color::Red;
 
     pub fn of(reading: &Reading) -> Self {
         let health = |label, colour, why| Self { label, why, colour };

@@ -1,10 +1,18 @@
 //! Controls the terminal: switches it to raw mode, draws, reads keys, and restores it.
 
-use std::io::{self, Read, Write};
-use std::sync::{Arc, Once};
+use std::io;
+use std::mem::ManuallyDrop;
 
-use parking_lot::Mutex;
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use ratatui::crossterm::terminal::{
+    BeginSynchronizedUpdate, EndSynchronizedUpdate, EnterAlternateScreen, is_raw_mode_enabled,
+};
+use ratatui::crossterm::{cursor, execute, queue, style};
+use ratatui::layout::Rect;
+use ratatui::style::Style;
+use ratatui::text::Text;
+use ratatui::{DefaultTerminal, TerminalOptions, Viewport};
+use rustix::termios::tcgetwinsize;
 use tokio::sync::mpsc;
 
 /// Assumed size of terminals that do not report one.
@@ -14,93 +22,67 @@ const HEIGHT: u16 = 24;
 /// Capacity of the queue of key presses.
 const KEYS_MAX: usize = 64;
 
-/// Escape sequences: `ENTER` switches to the alternate screen, hides the cursor and turns off line
-/// wrapping; `LEAVE` undoes this.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
-const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
-
-/// The terminal settings to restore; `None` outside raw mode. Global, because the panic hook needs
-/// them.
-static SAVED_TERMIOS: Mutex<Option<Arc<Termios>>> = Mutex::new(None);
-
 /// A terminal in raw mode, restored on drop and on panics.
-pub(super) struct Screen(());
+pub(super) struct Screen {
+    /// Never dropped, since its `drop` panics if the terminal has been closed.
+    terminal: ManuallyDrop<DefaultTerminal>,
+    colours: bool,
+}
 
 impl Screen {
-    pub fn open() -> io::Result<Self> {
-        let before = tcgetattr(io::stdin())?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        restore_in_panics();
-        *SAVED_TERMIOS.lock() = Some(Arc::new(before));
-        let screen = Self(());
-        tcsetattr(io::stdin(), OptionalActions::Flush, &raw)?;
-        write(ENTER)?;
+    pub fn open(colours: bool) -> io::Result<Self> {
+        // `colours` already takes NO_COLOR into account, which `--color always` overrides.
+        style::force_color_output(true);
+        // The viewport is fixed, and `draw` resizes it. Otherwise, ratatui would draw nothing on a
+        // terminal that reports no size.
+        let options = TerminalOptions { viewport: Viewport::Fixed(Rect::ZERO) };
+        let terminal = ManuallyDrop::new(ratatui::try_init_with_options(options)?);
+        let screen = Self { terminal, colours };
+        execute!(io::stdout(), EnterAlternateScreen)?;
         Ok(screen)
     }
 
-    /// Draws the lines that `lines` returns for the terminal's width and height. Fails if another
-    /// thread has panicked, because the panic hook has then taken the terminal out of raw mode.
-    pub fn draw(&mut self, lines: impl FnOnce(usize, usize) -> Vec<String>) -> io::Result<()> {
-        if SAVED_TERMIOS.lock().is_none() {
+    /// Draws the text that `text` returns for the terminal's height, cut to the terminal's width.
+    /// Fails if another thread has panicked, because ratatui's panic hook has then taken the
+    /// terminal out of raw mode.
+    pub fn draw(&mut self, text: impl FnOnce(usize) -> Text<'static>) -> io::Result<()> {
+        if !is_raw_mode_enabled()? {
             return Err(io::Error::other("the terminal was restored after a panic"));
         }
-        let (width, height) = size();
-        let lines = lines(width, height);
-        // Wrap the output in a synchronized update (terminal mode 2026), so that the terminal never
-        // shows a half-drawn screen.
-        let mut text = String::from("\x1b[?2026h\x1b[H");
-        for (index, line) in lines.iter().enumerate() {
-            if index > 0 {
-                text.push_str("\r\n");
-            }
-            text.push_str(line);
-            text.push_str("\x1b[K");
+        // In a synchronized update, the terminal never shows a half-drawn screen.
+        queue!(io::stdout(), BeginSynchronizedUpdate)?;
+        let area = area();
+        if area != self.terminal.get_frame().area() {
+            self.terminal.resize(area)?;
         }
-        text.push_str("\x1b[J\x1b[?2026l");
-        write(&text)
+        self.terminal.draw(|frame| {
+            frame.render_widget(text(area.height.into()), area);
+            if !self.colours {
+                frame.buffer_mut().set_style(area, Style::reset());
+            }
+        })?;
+        execute!(io::stdout(), EndSynchronizedUpdate)
     }
 }
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        restore();
+        // Ignore errors: they mean that the terminal is gone, so there is nothing to restore.
+        let _ = execute!(io::stdout(), cursor::Show);
+        // After a panic, leaving the alternate screen again would move the cursor back to before
+        // the panic's message.
+        if is_raw_mode_enabled().unwrap_or(true) {
+            let _ = ratatui::try_restore();
+        }
     }
 }
 
-/// Returns the terminal's size as `(columns, rows)`.
-fn size() -> (usize, usize) {
+/// Returns the whole area of the terminal.
+fn area() -> Rect {
     let known = tcgetwinsize(io::stdout()).ok();
     let (width, height) = known.map_or((0, 0), |size| (size.ws_col, size.ws_row));
-    let or = |value: u16, default: u16| usize::from(if value == 0 { default } else { value });
-    (or(width, WIDTH), or(height, HEIGHT))
-}
-
-fn write(text: &str) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    out.write_all(text.as_bytes())?;
-    out.flush()
-}
-
-/// Restores the terminal. Does nothing if it has already been restored.
-fn restore() {
-    if let Some(before) = SAVED_TERMIOS.lock().take() {
-        // Ignore errors: they mean that the terminal is gone, so there is nothing to restore.
-        let _ = write(LEAVE);
-        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &before);
-    }
-}
-
-/// Installs a panic hook that restores the terminal before the panic message is printed.
-fn restore_in_panics() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        let before = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |panic| {
-            restore();
-            before(panic);
-        }));
-    });
+    let or = |value: u16, default: u16| if value == 0 { default } else { value };
+    Rect::new(0, 0, or(width, WIDTH), or(height, HEIGHT))
 }
 
 /// A key press.
@@ -116,31 +98,28 @@ pub(super) enum Key {
     Down,
     PageUp,
     PageDown,
+    /// Any other key or event, such as a new size of the terminal. The screen is drawn again.
     Other,
 }
 
 impl Key {
-    /// Parses the first key in the terminal's input, and returns it with its length in bytes.
-    fn first_in(bytes: &[u8]) -> (Self, usize) {
-        match bytes {
-            [0x1b, b'[' | b'O', b'A', ..] => (Self::Up, 3),
-            [0x1b, b'[' | b'O', b'B', ..] => (Self::Down, 3),
-            [0x1b, b'[' | b'O', b'C', ..] => (Self::NextPart, 3),
-            [0x1b, b'[' | b'O', b'D', ..] => (Self::PreviousPart, 3),
-            [0x1b, b'[', b'Z', ..] => (Self::PreviousPart, 3),
-            [0x1b, b'[', b'5', b'~', ..] => (Self::PageUp, 4),
-            [0x1b, b'[', b'6', b'~', ..] => (Self::PageDown, 4),
-            [0x1b, ..] => (Self::Other, bytes.len()),
-            // 0x03 and 0x04 are Ctrl-C and Ctrl-D. In raw mode they arrive as plain bytes, instead
-            // of as SIGINT and end of input.
-            [b'q' | b'Q' | 0x03 | 0x04, ..] => (Self::Quit, 1),
-            [b'p' | b' ', ..] => (Self::Pause, 1),
-            [b's', ..] => (Self::Sort, 1),
-            [b'n', ..] => (Self::NextNode, 1),
-            [b'\t', ..] => (Self::NextPart, 1),
-            [b'k', ..] => (Self::Up, 1),
-            [b'j', ..] => (Self::Down, 1),
-            _ => (Self::Other, 1),
+    fn of(event: &Event) -> Self {
+        let Event::Key(KeyEvent { code, modifiers, .. }) = event else { return Self::Other };
+        match code {
+            // In raw mode, Ctrl-C and Ctrl-D arrive as keys, instead of as SIGINT and end of input.
+            KeyCode::Char('c' | 'd') if *modifiers == KeyModifiers::CONTROL => Self::Quit,
+            _ if modifiers.intersects(KeyModifiers::CONTROL | KeyModifiers::ALT) => Self::Other,
+            KeyCode::Char('q' | 'Q') => Self::Quit,
+            KeyCode::Char('p' | ' ') => Self::Pause,
+            KeyCode::Char('s') => Self::Sort,
+            KeyCode::Char('n') => Self::NextNode,
+            KeyCode::Tab | KeyCode::Right => Self::NextPart,
+            KeyCode::BackTab | KeyCode::Left => Self::PreviousPart,
+            KeyCode::Up | KeyCode::Char('k') => Self::Up,
+            KeyCode::Down | KeyCode::Char('j') => Self::Down,
+            KeyCode::PageUp => Self::PageUp,
+            KeyCode::PageDown => Self::PageDown,
+            _ => Self::Other,
         }
     }
 }
@@ -150,15 +129,9 @@ impl Key {
 pub(super) fn keys() -> mpsc::Receiver<Key> {
     let (sender, keys) = mpsc::channel(KEYS_MAX);
     std::thread::spawn(move || {
-        let mut bytes = [0; 256];
-        while let Ok(count @ 1..) = io::stdin().lock().read(&mut bytes) {
-            let mut rest = &bytes[..count];
-            while !rest.is_empty() {
-                let (key, taken) = Key::first_in(rest);
-                if sender.blocking_send(key).is_err() {
-                    return;
-                }
-                rest = &rest[taken..];
+        while let Ok(event) = event::read() {
+            if sender.blocking_send(Key::of(&event)).is_err() {
+                return;
             }
         }
     });
@@ -168,15 +141,18 @@ pub(super) fn keys() -> mpsc::Receiver<Key> {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
-    use std::mem::ManuallyDrop;
+    use std::io::{Read, Write};
     use std::os::fd::OwnedFd;
     use std::process::Command;
 
     use rustix::fs::{Mode, OFlags, open};
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-    use rustix::termios::LocalModes;
+    use rustix::termios::{LocalModes, tcgetattr};
 
     use super::*;
+
+    /// The escape sequence that leaves the alternate screen.
+    const LEAVE: &str = "\x1b[?1049l";
 
     /// Opens a pseudo-terminal: the user's side and the program's side.
     fn terminal() -> (File, OwnedFd) {
@@ -210,12 +186,12 @@ mod tests {
     fn a_part_of_the_program_panics_on_a_screen() {
         // Dropping the screen would also restore the terminal, and the test would not show whether
         // the panic does.
-        let mut screen = ManuallyDrop::new(Screen::open().expect("a terminal"));
-        screen.draw(|_, _| vec!["drawn".into()]).expect("drawn");
+        let mut screen = ManuallyDrop::new(Screen::open(false).expect("a terminal"));
+        screen.draw(|_| "drawn".into()).expect("drawn");
         io::stdin().read_exact(&mut [0]).expect("a key");
         let panicked = std::thread::spawn(|| panic!("a part of the program")).join();
         panicked.expect_err("a panic");
-        let why = screen.draw(|_, _| vec!["drawn again".into()]).expect_err("it is given back");
+        let why = screen.draw(|_| "again".into()).expect_err("it is given back");
         println!("ended: {why}");
     }
 
@@ -241,23 +217,20 @@ mod tests {
         let at = |text: &str| seen.find(text).unwrap_or_else(|| panic!("no {text:?} in {seen:?}"));
         assert!(at(LEAVE) < at("a part of the program"), "the message is on the other screen");
         assert!(at("ended: the terminal was restored") > at(LEAVE));
-        assert!(!seen.contains("drawn again"));
+        assert!(!seen.contains("again"));
     }
 
     #[test]
-    fn keys_are_parsed_from_terminal_input() {
-        for (bytes, key) in [
-            (&b"q"[..], Key::Quit),
-            (b"\x03", Key::Quit),
-            (b"\x1b[A", Key::Up),
-            (b"\x1bOB", Key::Down),
-            (b"\t", Key::NextPart),
-            (b"\x1b[Z", Key::PreviousPart),
-            (b"\x1b[6~", Key::PageDown),
-            (b"\x1b[15~", Key::Other),
+    fn keys_have_their_meaning_only_with_the_right_modifiers() {
+        for (code, modifiers, key) in [
+            (KeyCode::Char('Q'), KeyModifiers::SHIFT, Key::Quit),
+            (KeyCode::Char('c'), KeyModifiers::CONTROL, Key::Quit),
+            (KeyCode::Char('c'), KeyModifiers::NONE, Key::Other),
+            (KeyCode::Char('s'), KeyModifiers::CONTROL, Key::Other),
+            (KeyCode::BackTab, KeyModifiers::SHIFT, Key::PreviousPart),
+            (KeyCode::F(5), KeyModifiers::NONE, Key::Other),
         ] {
-            assert_eq!(Key::first_in(bytes), (key, bytes.len()), "{bytes:?}");
+            assert_eq!(Key::of(&Event::Key(KeyEvent::new(code, modifiers))), key, "{code:?}");
         }
-        assert_eq!(Key::first_in(b"sq"), (Key::Sort, 1), "one after the other");
     }
 }
