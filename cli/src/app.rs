@@ -3,15 +3,18 @@
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
+use roster_wire::app::{AppDeleted, AppLine, AppView, CountsView, PolicyBody};
+use roster_wire::document::{DocumentChanged, DocumentView};
+use roster_wire::list::{AppList, DocumentList};
+use roster_wire::scalar::Integer;
 use roster_client::{Call, Error, Revision, WatchRequest, path};
 use roster_registry::duration::Span;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use crate::event_lines::{escaped, escaped_json};
 use crate::lists::{Follow, Paging, Source, changes_of};
 use crate::output::{CommandError, Target, confirm, print_answer};
-use crate::table::{Table, str_or_dash};
+use crate::table::{Table, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct App {
@@ -232,49 +235,30 @@ const COLUMNS: [&str; 14] = [
 const LISTED: [&str; 8] =
     ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", "+>KIND", "+>REVISION"];
 
-fn listed_row(table: &mut Table, app: &Value) {
-    let [instances, up, suspect, draining, maintenance] = counts(app);
-    let (kind, revision) = (&app["kind"], &app["revision"]);
-    let name = str_or_dash(&app["app"]);
-    table.row(&[&name, &instances, &up, &suspect, &draining, &maintenance, kind, revision]);
+fn listed_row(table: &mut Table, line: &AppLine) {
+    let AppLine { app, kind, counts, revision } = line;
+    let CountsView { up, suspect, draining, maintenance } = counts;
+    table.row(&[app, &counts.total(), up, suspect, draining, maintenance, kind, revision]);
 }
 
-fn row(table: &mut Table, app: &Value) {
-    let [instances, up, suspect, draining, maintenance] = counts(app);
-    let spans = ["ttl", "ttl_min", "ttl_max", "remove_when_empty_after"];
-    let [ttl, min, max, empty] = spans.map(|field| str_or_dash(&app[field]));
+fn row(table: &mut Table, app: &AppView) {
+    let counts = app.counts.unwrap_or_default();
     table.row(&[
-        &str_or_dash(&app["app"]),
-        &instances,
-        &up,
-        &suspect,
-        &draining,
-        &maintenance,
-        &app["kind"],
-        &ttl,
-        &min,
-        &max,
-        &empty,
-        &app["metrics"],
-        &app["self_preservation"].as_bool().map_or("-".to_owned(), |is_on| is_on.to_string()),
-        &app["revision"],
+        &app.app,
+        &counts.total(),
+        &counts.up,
+        &counts.suspect,
+        &counts.draining,
+        &counts.maintenance,
+        &app.kind,
+        &or_dash(app.ttl),
+        &or_dash(app.ttl_min),
+        &or_dash(app.ttl_max),
+        &or_dash(app.remove_when_empty_after),
+        &app.metrics,
+        &or_dash(app.self_preservation),
+        &app.revision,
     ]);
-}
-
-/// Returns the app's total number of instances, followed by the number in each state.
-fn counts(app: &Value) -> [u64; 5] {
-    let states = ["up", "suspect", "draining", "maintenance"].map(|state| count(app, state));
-    let [up, suspect, draining, maintenance] = states;
-    [states.iter().sum(), up, suspect, draining, maintenance]
-}
-
-fn count(app: &Value, state: &str) -> u64 {
-    app["counts"][state].as_u64().unwrap_or(0)
-}
-
-fn source<'a>(target: &'a Target, call: Call, items: Option<&'static str>) -> Source<'a> {
-    let name = |app: &Value| str_or_dash(&app["app"]).to_owned();
-    Source { target, call, items, columns: &COLUMNS, row, name, limit: None }
 }
 
 /// Returns a watch request for the apps and their instances. Changes of instances matter because an
@@ -292,13 +276,9 @@ impl List {
         if let Some(state) = &self.state {
             call = call.query("state", state);
         }
-        let source = Source {
-            columns: &LISTED,
-            row: listed_row,
-            limit: self.paging.limit(),
-            ..source(&self.target, call, Some("apps"))
-        };
-        source.show(self.paging.follow, of_apps(Vec::new())).await
+        let name = |app: &AppLine| app.app.clone();
+        let source = Source { target: &self.target, call, columns: &LISTED, row: listed_row, name };
+        source.show_list::<AppList>(self.paging, of_apps(Vec::new())).await
     }
 }
 
@@ -309,7 +289,9 @@ fn app_path(app: &str, more: &[&str]) -> Result<String, Error> {
 impl Show {
     async fn run(self) -> Result<(), CommandError> {
         let call = Call::get(app_path(&self.app, &[])?);
-        source(&self.target, call, None).show(self.follow, of_apps(vec![self.app])).await
+        let name = |app: &AppView| app.app.clone();
+        let source = Source { target: &self.target, call, columns: &COLUMNS, row, name };
+        source.show_object(self.follow, of_apps(vec![self.app])).await
     }
 }
 
@@ -325,24 +307,22 @@ fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> 
 
 impl Put {
     async fn run(self) -> Result<(), CommandError> {
-        let mut policy = json!({"kind": self.kind, "metrics": self.metrics, "self_preservation": self.self_preservation});
-        let spans = [
-            ("ttl", self.ttl),
-            ("ttl_min", self.ttl_min),
-            ("ttl_max", self.ttl_max),
-            ("remove_when_empty_after", self.remove_when_empty_after),
-        ];
-        for (name, span) in spans {
-            if let Some(Span(span)) = span {
-                policy[name] = format!("{}ms", span.as_millis()).into();
-            }
-        }
+        let millis = |span: Option<Span>| span.map(|Span(span)| span.into());
+        let policy = PolicyBody {
+            kind: Some(Integer(self.kind)),
+            ttl: millis(self.ttl),
+            ttl_min: millis(self.ttl_min),
+            ttl_max: millis(self.ttl_max),
+            remove_when_empty_after: millis(self.remove_when_empty_after),
+            metrics: Some(self.metrics),
+            self_preservation: self.self_preservation,
+        };
         let call = Call::put(app_path(&self.app, &[])?).json(&policy)?;
         let call = conditional(call, self.create_only, self.if_revision);
         let answer = self.target.client()?.send(call).await?;
         print_answer(self.target.output, &answer, &self.app, || {
             let was = if answer.status == 201 { "created" } else { "updated" };
-            let revision = answer.json::<Value>()?["revision"].clone();
+            let AppView { revision, .. } = answer.json()?;
             Ok(format!("app {} was {was} at revision {revision}", escaped(&self.app)))
         })
     }
@@ -355,17 +335,16 @@ impl Delete {
         if self.cascade {
             call = call.query("cascade", true);
             if !self.yes {
-                let there: Value =
+                let there: AppView =
                     client.send(Call::get(app_path(&self.app, &[])?)).await?.json()?;
-                let [instances, ..] = counts(&there);
+                let instances = there.counts.unwrap_or_default().total();
                 let app = escaped(&self.app);
                 confirm(self.yes, &format!("delete app {app} and its {instances} instances"))?;
             }
         }
         let answer = client.send(call).await.map_err(by_flag)?;
         print_answer(self.target.output, &answer, &self.app, || {
-            let deleted: Value = answer.json()?;
-            let (instances, revision) = (&deleted["instances"], &deleted["revision"]);
+            let AppDeleted { instances, revision, .. } = answer.json()?;
             let app = escaped(&self.app);
             Ok(format!("app {app} and {instances} instances were deleted at revision {revision}"))
         })
@@ -386,22 +365,18 @@ impl Documents {
         let source = Source {
             target: &self.target,
             call: Call::get(app_path(&self.app, &["documents"])?),
-            items: Some("documents"),
             columns: &["DOCUMENT", ">BYTES", "CHANGED AT", "CHANGED BY", ">REVISION"],
             row: document_row,
-            name: |document| str_or_dash(&document["name"]).to_owned(),
-            limit: self.paging.limit(),
+            name: |document| document.name.clone(),
         };
         let request = WatchRequest { apps: vec![self.app], ..changes_of(&["document"]) };
-        source.show(self.paging.follow, request).await
+        source.show_list::<DocumentList>(self.paging, request).await
     }
 }
 
-fn document_row(table: &mut Table, document: &Value) {
-    let [name, changed_at, by] =
-        ["name", "changed_at", "by"].map(|field| str_or_dash(&document[field]));
-    let bytes = document["value"].to_string().len();
-    table.row(&[&name, &bytes, &changed_at, &by, &document["revision"]]);
+fn document_row(table: &mut Table, document: &DocumentView) {
+    let DocumentView { name, value, changed_at, by, revision, .. } = document;
+    table.row(&[name, &value.get().len(), changed_at, by, revision]);
 }
 
 impl DocumentName {
@@ -412,11 +387,7 @@ impl DocumentName {
     /// Prints the document. With `-o table` or `-o wide`, prints only its JSON value, as it was
     /// written.
     async fn show(self) -> Result<(), CommandError> {
-        #[derive(serde::Deserialize)]
-        struct Shown {
-            value: Box<RawValue>,
-        }
-        let text = |Shown { value }| match io::stdout().is_terminal() {
+        let text = |DocumentView { value, .. }| match io::stdout().is_terminal() {
             true => escaped_json(value.get()),
             false => value.get().to_owned(),
         };
@@ -459,7 +430,7 @@ impl DocumentPut {
         let answer = self.of.target.client()?.send(call).await?;
         print_answer(self.of.target.output, &answer, &self.of.name, || {
             let was = if answer.status == 201 { "created" } else { "replaced" };
-            let revision = answer.json::<Value>()?["revision"].clone();
+            let DocumentChanged { revision, .. } = answer.json()?;
             Ok(format!("document {} was {was} at revision {revision}", escaped(&self.of.name)))
         })
     }
@@ -469,8 +440,8 @@ impl DocumentDelete {
     async fn run(self) -> Result<(), CommandError> {
         let call = conditional(Call::delete(self.of.path()?), false, self.if_revision);
         let DocumentName { name, target, .. } = &self.of;
-        let text = |answer: Value| {
-            format!("document {} was deleted at revision {}", escaped(name), answer["revision"])
+        let text = |DocumentChanged { revision, .. }| {
+            format!("document {} was deleted at revision {revision}", escaped(name))
         };
         target.send(call, name, text).await
     }

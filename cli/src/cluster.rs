@@ -3,13 +3,13 @@
 mod evictions;
 
 use roster_client::{Call, Error};
-use serde_json::Value;
+use roster_wire::cluster::{ClusterView, UpgradedView};
 
 use crate::event_lines::escaped;
 use crate::node::role;
 use crate::output::{CommandError, Output, Target, print, print_json, print_name};
-use crate::survey::{Cluster as Status, Survey, nodes, reason};
-use crate::table::{Table, TableStyle};
+use crate::survey::{Survey, nodes, outage, reason};
+use crate::table::{Table, TableStyle, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Cluster {
@@ -70,8 +70,7 @@ async fn show(target: &Target) -> Result<(), CommandError> {
 async fn upgrade(target: &Target) -> Result<(), CommandError> {
     // Retrying is safe: upgrading a cluster that is already upgraded changes nothing.
     let call = Call::post("/v1/cluster/upgrade".into()).idempotent();
-    let text = |upgraded: Value| {
-        let (level, revision) = (&upgraded["level"], &upgraded["revision"]);
+    let text = |UpgradedView { level, revision }| {
         format!("the cluster is at level {level} since revision {revision} at the latest")
     };
     target.send(call, "", text).await
@@ -80,27 +79,26 @@ async fn upgrade(target: &Target) -> Result<(), CommandError> {
 const COLUMNS: [&str; 8] =
     ["NODE", "ROLE", "API", "+PEER", ">APPLIED", ">LAG", "+STATE HASH", "VERSION"];
 
-fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle) -> String {
+fn status_text(status: &ClusterView, writable: &Result<(), Error>, style: TableStyle) -> String {
     let mut table = Table::with(&COLUMNS, style);
     for node in &status.nodes {
         let role = role(node);
-        let number = |number: Option<u64>| number.map_or_else(|| "-".into(), |n| n.to_string());
         table.row(&[
             &node.id,
             &role,
             &node.api,
             &node.peer,
-            &number(node.applied),
-            &number(node.lag),
-            &node.state_hash.as_deref().unwrap_or("-"),
-            &node.version.as_deref().unwrap_or("-"),
+            &or_dash(node.applied),
+            &or_dash(node.lag),
+            &or_dash(node.state_hash),
+            &or_dash(node.version.as_ref()),
         ]);
     }
     let writes = match writable {
         Ok(()) => "writes succeed".to_owned(),
         // An alarm explains why writes fail, and the table of alarms is printed below, so do not
         // repeat the reason here.
-        Err(_) if status.outage().is_some() => "writes fail".to_owned(),
+        Err(_) if outage(status).is_some() => "writes fail".to_owned(),
         Err(e) => format!("writes fail: {}", escaped(&reason(e))),
     };
     let (voters, backup) = (voters_text(status), backup_text(status));
@@ -116,7 +114,7 @@ fn status_text(status: &Status, writable: &Result<(), Error>, style: TableStyle)
     text
 }
 
-fn voters_text(status: &Status) -> String {
+fn voters_text(status: &ClusterView) -> String {
     let voting = status.nodes.iter().filter(|node| node.votes).count();
     let (wanted, all) = (status.voters, status.nodes.len());
     let advice = if wanted > all { "; add nodes with `roster serve --join`" } else { "" };
@@ -124,7 +122,7 @@ fn voters_text(status: &Status) -> String {
 }
 
 /// Describes the last backup. Only the node that sent it knows of it.
-fn backup_text(status: &Status) -> String {
+fn backup_text(status: &ClusterView) -> String {
     let backups =
         status.nodes.iter().filter_map(|node| Some((node.last_backup.as_ref()?, &node.id)));
     let last = backups.max().map(|(time, id)| format!("last backup at {time}, by node {id}"));
@@ -139,7 +137,7 @@ fn backup_text(status: &Status) -> String {
     escaped(&text)
 }
 
-fn headline(status: &Status) -> String {
+fn headline(status: &ClusterView) -> String {
     let Some(id) = status.cluster_id.as_deref().map(escaped) else {
         return "no node that answers belongs to a cluster yet; `roster health` shows why".into();
     };
@@ -160,55 +158,44 @@ fn headline(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use roster_wire::cluster::{MemberView, Role};
+    use roster_wire::scalar::Moment;
 
     use super::*;
+    use crate::samples::{alarm, cluster, member};
 
     #[test]
     fn unreachable_nodes_and_alarms_are_shown() {
-        let status = json!({
-            "cluster_id": "01J", "leader": null, "term": 7, "heartbeats_per_second": null,
-            "nodes": [
-                {"id": "1", "api": "127.0.0.1:7401", "peer": "127.0.0.1:7501", "role": "follower",
-                 "commit": 9, "applied": 8, "lag": 1, "state_hash": "ab", "version": "0.1.0"},
-                {"id": "2", "api": "127.0.0.1:7402", "peer": "127.0.0.1:7502", "role": null,
-                 "commit": null, "applied": null, "lag": null, "state_hash": null, "version": null},
-            ],
-            "level": 0, "can_upgrade": true,
-            "alarms": [{"code": "disk-full", "since": "2026-11-21T20:36:19.350Z",
-                        "detail": "node 1 takes no writes"}],
-        });
-        let status = serde_json::from_value(status).expect("a status");
+        let nodes = vec![member(1, Some(Role::Follower)), member(2, None)];
+        let alarms = vec![alarm("disk-full")];
+        let status = ClusterView { leader: None, can_upgrade: true, alarms, ..cluster(nodes) };
         let text = status_text(&status, &Ok(()), TableStyle::default());
         let parts =
-            ["no leader known in term 7", "follower", "unreachable", "disk-full", "level 0; "];
+            ["no leader known in term 7", "follower", "unreachable", "disk-full", "level 1; "];
         for part in parts {
             assert!(text.contains(part), "{part:?} is missing in\n{text}");
         }
-        assert!(!text.contains("7501"), "peer addresses are for wide tables only:\n{text}");
+        assert!(!text.contains("7500"), "peer addresses are for wide tables only:\n{text}");
     }
 
     /// Returns the text for a cluster of two voters that wants `voters`. `second` is the role of
-    /// node 2, and `backup` the time of the last backup of node 1.
-    fn shown(voters: usize, second: Option<&str>, backup: Option<&str>) -> String {
-        let status = json!({"term": 1, "voters": voters, "alarms": [], "nodes": [
-            {"id": "1", "api": "a:1", "peer": "a:2", "votes": true, "role": "leader",
-             "last_backup": backup},
-            {"id": "2", "api": "b:1", "peer": "b:2", "votes": true, "role": second},
-        ]});
-        let status = serde_json::from_value(status).expect("a status");
+    /// node 2, and `last_backup` the time of the last backup of node 1.
+    fn shown(voters: usize, second: Option<Role>, last_backup: Option<Moment>) -> String {
+        let first = MemberView { last_backup, ..member(1, Some(Role::Leader)) };
+        let status = ClusterView { voters, ..cluster(vec![first, member(2, second)]) };
         status_text(&status, &Ok(()), TableStyle::default())
     }
 
     #[test]
     fn a_node_that_is_down_may_have_sent_the_last_backup() {
+        let noon = Moment(12 * 60 * 60 * 1000);
         for (second, backup, line) in [
-            (Some("follower"), None, "no backup since the nodes started"),
-            (Some("follower"), Some("noon"), "last backup at noon, by node 1"),
+            (Some(Role::Follower), None, "no backup since the nodes started"),
+            (Some(Role::Follower), Some(noon), "last backup at noon, by node 1"),
             (None, None, "last backup unknown: node 2 may have sent one"),
-            (None, Some("noon"), "last backup at noon, by node 1, unless node 2 sent a later one"),
+            (None, Some(noon), "last backup at noon, by node 1, unless node 2 sent a later one"),
         ] {
-            let text = shown(2, second, backup);
+            let text = shown(2, second, backup).replace("1970-01-01T12:00:00.000Z", "noon");
             assert!(text.lines().any(|shown| shown == line), "{line:?} is missing in\n{text}");
         }
     }
@@ -219,7 +206,7 @@ mod tests {
             (1, "voters: 2, wanted: 1"),
             (5, "voters: 2, wanted: 5; add nodes with `roster serve --join`"),
         ] {
-            let text = shown(wanted, Some("follower"), None);
+            let text = shown(wanted, Some(Role::Follower), None);
             assert!(text.lines().any(|shown| shown == line), "{line:?} is missing in\n{text}");
         }
     }

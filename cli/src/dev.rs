@@ -15,7 +15,8 @@ pub use ports::free_ports;
 use roster_client::{Call, Error};
 use roster_registry::names::NodeId;
 use rustix::process::{Signal, geteuid, kill_process};
-use serde_json::json;
+use roster_registry::quota::Quotas;
+use roster_wire::cluster::NodeView;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Child;
@@ -30,7 +31,7 @@ use crate::files::{self, PRIVATE};
 use crate::nodes::client_without_retries;
 use crate::output::{CommandError, note, write_line};
 use crate::shutdown;
-use crate::token::{new_token, sha256};
+use crate::token::{new_token, sha256, token_body};
 
 /// Default API port of node 1. The other nodes use the following ports.
 const API_PORT: u16 = 7401;
@@ -218,7 +219,8 @@ impl LocalCluster {
         }
         let name = "dev".parse().map_err(|e| format!("{e}"))?;
         let token = new_token(&name)?;
-        let body = json!({ "grants": ["admin *"], "sha256": sha256(&token) });
+        let mut body = token_body(&["admin *".into()], Quotas::new(), None);
+        body.sha256 = Some(sha256(&token).into());
         let call = Call::put("/v1/tokens/dev".into()).json(&body)?;
         admin_socket(&node_folder(self.folder.path(), 1_u16.into())).client()?.send(call).await?;
         Ok(files::write(&file, PRIVATE, &format!("{token}\n"), false)?)
@@ -434,20 +436,13 @@ fn admin_socket(folder: &Path) -> Connection {
     Connection::open(format!("unix://{}", folder.join("admin.sock").display()))
 }
 
-/// The fields of the answer of `/v1/node` that are used here.
-#[derive(serde::Deserialize)]
-struct NodeAnswer {
-    id: String,
-    cluster_id: Option<String>,
-}
-
 /// Returns true if the node at `connection` is ready and has the identity stored in `folder`. The
 /// identity is compared because a node of another cluster may be listening at that address.
 async fn is_ready(connection: &Connection, folder: &Path) -> bool {
     let asked = async {
         let client = client_without_retries(connection)?;
         client.send(Call::get("/readyz".into())).await?;
-        client.send(Call::get("/v1/node".into())).await?.json::<NodeAnswer>()
+        client.send(Call::get("/v1/node".into())).await?.json::<NodeView>()
     };
     let (Ok::<_, Error>(answer), Some(own)) = (asked.await, Identity::read(folder)) else {
         return false;

@@ -7,14 +7,16 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 use roster_client::{Action, Call, Client, Error, Event, EventsRequest};
-use roster_registry::duration::parse_utc;
+use roster_wire::cluster::{AlarmView, ClusterView, DiagnosticsView};
+use roster_wire::event::EventView;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::connection::ConnectionOptions;
 use crate::event_lines::escaped;
 use crate::files::{self, PRIVATE};
 use crate::output::{CommandError, print};
-use crate::survey::{Alarm, Cluster, Report, Survey, client, reason};
+use crate::survey::{Report, Survey, client, outage, reason};
 
 /// The paths whose answers are collected from each node.
 const PATHS: [&str; 6] = [
@@ -78,7 +80,7 @@ impl Diagnose {
                 Err(e) => json!(e.to_string()),
             },
         });
-        let outage = survey.cluster().ok().and_then(|(cluster, _)| cluster.outage());
+        let outage = survey.cluster().ok().and_then(|(cluster, _)| outage(cluster));
         print(&text(&writable, outage, &causes))?;
         files::write(&path, PRIVATE, &format!("{file:#}\n"), false)?;
         let path = escaped(&path.display().to_string());
@@ -89,8 +91,8 @@ impl Diagnose {
 }
 
 /// Returns the summary that is printed. `outage` is the alarm that explains why writes fail.
-fn text(writable: &Result<(), Error>, outage: Option<&Alarm>, causes: &[String]) -> String {
-    let is_cause = |alarm: &Alarm| causes.iter().any(|cause| cause.starts_with(&alarm.detail));
+fn text(writable: &Result<(), Error>, outage: Option<&AlarmView>, causes: &[String]) -> String {
+    let is_cause = |alarm: &AlarmView| causes.iter().any(|cause| cause.starts_with(&alarm.detail));
     let mut text = match (writable, outage) {
         (Ok(()), _) => "Writes succeed.".to_owned(),
         (Err(_), Some(alarm)) if is_cause(alarm) => "Writes fail.".to_owned(),
@@ -131,7 +133,7 @@ impl Collected {
         let diagnostics = get(&client, DIAGNOSTICS).await;
         let took = begin.elapsed().unwrap_or_default();
         let clock = diagnostics.as_ref().ok().and_then(|answer| {
-            let time = parse_utc(answer["time"].as_str()?)?;
+            let time = DiagnosticsView::deserialize(answer).ok()?.time.time();
             Some((seconds(time) - seconds(begin + took / 2), took.as_secs_f64() / 2.0))
         });
         let others = PATHS.into_iter().filter(|path| *path != DIAGNOSTICS);
@@ -190,11 +192,8 @@ async fn recent_events(survey: &Survey) -> Result<Vec<Event>, Error> {
 /// Returns an event as JSON without its `value` field. That field holds the changed object, such as
 /// an instance or a document, which may contain secrets.
 fn without_value(event: &Event) -> Value {
-    let mut line: Value = serde_json::from_str(&event.line).unwrap_or_default();
-    if let Some(fields) = line.as_object_mut() {
-        fields.remove("value");
-    }
-    line
+    let event = serde_json::from_str(&event.line).ok();
+    json!(event.map(|event| EventView { value: None, ..event }))
 }
 
 /// Returns the possible causes of a problem, the most likely one first, each with advice on what to
@@ -234,7 +233,7 @@ fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String>
     causes
 }
 
-fn alarms(cluster: &Cluster, wanted: impl Fn(&str) -> bool) -> Vec<String> {
+fn alarms(cluster: &ClusterView, wanted: impl Fn(&str) -> bool) -> Vec<String> {
     let wanted = cluster.alarms.iter().filter(|alarm| wanted(&alarm.code));
     wanted.map(|alarm| format!("{} (since {})", alarm.detail, alarm.since)).collect()
 }

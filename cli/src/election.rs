@@ -4,7 +4,10 @@ use std::ffi::OsString;
 
 use roster_client::{Call, HeldLock, Revision, WatchRequest, path};
 use roster_registry::duration::Span;
-use serde_json::{Value, json};
+use roster_wire::list::ElectionList;
+use roster_wire::lock::{ElectionView, ResignBody};
+use roster_wire::scalar::Integer;
+use serde_json::json;
 
 use crate::event_lines::escaped;
 use crate::lists::{Follow, List, Source, changes_of, show_and_watch};
@@ -15,7 +18,7 @@ use crate::output::{
 use crate::program::check_command;
 use crate::run_locked::LockedCommand;
 use crate::shutdown::Signals;
-use crate::table::{Table, str_or_dash};
+use crate::table::{Table, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Election {
@@ -126,13 +129,11 @@ impl Election {
                 let source = Source {
                     target: &target,
                     call: Call::get("/v1/elections".into()),
-                    items: Some("elections"),
                     columns: &COLUMNS,
                     row,
-                    name: |election| str_or_dash(&election["name"]).to_owned(),
-                    limit: paging.limit(),
+                    name: |election| election.name.clone(),
                 };
-                source.show(paging.follow, changes_of(&["election"])).await
+                source.show_list::<ElectionList>(paging, changes_of(&["election"])).await
             }
             ElectionCommand::Get(get) => get.run().await,
             ElectionCommand::Campaign(campaign) => campaign.run().await,
@@ -144,30 +145,21 @@ impl Election {
 
 const COLUMNS: [&str; 5] = ["ELECTION", "VALUE", ">TOKEN", "LEADER", ">WAITING"];
 
-fn row(table: &mut Table, election: &Value) {
-    let [name, value, leader] =
-        ["name", "value", "leader"].map(|field| str_or_dash(&election[field]));
-    table.row(&[&name, &value, &number(&election["fencing_token"]), &leader, &election["waiting"]]);
+fn row(table: &mut Table, election: &ElectionView) {
+    let ElectionView { name, value, fencing_token, leader, waiting, .. } = election;
+    let value = or_dash(value.as_ref());
+    table.row(&[name, &value, &or_dash(*fencing_token), &or_dash(*leader), waiting]);
 }
 
-fn number(value: &Value) -> String {
-    value.as_u64().map_or_else(|| "-".into(), |number| number.to_string())
-}
-
-fn election_text(target: &Target, election: &Value) -> String {
+fn election_text(target: &Target, election: &ElectionView) -> String {
     let mut leader = target.table(&COLUMNS);
     row(&mut leader, election);
-    let candidates = election["candidates"].as_array().map_or(&[][..], Vec::as_slice);
-    if candidates.is_empty() {
+    if election.candidates.is_empty() {
         return leader.text();
     }
     let mut next = target.table(&["NEXT", "SESSION", "VALUE"]);
-    for (position, candidate) in candidates.iter().enumerate() {
-        next.row(&[
-            &(position + 1),
-            &str_or_dash(&candidate["session"]),
-            &str_or_dash(&candidate["value"]),
-        ]);
+    for (position, candidate) in election.candidates.iter().enumerate() {
+        next.row(&[&(position + 1), &candidate.session, &candidate.value]);
     }
     format!("{}\n\n{}", leader.text(), next.text())
 }
@@ -240,9 +232,9 @@ impl Campaign {
 
 impl Resign {
     async fn run(self) -> Result<(), CommandError> {
-        let body = match (self.fencing_token, &self.session) {
-            (Some(fencing_token), _) => json!({"fencing_token": fencing_token}),
-            (None, session) => json!({"session": session}),
+        let body = ResignBody {
+            fencing_token: self.fencing_token.map(|Revision(number)| Integer(number)),
+            session: self.session.map(Into::into),
         };
         let path = path(&["v1", "elections", &self.name, "resign"])?;
         let done = format!("left election {}", escaped(&self.name));

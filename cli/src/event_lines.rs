@@ -5,8 +5,12 @@ use std::fmt::Write as _;
 
 use ratatui::style::Stylize;
 use ratatui::text::Line;
-use roster_client::{Action, Event};
-use serde_json::Value;
+use roster_client::{Action, Event, RingDescription};
+use roster_wire::app::AppView;
+use roster_wire::event::{AssignmentView, GrantedView};
+use roster_wire::instance::InstanceView;
+use roster_wire::lock::{LockMode, LockRequestView};
+use roster_wire::shard::ShardView;
 use unicode_width::UnicodeWidthStr;
 
 use crate::table::address;
@@ -48,27 +52,26 @@ pub(super) fn name(event: &Event) -> Cow<'_, str> {
 }
 
 fn details(event: &Event) -> String {
-    // Delete events of locks and elections carry the object's last value, so show that too.
-    let value = match (event.action, event.kind.as_str()) {
-        (Action::Put, _) | (Action::Delete, "lock" | "election") => event.value_as::<Value>(),
-        (Action::Delete, _) => None,
-    };
-    let of_kind = match (event.kind.as_str(), &value) {
-        ("lock" | "election", Some(lock_request)) => of_lock_request(lock_request, event.action),
-        ("worker", _) => worker_details(event, value.as_ref()),
-        ("ring", Some(ring)) => ring_details(ring),
-        ("token", Some(token)) => token_details(token),
-        ("shard", None) => deleted_shard_details(event),
-        (_, Some(value)) => value_details(value),
-        (_, None) => String::new(),
+    let of_kind = match (event.kind.as_str(), event.action) {
+        // Delete events of locks and elections carry the object's last value, so show that too.
+        ("lock" | "election", action) => event.value_as().map(|it| of_lock_request(&it, action)),
+        ("worker", _) => Some(worker_details(event)),
+        ("shard", Action::Delete) => Some(deleted_shard_details(event)),
+        (_, Action::Delete) => None,
+        ("app", _) => event.value_as().and_then(|app: AppView| Some(format!("ttl={}", app.ttl?))),
+        ("instance", _) => event.value_as().as_ref().map(instance_details),
+        ("shard", _) => event.value_as().as_ref().and_then(shard_details),
+        ("ring", _) => event.value_as().as_ref().map(ring_details),
+        ("token", _) => event.value_as().as_ref().map(token_details),
+        _ => None,
     };
     let by = event.by.as_ref().map(|by| format!("by={}", escaped(by))).unwrap_or_default();
-    let parts = [of_kind, escaped(&cause(event)), by];
+    let parts = [of_kind.unwrap_or_default(), escaped(&cause(event)), by];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("  ")
 }
 
 /// Describes the shard a worker holds or held, and whether it is being revoked.
-fn worker_details(event: &Event, value: Option<&Value>) -> String {
+fn worker_details(event: &Event) -> String {
     let mut details = escaped(event.shard.as_deref().unwrap_or("-"));
     if let Some(fencing_token) = event.fencing_token {
         details += &format!("  fencing_token={fencing_token}");
@@ -76,40 +79,45 @@ fn worker_details(event: &Event, value: Option<&Value>) -> String {
     if let Some(set) = &event.set {
         details += &format!("  set={}", escaped(set));
     }
-    if value.is_some_and(|value| value["revoking"] == true) {
+    if event.value_as().is_some_and(|assignment: AssignmentView| assignment.revoking) {
         details += "  revoking";
     }
     details
 }
 
 /// Describes a holder or waiter of a lock, or the leader or a candidate of an election.
-fn of_lock_request(lock_request: &Value, action: Action) -> String {
-    let mut details = match (lock_request["fencing_token"].as_u64(), action) {
+fn of_lock_request(lock_request: &LockRequestView, action: Action) -> String {
+    let mut details = match (lock_request.fencing_token, action) {
         (Some(fencing_token), Action::Put) => format!("holds  fencing_token={fencing_token}"),
         (Some(fencing_token), Action::Delete) => format!("held  fencing_token={fencing_token}"),
         (None, Action::Put) => "waiting".to_owned(),
         (None, Action::Delete) => "was waiting".to_owned(),
     };
-    if lock_request["mode"] == "shared" {
+    if lock_request.mode == Some(LockMode::Shared) {
         details += "  shared";
     }
-    for name in ["session", "owner", "value"] {
-        if let Some(text) = lock_request[name].as_str().filter(|text| !text.is_empty()) {
+    details += &format!("  session={}", lock_request.session);
+    for (name, text) in [("owner", &lock_request.owner), ("value", &lock_request.value)] {
+        if let Some(text) = text.as_ref().filter(|text| !text.is_empty()) {
             details += &format!("  {name}={}", escaped(text));
         }
     }
     details
 }
 
-fn ring_details(ring: &Value) -> String {
-    let workers = ring["workers"].as_array().map_or(0, Vec::len);
+fn ring_details(ring: &RingDescription) -> String {
+    let workers = ring.workers.len();
     let counted = if workers == 1 { "worker" } else { "workers" };
-    format!("epoch={}  {workers} {counted}", escaped(&ring["epoch"].to_string()))
+    format!("epoch={}  {workers} {counted}", ring.epoch)
 }
 
-fn token_details(token: &Value) -> String {
-    let grants = token["grants"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    grants.map(escaped).collect::<Vec<_>>().join(", ")
+fn token_details(token: &GrantedView) -> String {
+    escaped(&token.grants.join(", "))
+}
+
+/// Returns the address of a shard's instance, if it has one.
+fn shard_details(shard: &ShardView) -> Option<String> {
+    (!shard.ip.is_empty()).then(|| escaped(&address(&shard.ip, shard.port)))
 }
 
 /// Lists the last holder of a deleted shard in each shard set.
@@ -129,31 +137,23 @@ pub(super) fn cause(event: &Event) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(": ")
 }
 
-/// Describes an object of any kind by its most useful fields.
-fn value_details(value: &Value) -> String {
-    let text = |name: &str| value[name].as_str().filter(|text| !text.is_empty());
-    let mut details = String::new();
-    let mut add = |part: std::fmt::Arguments<'_>| {
-        let separator = if details.is_empty() { "" } else { "  " };
-        // Writing to a String cannot fail.
-        let _ = write!(details, "{separator}{part}");
-    };
-    if let Some(state) = text("state") {
-        add(format_args!("{}", escaped(state)));
+/// Describes an instance by its most useful fields.
+fn instance_details(instance: &InstanceView) -> String {
+    let InstanceView { state, ip, port, zone, version, ttl, weight, .. } = instance;
+    let mut details = state.to_string();
+    if !ip.is_empty() {
+        details += &format!("  {}", address(ip, *port));
     }
-    if text("ip").is_some() {
-        add(format_args!("{}", escaped(&address(value))));
-    }
-    for name in ["zone", "version", "ttl"] {
-        if let Some(text) = text(name) {
-            add(format_args!("{name}={}", escaped(text)));
+    for (name, text) in [("zone", zone), ("version", version)] {
+        if !text.is_empty() {
+            details += &format!("  {name}={text}");
         }
     }
-    match value["weight"].as_u64() {
-        Some(weight) if weight != 1 => add(format_args!("weight={weight}")),
-        Some(_) | None => {}
+    details += &format!("  ttl={ttl}");
+    if *weight != 1 {
+        details += &format!("  weight={weight}");
     }
-    details
+    escaped(&details)
 }
 
 /// Escapes everything that a terminal would interpret or that could mislead a reader: control
@@ -189,6 +189,8 @@ pub fn escaped_json(json: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     #[test]

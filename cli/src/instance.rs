@@ -3,9 +3,16 @@
 
 mod register;
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
 use roster_client::{
     Action, Call, Client, Error, Event, EventsRequest, Incarnation, Item, WatchRequest, path,
 };
+use roster_wire::heartbeat::RenewedView;
+use roster_wire::instance::{ChangedView, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged, PatchBody};
+use roster_wire::list::InstanceList;
+use roster_wire::scalar::Integer;
 use serde_json::{Value, json};
 
 use crate::event_lines::{cause, escaped};
@@ -14,7 +21,7 @@ use crate::output::{
     CommandError, Output, Target, note, output_closed, print, print_json, print_name, qualified,
 };
 use crate::shutdown;
-use crate::table::{Table, address, str_or_dash};
+use crate::table::{Table, address, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Instance {
@@ -224,8 +231,8 @@ impl Instance {
             InstanceCommand::Deregister(deregister) => deregister.run().await,
             InstanceCommand::Heartbeat(heartbeat) => heartbeat.run().await,
             InstanceCommand::Update(update) => update.run().await,
-            InstanceCommand::Drain(args) => args.set_override("draining").await,
-            InstanceCommand::Maintenance(args) => args.set_override("maintenance").await,
+            InstanceCommand::Drain(args) => args.set_override(OutOfServiceState::Draining).await,
+            InstanceCommand::Maintenance(args) => args.set_override(OutOfServiceState::Maintenance).await,
             InstanceCommand::Resume(resume) => resume.run().await,
         }
     }
@@ -252,49 +259,38 @@ const COLUMNS: [&str; 14] = [
     "+METADATA",
 ];
 
-fn row(table: &mut Table, instance: &Value) {
-    let [app, id, state, zone, version] =
-        ["app", "id", "state", "zone", "version"].map(|field| or_dash(&instance[field]));
-    let [hostname, ttl, session, registered_at, last_heartbeat] =
-        ["hostname", "ttl", "session", "registered_at", "last_heartbeat"]
-            .map(|field| or_dash(&instance[field]));
-    let metadata = instance["metadata"].as_object().into_iter().flatten();
-    let metadata: Vec<_> =
-        metadata.map(|(key, value)| format!("{key}={}", str_or_dash(value))).collect();
-    let weight = instance["weight"].as_u64().map_or_else(|| "-".into(), |w| w.to_string());
+fn row(table: &mut Table, instance: &InstanceView) {
+    let metadata = instance.metadata.iter().map(|(key, value)| format!("{key}={value}"));
+    let metadata = metadata.collect::<Vec<_>>().join(",");
     table.row(&[
-        &app,
-        &id,
-        &address(instance),
-        &state,
-        &zone,
-        &version,
-        &weight,
-        &hostname,
-        &ttl,
-        &session,
-        &instance["incarnation"],
-        &registered_at,
-        &last_heartbeat,
-        &if metadata.is_empty() { "-".into() } else { metadata.join(",") },
+        &instance.app,
+        &instance.id,
+        &address(&instance.ip, instance.port),
+        &instance.state,
+        &dash_if_empty(&instance.zone),
+        &dash_if_empty(&instance.version),
+        &instance.weight,
+        &dash_if_empty(&instance.hostname),
+        &instance.ttl,
+        &instance.session,
+        &instance.incarnation,
+        &instance.registered_at,
+        &or_dash(instance.last_heartbeat.flatten()),
+        &dash_if_empty(&metadata),
     ]);
 }
 
-/// Returns "-" for missing and empty values, so that scripts can split rows at spaces.
-fn or_dash(value: &Value) -> &str {
-    match str_or_dash(value) {
-        "" => "-",
-        text => text,
-    }
+/// Returns "-" for an empty text, so that scripts can split rows at spaces.
+fn dash_if_empty(text: &str) -> &str {
+    if text.is_empty() { "-" } else { text }
 }
 
-pub(super) fn name(instance: &Value) -> String {
-    qualified(str_or_dash(&instance["app"]), str_or_dash(&instance["id"]))
+pub(super) fn name(instance: &InstanceView) -> String {
+    qualified(&instance.app, &instance.id)
 }
 
-fn source(target: &Target, call: Call) -> Source<'_> {
-    let items = Some("instances");
-    Source { target, call, items, columns: &COLUMNS, row, name, limit: None }
+fn source(target: &Target, call: Call) -> Source<'_, InstanceView> {
+    Source { target, call, columns: &COLUMNS, row, name }
 }
 
 impl List {
@@ -327,15 +323,10 @@ impl List {
         // For `--watch`, it is cheapest to print the watch's events directly. But the API cannot
         // filter a watch by `-q` or `--state`, so with these, read the whole list again after each
         // change.
-        match self.paging.follow.watch && self.q.is_none() && self.state.is_none() {
-            true => {
-                self.target.read(async |client| self.follow(client, request.clone()).await).await
-            }
-            false => {
-                let source = source(&self.target, call);
-                let source = Source { limit: self.paging.limit(), ..source };
-                source.show(self.paging.follow, request).await
-            }
+        if self.paging.follow.watch && self.q.is_none() && self.state.is_none() {
+            self.target.read(async |client| self.follow(client, request.clone()).await).await
+        } else {
+            source(&self.target, call).show_list::<InstanceList>(self.paging, request).await
         }
     }
 
@@ -381,31 +372,50 @@ impl List {
     }
 
     fn show_event(&self, table: &mut Table, event: &Event) -> Result<(), CommandError> {
-        let instance = match event.action {
-            Action::Put => event.value_as::<Value>().unwrap_or_default(),
-            Action::Delete => gone(event),
-        };
-        match (self.target.output, event.action) {
-            (Output::Json, _) => print_json(&instance.to_string()),
-            (Output::Name, Action::Put) => print_name(&name(&instance)),
-            (Output::Name, Action::Delete) => Ok(()),
-            (Output::Table | Output::Wide, _) => {
-                row(table, &instance);
+        if event.action == Action::Delete {
+            return self.show_gone(table, event);
+        }
+        match self.target.output {
+            Output::Json => print_json(&event.value_as::<Value>().unwrap_or_default().to_string()),
+            Output::Name => print_name(&qualified(&event.app, &event.id)),
+            Output::Table | Output::Wide => {
+                let unreadable = || format!("the event at {} has no instance", event.revision);
+                row(table, &event.value_as().ok_or_else(unreadable)?);
                 Ok(())
             }
         }
     }
-}
 
-/// Returns a placeholder for an instance that was deleted or no longer matches the filter. Its
-/// `state` field says why the instance is gone.
-fn gone(event: &Event) -> Value {
-    let reason = event.reason.as_deref().unwrap_or("deleted");
-    let state = format!("deleted, {reason}");
-    let incarnation = event.incarnation.map(|Incarnation(revision)| revision);
-    json!({
-        "app": event.app, "id": event.id, "incarnation": incarnation, "state": state, "deleted": true,
-    })
+    /// Shows a placeholder for an instance that was deleted or no longer matches the filter. Its
+    /// state says why the instance is gone.
+    fn show_gone(&self, table: &mut Table, event: &Event) -> Result<(), CommandError> {
+        let Event { app, id, incarnation, reason, .. } = event;
+        let state = format!("deleted, {}", reason.as_deref().unwrap_or("deleted"));
+        match self.target.output {
+            Output::Json => {
+                let gone = json!({
+                    "app": app, "id": id, "incarnation": incarnation, "state": state,
+                    "deleted": true,
+                });
+                print_json(&gone.to_string())
+            }
+            Output::Name => Ok(()),
+            Output::Table | Output::Wide => {
+                let incarnation = or_dash(*incarnation);
+                let cells = COLUMNS.map(|column| -> &dyn Display {
+                    match column {
+                        "APP" => app,
+                        "ID" => id,
+                        "STATE" => &state,
+                        "+>INCARNATION" => &incarnation,
+                        _ => &"-",
+                    }
+                });
+                table.row(&cells);
+                Ok(())
+            }
+        }
+    }
 }
 
 impl Show {
@@ -455,26 +465,24 @@ impl Show {
         let (app, _) = self.which.key()?;
         let kinds = vec!["instance".into()];
         let request = WatchRequest { apps: vec![app], kinds, ..WatchRequest::default() };
-        let source = Source { items: None, ..source(&self.target, call) };
-        source.show(self.follow, request).await
+        source(&self.target, call).show_object(self.follow, request).await
     }
 
     /// Shows the instance's row, its metadata, and any drain or maintenance that an operator set.
     async fn describe(&self, client: &Client, call: Call) -> Result<(), CommandError> {
-        let instance: Value = client.send(call).await?.json()?;
+        let instance: InstanceView = client.send(call).await?.json()?;
         let mut table = self.target.table(&COLUMNS);
         row(&mut table, &instance);
         let mut text = table.text();
-        if let Some(metadata) = instance["metadata"].as_object().filter(|all| !all.is_empty()) {
+        if instance.metadata.iter().next().is_some() {
             let mut table = self.target.table(&["METADATA", "VALUE"]);
-            metadata.iter().for_each(|(key, value)| table.row(&[key, &str_or_dash(value)]));
+            instance.metadata.iter().for_each(|(key, value)| table.row(&[&key, &value]));
             text += &format!("\n\n{}", table.text());
         }
-        if let Some(set) = instance.get("override") {
-            let [since, expires, reason] =
-                ["since", "expires", "reason"].map(|field| or_dash(&set[field]));
+        if let Some(set) = &instance.overridden {
             let mut table = self.target.table(&["OVERRIDE", "SINCE", "EXPIRES", "REASON"]);
-            table.row(&[&str_or_dash(&instance["state"]), &since, &expires, &reason]);
+            let (expires, reason) = (or_dash(set.expires), dash_if_empty(&set.reason));
+            table.row(&[&instance.state, &set.since, &expires, &reason]);
             text += &format!("\n\n{}", table.text());
         }
         print(&text)
@@ -488,9 +496,7 @@ impl Heartbeat {
             call = call.query("incarnation", incarnation);
         }
         let name = self.which.name()?;
-        let text = |renewed: Value| {
-            let [ttl, every] =
-                ["ttl", "heartbeat_interval"].map(|field| escaped(str_or_dash(&renewed[field])));
+        let text = |RenewedView { ttl, heartbeat_interval: every, .. }| {
             let name = escaped(&name);
             format!("heartbeat for instance {name} accepted; TTL {ttl}, heartbeat interval {every}")
         };
@@ -500,39 +506,38 @@ impl Heartbeat {
 
 impl Update {
     async fn run(self) -> Result<(), CommandError> {
-        let mut patch = json!({});
-        if let Some(weight) = self.weight {
-            patch["weight"] = weight.into();
-        }
-        for (key, value) in &self.metadata {
-            patch["metadata"][key] = value.as_str().into();
-        }
-        for key in &self.remove_metadata {
-            patch["metadata"][key] = Value::Null;
-        }
+        let added = self.metadata.iter().map(|(key, value)| (key.into(), Some(value.into())));
+        let removed = self.remove_metadata.iter().map(|key| (key.into(), None));
+        let metadata: BTreeMap<_, _> = added.chain(removed).collect();
+        let patch = PatchBody {
+            metadata: (!metadata.is_empty()).then_some(Some(metadata)),
+            weight: self.weight.map(|weight| Some(Integer(weight.into()))),
+            payload: None,
+        };
         let call = Call::patch(self.which.path(&[])?).json(&patch)?;
         let name = self.which.name()?;
-        let text = |answer: Value| {
-            format!("instance {} was updated at revision {}", escaped(&name), answer["revision"])
+        let text = |ChangedView { revision, .. }| {
+            format!("instance {} was updated at revision {revision}", escaped(&name))
         };
         self.target.send(call, &name, text).await
     }
 }
 
 impl Override {
-    async fn set_override(self, state: &str) -> Result<(), CommandError> {
-        let mut body = json!({"state": state, "reason": self.reason});
-        if let Some(expires) = &self.expires {
-            body["expires"] = expires.as_str().into();
-        }
+    async fn set_override(self, state: OutOfServiceState) -> Result<(), CommandError> {
+        let (reason, expires) = (Some(self.reason.into()), self.expires.map(Into::into));
+        let body = OverrideBody { state, reason, expires };
         // Check first that the instance exists. The API would also drain an unknown instance, but
         // on the command line an unknown name is most likely a typo.
         self.target.client()?.send(Call::get(self.which.path(&[])?)).await?;
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;
         let name = self.which.name()?;
-        let state = if state == "maintenance" { "in maintenance" } else { state };
-        let text = |answer: Value| {
-            format!("instance {} is {state} as of revision {}", escaped(&name), answer["revision"])
+        let state = match state {
+            OutOfServiceState::Draining => "draining",
+            OutOfServiceState::Maintenance => "in maintenance",
+        };
+        let text = |OverrideChanged { revision, .. }| {
+            format!("instance {} is {state} as of revision {revision}", escaped(&name))
         };
         self.target.send(call, &name, text).await
     }
@@ -545,7 +550,7 @@ impl Resume {
             call = call.query("reason", &self.reason);
         }
         let name = self.which.name()?;
-        let text = |_: Value| format!("override of instance {} removed", escaped(&name));
+        let text = |_: OverrideChanged| format!("override of instance {} removed", escaped(&name));
         self.target.send(call, &name, text).await
     }
 }

@@ -29,6 +29,8 @@ pub mod progress;
 mod quotas;
 mod ring;
 mod run_locked;
+#[cfg(test)]
+mod samples;
 mod service;
 mod session;
 mod shards;

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use roster_client::{Answer, Call, Client, Error, Item, Revision, Watch, WatchRequest};
-use serde_json::{Value, json};
+use roster_wire::list::Page;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::output::{
-    CommandError, Output, Target, note, output_closed, print, print_json, print_name,
+    CommandError, Output, Target, json_line, note, output_closed, print, print_json, print_name,
 };
 use crate::shutdown;
 use crate::table::Table;
@@ -29,18 +32,14 @@ const CHANGES_DELAY: Duration = Duration::from_millis(200);
 /// The delay before a failed read is retried while watching.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The request for a list or object, and how to show the results.
-pub(super) struct Source<'a> {
+/// The request for a list or object, and how to show objects of the type `T`.
+pub(super) struct Source<'a, T> {
     pub target: &'a Target,
     /// The request without limit and cursor.
     pub call: Call,
-    /// The field of the answer that holds the list; `None` if the answer is the object itself.
-    pub items: Option<&'static str>,
     pub columns: &'a [&'static str],
-    pub row: fn(&mut Table, &Value),
-    pub name: fn(&Value) -> String,
-    /// The maximum number of objects; `None` for all.
-    pub limit: Option<usize>,
+    pub row: fn(&mut Table, &T),
+    pub name: fn(&T) -> String,
 }
 
 /// Options of all list commands.
@@ -54,7 +53,7 @@ pub(super) struct Paging {
 }
 
 impl Paging {
-    pub fn limit(&self) -> Option<usize> {
+    fn limit(&self) -> Option<usize> {
         self.limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX))
     }
 }
@@ -76,33 +75,54 @@ pub(super) struct Follow {
     pub watch: bool,
 }
 
-impl Source<'_> {
-    /// Prints the current objects. With `--watch`, then prints the objects that change; `request`
-    /// selects the events that trigger a new read.
-    pub async fn show(self, follow: Follow, request: WatchRequest) -> Result<(), CommandError> {
-        self.target.read(async |client| self.show_with(client, follow, request.clone()).await).await
+impl<T: Serialize + DeserializeOwned> Source<'_, T> {
+    /// Prints a list that has pages of the type `P`. With `--watch`, then prints the objects that
+    /// change; `request` selects the events that trigger a new read.
+    pub async fn show_list<P: Page<Item = T>>(
+        self,
+        paging: Paging,
+        request: WatchRequest,
+    ) -> Result<(), CommandError> {
+        let show = async |client: &Client| {
+            if paging.follow.watch {
+                let read = async || self.read_list::<P>(client).await;
+                self.follow(client, request.clone(), read).await
+            } else {
+                self.print_list::<P>(client, paging.limit()).await
+            }
+        };
+        self.target.read(show).await
     }
 
-    async fn show_with(
-        &self,
-        client: &Client,
+    /// Like [`Self::show_list`], for an answer that is the object itself.
+    pub async fn show_object(
+        self,
         follow: Follow,
         request: WatchRequest,
     ) -> Result<(), CommandError> {
-        let mut table = self.target.table(self.columns);
-        if !follow.watch {
-            return self.print(client, &mut table).await;
-        }
-        let mut known = BTreeMap::new();
-        let read = async || {
-            let mut all = Vec::new();
-            let each = |_: &Answer, items| {
-                all.extend(items);
-                true
-            };
-            let revision = each_page(client, &self.call, self.items, self.name, None, each).await?;
-            Ok((all, revision))
+        let show = async |client: &Client| {
+            if follow.watch {
+                let read = async || {
+                    let answer = client.send(self.call.clone()).await?;
+                    Ok((vec![answer.json()?], answer.revision))
+                };
+                self.follow(client, request.clone(), read).await
+            } else {
+                let answer = client.send(self.call.clone()).await?;
+                self.show_page(&mut self.target.table(self.columns), &answer, &[answer.json()?])
+            }
         };
+        self.target.read(show).await
+    }
+
+    /// Prints the objects that `read` returns, and after each later read those that have changed.
+    async fn follow(
+        &self,
+        client: &Client,
+        request: WatchRequest,
+        read: impl AsyncFn() -> Result<(Vec<T>, Option<Revision>), Error>,
+    ) -> Result<(), CommandError> {
+        let (mut table, mut known) = (self.target.table(self.columns), BTreeMap::new());
         // Reading a single object fails once it is deleted. Treat that error as an empty list, so
         // that the object's row is shown as deleted.
         let show =
@@ -110,11 +130,30 @@ impl Source<'_> {
         show_each(client, request, read, show).await
     }
 
-    /// Prints all objects, page by page.
-    async fn print(&self, client: &Client, table: &mut Table) -> Result<(), CommandError> {
+    /// Returns all objects, and the revision of the first page.
+    async fn read_list<P: Page<Item = T>>(
+        &self,
+        client: &Client,
+    ) -> Result<(Vec<T>, Option<Revision>), Error> {
+        let mut all = Vec::new();
+        let revision = each_page::<P>(client, &self.call, self.name, None, |_, items| {
+            all.extend(items);
+            true
+        })
+        .await?;
+        Ok((all, revision))
+    }
+
+    /// Prints up to `limit` objects, page by page.
+    async fn print_list<P: Page<Item = T>>(
+        &self,
+        client: &Client,
+        limit: Option<usize>,
+    ) -> Result<(), CommandError> {
+        let mut table = self.target.table(self.columns);
         let mut shown = Ok(());
-        each_page(client, &self.call, self.items, self.name, self.limit, |answer, items| {
-            shown = self.show_page(table, answer, &items);
+        each_page::<P>(client, &self.call, self.name, limit, |answer, items| {
+            shown = self.show_page(&mut table, answer, &items);
             shown.is_ok()
         })
         .await?;
@@ -125,7 +164,7 @@ impl Source<'_> {
         &self,
         table: &mut Table,
         answer: &Answer,
-        items: &[Value],
+        items: &[T],
     ) -> Result<(), CommandError> {
         match self.target.output {
             Output::Json => print_json(&String::from_utf8_lossy(&answer.body)),
@@ -142,7 +181,7 @@ impl Source<'_> {
         &self,
         table: &mut Table,
         known: &mut BTreeMap<String, Rows>,
-        now: Vec<Value>,
+        now: Vec<T>,
     ) -> Result<(), CommandError> {
         let mut seen = BTreeMap::new();
         for item in now {
@@ -160,7 +199,7 @@ impl Source<'_> {
         if self.target.output.is_table() { print_next(table) } else { Ok(()) }
     }
 
-    fn rows(&self, item: &Value) -> Rows {
+    fn rows(&self, item: &T) -> Rows {
         let mut table = Table::new(self.columns);
         (self.row)(&mut table, item);
         table.take_rows()
@@ -169,12 +208,12 @@ impl Source<'_> {
     fn show_one(
         &self,
         table: &mut Table,
-        item: &Value,
+        item: &T,
         name: &str,
         rows: &Rows,
     ) -> Result<(), CommandError> {
         match self.target.output {
-            Output::Json => print_json(&item.to_string()),
+            Output::Json => print_json(&json_line(item)?),
             Output::Name => print_name(name),
             Output::Table | Output::Wide => {
                 table.add(rows.clone());
@@ -196,31 +235,26 @@ impl Source<'_> {
 }
 
 /// Fetches a list page by page, up to `limit` objects in total, and calls `each` for every page
-/// until it returns false. `items` names the field that holds the list; `None` if the answer is a
-/// single object. Returns the revision of the first page.
+/// until it returns false. Returns the revision of the first page.
 ///
 /// A cursor is valid only on the node that issued it. If the client fails over to another node, the
 /// list restarts from the first page at a newer revision. Objects that `each` has already received
 /// are then skipped; `name` identifies them.
-pub(super) async fn each_page(
+pub(super) async fn each_page<P: Page>(
     client: &Client,
     call: &Call,
-    items: Option<&str>,
-    name: fn(&Value) -> String,
+    name: fn(&P::Item) -> String,
     limit: Option<usize>,
-    mut each: impl FnMut(&Answer, Vec<Value>) -> bool,
+    mut each: impl FnMut(&Answer, Vec<P::Item>) -> bool,
 ) -> Result<Option<Revision>, Error> {
     let (mut cursor, mut left, mut revision) = (None::<String>, limit, None);
     let (mut seen, mut restarts) = (HashSet::new(), 0);
     loop {
-        let mut call = call.clone();
-        if items.is_some() {
-            // Request only as many objects as `limit` still allows. But if the list has restarted
-            // from its first page, request full pages: objects that were already seen are dropped
-            // below and do not count towards `limit`.
-            let size = left.filter(|_| restarts == 0).unwrap_or(PAGE);
-            call = call.query("limit", size.min(PAGE));
-        }
+        // Request only as many objects as `limit` still allows. But if the list has restarted from
+        // its first page, request full pages: objects that were already seen are dropped below and
+        // do not count towards `limit`.
+        let size = left.filter(|_| restarts == 0).unwrap_or(PAGE);
+        let mut call = call.clone().query("limit", size.min(PAGE));
         if let Some(cursor) = &cursor {
             call = call.query("cursor", cursor);
         }
@@ -232,19 +266,14 @@ pub(super) async fn each_page(
             result => result?,
         };
         revision = revision.or(answer.revision);
-        let mut page: Value = answer.json()?;
-        cursor = page["next_cursor"].as_str().map(str::to_owned);
-        if let Some(all) = items.and_then(|field| page[field].as_array_mut()) {
-            all.retain(|item| seen.insert(name(item)));
-            all.truncate(left.unwrap_or(usize::MAX));
-        }
+        let mut page: P = answer.json()?;
+        cursor = page.next_cursor().map(str::to_owned);
+        page.items_mut().retain(|item| seen.insert(name(item)));
+        page.items_mut().truncate(left.unwrap_or(usize::MAX));
         if restarts > 0 {
-            answer.body = page.to_string().into();
+            answer.body = json_line(&page).map_err(Error::Invalid)?.into();
         }
-        let items = match items {
-            Some(field) => serde_json::from_value(page[field].take()).unwrap_or_default(),
-            None => vec![page],
-        };
+        let items = std::mem::take(page.items_mut());
         left = left.map(|left| left.saturating_sub(items.len()));
         if !each(&answer, items) || cursor.is_none() || left == Some(0) {
             return Ok(revision);
@@ -401,6 +430,9 @@ async fn skip_changes(watch: &mut Watch) -> Result<(), CommandError> {
 
 #[cfg(test)]
 mod tests {
+    use roster_wire::list::LockList;
+    use roster_wire::lock::LockView;
+    use serde_json::Value;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -426,25 +458,29 @@ mod tests {
     #[tokio::test]
     async fn a_list_that_starts_again_has_each_object_once() {
         let page = |names: &[&str], next_cursor: Option<&str>| {
-            (200, json!({"locks": names, "next_cursor": next_cursor}))
+            let (holding, waiting, revision) = (0, 0, Revision(9));
+            let lock = |name: &&str| {
+                LockView { name: (*name).into(), holders: Vec::new(), holding, waiting, revision }
+            };
+            let locks: Vec<_> = names.iter().map(lock).collect();
+            (200, json!(LockList::new(locks, next_cursor.map(Into::into), revision)))
         };
         let client = client(vec![
             page(&["a", "c"], Some("c1")),
-            (410, json!({"code": "compacted"})),
+            (410, json!({"code": "compacted", "outcome": "none", "retryable": false})),
             page(&["a", "b", "c"], Some("c2")),
             page(&["d", "e"], None),
         ])
         .await;
-        let (call, name) = (Call::get("/v1/locks".into()), |lock: &Value| lock.to_string());
+        let (call, name) = (Call::get("/v1/locks".into()), |lock: &LockView| lock.name.clone());
         let mut pages = Vec::new();
-        each_page(&client, &call, Some("locks"), name, Some(4), |answer, locks| {
-            let body: Value = answer.json().expect("JSON");
-            assert_eq!(body["locks"], json!(locks));
-            pages.push(json!(locks));
+        each_page::<LockList>(&client, &call, name, Some(4), |answer, locks| {
+            assert_eq!(answer.json::<LockList>().expect("a page").locks, locks);
+            pages.push(locks.iter().map(name).collect::<Vec<_>>());
             true
         })
         .await
         .expect("a list");
-        assert_eq!(pages, [json!(["a", "c"]), json!(["b"]), json!(["d"])]);
+        assert_eq!(pages, [vec!["a", "c"], vec!["b"], vec!["d"]]);
     }
 }

@@ -7,7 +7,11 @@ use roster_client::{
     WatchRequest, new_idempotency_key, path,
 };
 use roster_registry::duration::Span;
-use serde_json::{Value, json};
+use roster_wire::list::LockList;
+use roster_wire::lock::{BrokenView, LockChanged, LockView, ReleaseBody};
+use roster_wire::scalar::Integer;
+use serde::Serialize;
+use serde_json::json;
 
 use crate::event_lines::escaped;
 use crate::lists::{Follow, List, Source, changes_of};
@@ -15,7 +19,7 @@ use crate::output::{CommandError, Output, Target, print, print_json, print_name}
 use crate::program::check_command;
 use crate::run_locked::LockedCommand;
 use crate::shutdown::Signals;
-use crate::table::{Table, str_or_dash};
+use crate::table::{Table, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Lock {
@@ -174,9 +178,8 @@ impl Lock {
     pub async fn run(self) -> Result<(), CommandError> {
         match self.what {
             LockCommand::List(List { paging, target }) => {
-                let source = source(&target, Call::get("/v1/locks".into()), Some("locks"));
-                let source = Source { limit: paging.limit(), ..source };
-                source.show(paging.follow, changes_of(&["lock"])).await
+                let source = source(&target, Call::get("/v1/locks".into()));
+                source.show_list::<LockList>(paging, changes_of(&["lock"])).await
             }
             LockCommand::Get(named) => named.get().await,
             LockCommand::Acquire(acquire) => acquire.run().await,
@@ -190,15 +193,15 @@ impl Lock {
 const COLUMNS: [&str; 6] = ["LOCK", "MODE", ">TOKEN", "SESSION", "OWNER", ">WAITING"];
 
 /// Adds a row for each holder.
-fn rows(table: &mut Table, lock: &Value) {
-    for holder in lock["holders"].as_array().into_iter().flatten() {
+fn rows(table: &mut Table, lock: &LockView) {
+    for holder in &lock.holders {
         table.row(&[
-            &str_or_dash(&lock["name"]),
-            &str_or_dash(&holder["mode"]),
-            &holder["fencing_token"],
-            &str_or_dash(&holder["session"]),
-            &str_or_dash(&holder["owner"]),
-            &lock["waiting"],
+            &lock.name,
+            &or_dash(holder.mode.map(|mode| mode.as_str())),
+            &or_dash(holder.fencing_token),
+            &holder.session,
+            &or_dash(holder.owner.as_ref()),
+            &lock.waiting,
         ]);
     }
 }
@@ -211,13 +214,12 @@ impl Named {
     async fn get(self) -> Result<(), CommandError> {
         let call = Call::get(path(&["v1", "locks", &self.name])?);
         let request = WatchRequest { locks: vec![self.name], ..WatchRequest::default() };
-        source(&self.target, call, None).show(self.follow, request).await
+        source(&self.target, call).show_object(self.follow, request).await
     }
 }
 
-fn source<'a>(target: &'a Target, call: Call, items: Option<&'static str>) -> Source<'a> {
-    let name = |lock: &Value| str_or_dash(&lock["name"]).to_owned();
-    Source { target, call, items, columns: &COLUMNS, row: rows, name, limit: None }
+fn source(target: &Target, call: Call) -> Source<'_, LockView> {
+    Source { target, call, columns: &COLUMNS, row: rows, name: |lock| lock.name.clone() }
 }
 
 impl Acquire {
@@ -278,13 +280,12 @@ pub(super) async fn release(
     target: &Target,
     path: String,
     name: &str,
-    body: &Value,
+    body: &impl Serialize,
     done: String,
 ) -> Result<(), CommandError> {
     let call = Call::post(path).json(body)?.idempotency_key(&new_idempotency_key())?;
-    target
-        .send(call, name, |answer: Value| format!("{done} at revision {}", answer["revision"]))
-        .await
+    let text = |LockChanged { revision, .. }| format!("{done} at revision {revision}");
+    target.send(call, name, text).await
 }
 
 /// Takes a lock or leadership away from its holders. Without a fencing token, the call is not
@@ -307,12 +308,9 @@ pub(super) async fn force_release(
         call = call.query("reason", reason);
     }
     target
-        .send(call, name, |answer: Value| {
-            let broken = answer["broken"].as_array().into_iter().flatten();
-            let sessions: Vec<_> =
-                broken.map(|holder| escaped(str_or_dash(&holder["session"]))).collect();
+        .send(call, name, |BrokenView { broken, revision, .. }| {
+            let sessions: Vec<_> = broken.iter().map(|holder| holder.session.to_string()).collect();
             let (name, sessions) = (escaped(name), sessions.join(", "));
-            let revision = &answer["revision"];
             format!("{what} {name} was taken from session {sessions} at revision {revision}")
         })
         .await
@@ -320,14 +318,11 @@ pub(super) async fn force_release(
 
 impl Release {
     async fn run(self) -> Result<(), CommandError> {
-        let mut body = json!({});
-        if let Some(fencing_token) = self.fencing_token {
-            body["fencing_token"] = json!(fencing_token);
-        }
-        if let Some(session) = &self.session {
-            body["session"] = json!(session);
-            body["owner"] = json!(self.owner.as_deref().unwrap_or_default());
-        }
+        let body = ReleaseBody {
+            fencing_token: self.fencing_token.map(|Revision(number)| Integer(number)),
+            owner: self.session.is_some().then(|| self.owner.unwrap_or_default().into()),
+            session: self.session.map(Into::into),
+        };
         let path = path(&["v1", "locks", &self.name, "release"])?;
         let done = format!("lock {} was released", escaped(&self.name));
         release(&self.target, path, &self.name, &body, done).await

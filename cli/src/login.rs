@@ -9,10 +9,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::connection::{CaOptions, Connection};
-use crate::event_lines::escaped;
 use crate::files::{self, PRIVATE};
 use crate::output::{CommandError, note, print};
-use crate::token::Caller;
+use crate::token::caller_text;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: roster login https://a.example:7400 --ca-file ca.crt")]
@@ -89,10 +88,10 @@ impl LoginCommand {
             token: Some(Token::Text(token.clone())),
         };
         let answer = connection.client()?.send(Call::get("/v1/whoami".into())).await?;
-        let caller: Caller = answer.json()?;
+        let caller = answer.json()?;
         Login { endpoint: endpoint.clone(), ca_file, token }.write(&path)?;
         note(&format!("commands now use {endpoint} with the token in {}", path.display()));
-        print(&escaped(&caller.to_string()))
+        print(&caller_text(&caller))
     }
 }
 

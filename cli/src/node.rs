@@ -2,11 +2,11 @@
 //! for maintenance.
 
 use roster_client::Call;
-use serde_json::{Value, json};
+use roster_wire::cluster::{ClusterView, MemberView, NodeChanged, Role, VotersBody, VotersChanged};
+use roster_wire::scalar::Integer;
 
 use crate::output::{CommandError, Output, Target, confirm, print, print_json, print_name};
-use crate::survey::{Cluster, Member};
-use crate::table::{Table, TableStyle};
+use crate::table::{Table, TableStyle, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Node {
@@ -114,7 +114,7 @@ impl Node {
 
 /// Sends an idempotent request that changes a node. `now` describes the result for the user.
 async fn change(target: &Target, call: Call, node: u64, now: &str) -> Result<(), CommandError> {
-    let text = |_: Value| format!("node {node} {now}");
+    let text = |_: NodeChanged| format!("node {node} {now}");
     target.send(call.idempotent(), &node.to_string(), text).await
 }
 
@@ -122,11 +122,11 @@ impl Voters {
     async fn run(self) -> Result<(), CommandError> {
         let Self { count, shrink, target } = self;
         let call = Call::put("/v1/cluster/voters".into()).query("shrink", shrink);
-        let text = |_: Value| match count {
+        let text = |_: VotersChanged| match count {
             1 => "one node will vote".to_owned(),
             _ => format!("{count} nodes will vote, as soon as enough nodes have caught up"),
         };
-        target.send(call.json(&json!({ "count": count }))?.idempotent(), "", text).await
+        target.send(call.json(&VotersBody { count: Integer(count) })?.idempotent(), "", text).await
     }
 }
 
@@ -141,7 +141,7 @@ impl Remove {
 
 async fn list(target: &Target) -> Result<(), CommandError> {
     let answer = target.client()?.send(Call::get("/v1/cluster".into())).await?;
-    let cluster: Cluster = answer.json()?;
+    let cluster: ClusterView = answer.json()?;
     match target.output {
         Output::Name => cluster.nodes.iter().try_for_each(|node| print_name(&node.id)),
         Output::Json => print_json(&String::from_utf8_lossy(&answer.body)),
@@ -149,11 +149,10 @@ async fn list(target: &Target) -> Result<(), CommandError> {
     }
 }
 
-fn table(cluster: &Cluster, style: TableStyle) -> String {
+fn table(cluster: &ClusterView, style: TableStyle) -> String {
     let mut table = Table::with(&["NODE", "ROLE", "API", ">LAG", "VERSION", "MAY STOP"], style);
     for node in &cluster.nodes {
-        let lag = node.lag.map_or_else(|| "-".into(), |lag| lag.to_string());
-        let version = node.version.as_deref().unwrap_or("-");
+        let (lag, version) = (or_dash(node.lag), or_dash(node.version.as_ref()));
         let may_stop = if node.may_stop { "yes" } else { "no" };
         table.row(&[&node.id, &role(node), &node.api, &lag, &version, &may_stop]);
     }
@@ -161,8 +160,8 @@ fn table(cluster: &Cluster, style: TableStyle) -> String {
 }
 
 /// Returns the text for a node's role in the cluster.
-pub(crate) fn role(node: &Member) -> String {
-    let role = node.role.as_deref().unwrap_or("unreachable");
+pub(crate) fn role(node: &MemberView) -> String {
+    let role = node.role.map_or("unreachable", Role::as_str);
     match node.drained {
         true => format!("{role}, drained"),
         false => role.to_owned(),

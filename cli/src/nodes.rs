@@ -3,28 +3,17 @@
 use std::time::Duration;
 
 use roster_client::{Answer, Call, Client, Error, Options, Outcome};
-use serde::Deserialize;
+use roster_wire::cluster::{ClusterView, MemberView, Role};
 
 use crate::connection::Connection;
 use crate::output::note;
-
-#[derive(Deserialize)]
-struct Cluster {
-    nodes: Vec<Member>,
-}
-
-#[derive(Deserialize)]
-struct Member {
-    api: String,
-    role: Option<String>,
-}
 
 /// Returns a connection to all nodes, at the addresses that the cluster reports.
 ///
 /// Returns `connection` unchanged if it uses an admin socket, or already has as many addresses as
 /// there are nodes: nodes in containers may report addresses that are unreachable from here.
 pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
-    let cluster: Cluster = read_cluster(connection).await?.json()?;
+    let cluster: ClusterView = read_cluster(connection).await?.json()?;
     match connection.nodes().len() == cluster.nodes.len() {
         true => Ok(connection.clone()),
         false => to_members(connection, cluster),
@@ -35,24 +24,24 @@ pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
 /// standbys (non-voting nodes) first and the leader last. A connection through an admin socket is
 /// returned unchanged.
 pub async fn find_followers(connection: &Connection) -> Result<Connection, Error> {
-    let mut cluster: Cluster = read_cluster(connection).await?.json()?;
+    let mut cluster: ClusterView = read_cluster(connection).await?.json()?;
     cluster.nodes.sort_by_key(expensive_work_order);
     to_members(connection, cluster)
 }
 
 /// Returns the sort key for choosing a node for expensive work, such as a backup. The leader sorts
 /// last, because slowing it down slows down the whole cluster.
-fn expensive_work_order(node: &Member) -> u8 {
-    match node.role.as_deref() {
-        Some("follower" | "standby") => 0,
-        Some("leader") => 2,
+fn expensive_work_order(node: &MemberView) -> u8 {
+    match node.role {
+        Some(Role::Follower | Role::Standby) => 0,
+        Some(Role::Leader) => 2,
         _ => 1,
     }
 }
 
 /// Returns a connection to the addresses that `cluster` reports for its members. If
 /// [`member_endpoints`] accepts none of them, returns `connection` unchanged.
-fn to_members(connection: &Connection, cluster: Cluster) -> Result<Connection, Error> {
+fn to_members(connection: &Connection, cluster: ClusterView) -> Result<Connection, Error> {
     if cluster.nodes.is_empty() && !connection.is_admin_socket() {
         return Err(Error::NoAnswer {
             endpoint: connection.endpoints.clone(),
@@ -90,7 +79,7 @@ pub(crate) fn member_endpoints<'a>(
 /// knows the members.
 async fn read_cluster(connection: &Connection) -> Result<Answer, Error> {
     let call = || Call::get("/v1/cluster".into());
-    let has_members = |answer: &Answer| answer.json().is_ok_and(|c: Cluster| !c.nodes.is_empty());
+    let has_members = |answer: &Answer| answer.json().is_ok_and(|c: ClusterView| !c.nodes.is_empty());
     let first = connection.client()?.send(call()).await?;
     if !has_members(&first) {
         for node in connection.nodes() {
@@ -110,18 +99,17 @@ pub fn client_without_retries(connection: &Connection) -> Result<Client, Error> 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use Role::{Follower, Leader, Outside, Standby};
 
     use super::*;
+    use crate::samples::member;
 
     #[test]
     fn the_leader_comes_after_followers_and_standbys() {
-        let roles = [Some("leader"), None, Some("standby"), Some("outside"), Some("follower")];
-        let nodes = roles.map(|role| json!({"api": "a:1", "role": role}));
-        let mut cluster: Cluster = serde_json::from_value(json!({"nodes": nodes})).expect("nodes");
-        cluster.nodes.sort_by_key(expensive_work_order);
-        let sorted: Vec<_> = cluster.nodes.iter().map(|node| node.role.as_deref()).collect();
-        let expected = [Some("standby"), Some("follower"), None, Some("outside"), Some("leader")];
-        assert_eq!(sorted, expected);
+        let roles = [Some(Leader), None, Some(Standby), Some(Outside), Some(Follower)];
+        let mut nodes = roles.map(|role| member(1, role));
+        nodes.sort_by_key(expensive_work_order);
+        let expected = [Some(Standby), Some(Follower), None, Some(Outside), Some(Leader)];
+        assert_eq!(nodes.map(|node| node.role), expected);
     }
 }

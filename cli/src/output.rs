@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::ValueEnum;
 use roster_client::{Answer, Call, Client, Error};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::connection::{Connection, ConnectionOptions};
@@ -319,6 +320,12 @@ pub(crate) fn print_json(json: &str) -> Result<(), CommandError> {
         true => print(&escaped_json(json)),
         false => print(json),
     }
+}
+
+/// Returns a message as one line of JSON, with its fields in alphabetical order.
+pub(crate) fn json_line(message: &impl Serialize) -> Result<String, String> {
+    let value = serde_json::to_value(message);
+    value.map(|value| value.to_string()).map_err(|e| format!("cannot print the answer: {e}"))
 }
 
 /// Prints a name for use by other commands; on a terminal, control characters are escaped.

@@ -3,9 +3,10 @@
 use std::str::FromStr;
 
 use roster_registry::quota::{Quota, Quotas};
-use serde::Deserialize;
+use roster_wire::token::UsageView;
 
 use crate::output::Target;
+use crate::table::or_dash;
 
 /// Units for limits and sizes, largest first.
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
@@ -31,15 +32,15 @@ impl FromStr for QuotaSetting {
         }
         let in_units =
             UNITS.iter().find_map(|(unit, size)| Some((limit.strip_suffix(unit)?, *size)));
-        let (number, size) = in_units.filter(|_| is_size(quota)).unwrap_or((limit, 1));
+        let (number, size) = in_units.filter(|_| is_size(name)).unwrap_or((limit, 1));
         let number = number.parse::<u64>().ok().and_then(|number| number.checked_mul(size));
         let wrong = || format!("{limit:?} is not a number, `default`, or a size such as 64MiB");
         Ok(Self(quota, Some(number.ok_or_else(wrong)?)))
     }
 }
 
-fn is_size(quota: Quota) -> bool {
-    matches!(quota, Quota::Bytes | Quota::BytesInFlight)
+fn is_size(quota: &str) -> bool {
+    [Quota::Bytes, Quota::BytesInFlight].map(Quota::as_str).contains(&quota)
 }
 
 pub(crate) fn changed(mut quotas: Quotas, settings: &[QuotaSetting]) -> Quotas {
@@ -52,43 +53,28 @@ pub(crate) fn changed(mut quotas: Quotas, settings: &[QuotaSetting]) -> Quotas {
     quotas
 }
 
-/// A quota with its use, as the cluster shows it.
-#[derive(Deserialize)]
-pub(crate) struct Usage {
-    quota: Quota,
-    used: u64,
-    limit: Option<u64>,
-}
-
-impl Usage {
-    pub fn is_limited(&self) -> bool {
-        self.limit.is_some()
-    }
-
-    fn amount(&self, amount: u64) -> String {
-        let unit = UNITS.iter().find(|(_, size)| is_size(self.quota) && amount >= *size);
-        match unit {
-            Some((unit, size)) if amount.is_multiple_of(*size) => {
-                format!("{}{unit}", amount / size)
-            }
-            Some((unit, size)) => format!("{:.1}{unit}", amount as f64 / *size as f64),
-            None => amount.to_string(),
-        }
+/// Formats an amount of a quota, with a unit if it is a size.
+fn amount_text(quota: &str, amount: u64) -> String {
+    let unit = UNITS.iter().find(|(_, size)| is_size(quota) && amount >= *size);
+    match unit {
+        Some((unit, size)) if amount.is_multiple_of(*size) => format!("{}{unit}", amount / size),
+        Some((unit, size)) => format!("{:.1}{unit}", amount as f64 / *size as f64),
+        None => amount.to_string(),
     }
 }
 
 /// Returns the use of one quota, for a table.
-pub(crate) fn used(usage: &[Usage], quota: Quota) -> String {
-    let found = usage.iter().find(|usage| usage.quota == quota);
-    found.map_or_else(|| "-".into(), |usage| usage.amount(usage.used))
+pub(crate) fn used(usage: &[UsageView], quota: Quota) -> String {
+    let found = usage.iter().find(|usage| usage.quota == quota.as_str());
+    or_dash(found.map(|usage| amount_text(&usage.quota, usage.used)))
 }
 
 /// Returns a table of quotas.
-pub(crate) fn rows(target: &Target, usage: &[Usage]) -> String {
+pub(crate) fn rows(target: &Target, usage: &[UsageView]) -> String {
     let mut table = target.table(&["QUOTA", ">USED", ">LIMIT"]);
-    for one in usage {
-        let limit = one.limit.map_or_else(|| "none".into(), |limit| one.amount(limit));
-        table.row(&[&one.quota, &one.amount(one.used), &limit]);
+    for UsageView { quota, used, limit } in usage {
+        let limit = limit.map_or_else(|| "none".into(), |limit| amount_text(quota, limit));
+        table.row(&[quota, &amount_text(quota, *used), &limit]);
     }
     table.text()
 }

@@ -1,16 +1,17 @@
 //! `roster ring`: owners of keys on an app's hash ring.
 
 use roster_client::{
-    Answer, Call, Client, Error, Revision, RingDescription, RingView, WatchRequest, path,
+    Answer, Call, Client, Error, Revision, RingDescription, WatchRequest, path,
 };
 use roster_registry::limits::RING_REPLICAS_MAX;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use roster_registry::names::InstanceId;
+use roster_wire::ring::{Joiner, KeyMoved, OwnersBody, OwnersList, OwnersOfKey, RingBody, RingChanged, RingView, SimulateBody, SimulatedView};
+use roster_wire::scalar::Integer;
 
 use crate::event_lines::escaped;
 use crate::lists::{Follow, show_and_watch};
-use crate::output::{CommandError, Output, Target, print, print_answer, print_json, print_name};
-use crate::table::str_or_dash;
+use crate::output::{CommandError, Output, Target, json_line, print, print_answer, print_json, print_name};
+use crate::table::or_dash;
 
 #[derive(Debug, clap::Args)]
 pub struct Ring {
@@ -90,9 +91,9 @@ struct Simulate {
     app: String,
     /// Id of a worker that would leave; can be repeated
     #[arg(long, value_name = "ID")]
-    leave: Vec<String>,
+    leave: Vec<InstanceId>,
     /// Id of a worker that would join, or change its weight (default 1); can be repeated
-    #[arg(long, value_name = "ID[=WEIGHT]")]
+    #[arg(long, value_name = "ID[=WEIGHT]", value_parser = joiner)]
     join: Vec<Joiner>,
     /// Key to check; can be repeated [default: a sample of 10,000 generated keys]
     #[arg(long = "key", value_name = "KEY")]
@@ -116,30 +117,18 @@ struct Create {
     target: Target,
 }
 
-/// A joining worker; without a weight, it has weight 1.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Joiner {
-    id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    weight: Option<u64>,
-}
-
-impl std::str::FromStr for Joiner {
-    type Err = String;
-
-    /// Parses `ID` or `ID=WEIGHT`; the last `=` separates them.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (id, weight) = match text.rsplit_once('=') {
-            None => (text, None),
-            Some((id, weight)) => match weight.parse() {
-                Ok(weight) => (id, Some(weight)),
-                Err(_) => return Err(format!("the weight {weight:?} is not a number")),
-            },
-        };
-        match id {
-            "" => Err("the id is missing".into()),
-            id => Ok(Self { id: id.into(), weight }),
-        }
+/// Parses a joining worker, `ID` or `ID=WEIGHT`; the last `=` separates them.
+pub(super) fn joiner(text: &str) -> Result<Joiner, String> {
+    let (id, weight) = match text.rsplit_once('=') {
+        None => (text, None),
+        Some((id, weight)) => match weight.parse() {
+            Ok(weight) => (id, Some(Integer(weight))),
+            Err(_) => return Err(format!("the weight {weight:?} is not a number")),
+        },
+    };
+    match id {
+        "" => Err("the id is missing".into()),
+        id => Ok(Joiner { id: InstanceId::new(id).map_err(|e| e.to_string())?, weight }),
     }
 }
 
@@ -160,17 +149,10 @@ fn ring_path(app: &str, more: &[&str]) -> Result<String, Error> {
     path(&[&["v1", "apps", app, "ring"], more].concat())
 }
 
-/// The API's answer to creating, changing, compacting or deleting a ring.
-#[derive(Deserialize)]
-struct Changed {
-    epoch: Option<u64>,
-    revision: u64,
-}
-
 impl App {
     async fn delete(self) -> Result<(), CommandError> {
         let call = Call::delete(ring_path(&self.app, &[])?);
-        let text = |Changed { revision, .. }| {
+        let text = |RingChanged { revision, .. }| {
             format!("the ring of {} was deleted at revision {revision}", escaped(&self.app))
         };
         self.target.send(call, &self.app, text).await
@@ -178,7 +160,7 @@ impl App {
 
     async fn compact(self) -> Result<(), CommandError> {
         let call = Call::post(ring_path(&self.app, &["compact"])?);
-        let text = |Changed { epoch, .. }| {
+        let text = |RingChanged { epoch, .. }| {
             let epoch = epoch.unwrap_or_default();
             format!("the ring of {} was compacted at epoch {epoch}", escaped(&self.app))
         };
@@ -193,24 +175,14 @@ impl Get {
         let request = WatchRequest { apps, kinds, ..WatchRequest::default() };
         let call = Call::get(ring_path(app, &[])?);
         show_and_watch(target, self.follow, request, call, |answer| {
-            print_answer(target.output, answer, app, || {
-                let LeftOut { left_out } = answer.json()?;
-                Ok(ring_text(target, &answer.json()?, &left_out))
-            })
+            print_answer(target.output, answer, app, || Ok(ring_text(target, &answer.json()?)))
         })
         .await
     }
 }
 
-/// Workers that do not fit on the ring because it is full.
-#[derive(Deserialize)]
-struct LeftOut {
-    #[serde(default)]
-    left_out: Vec<String>,
-}
-
-fn ring_text(target: &Target, ring: &RingDescription, left_out: &[String]) -> String {
-    let RingDescription { group, epoch, seed, replicas, workers, slots, .. } = ring;
+fn ring_text(target: &Target, RingView { description, left_out }: &RingView) -> String {
+    let RingDescription { group, epoch, seed, replicas, workers, slots, .. } = description;
     let vacant = slots.iter().filter(|holder| **holder < 0).count();
     let total: u64 = workers.iter().map(|(_, weight)| weight).sum();
     let mut table = target.table(&["WORKER", ">WEIGHT", ">SHARE"]);
@@ -241,10 +213,8 @@ impl Lookup {
         if self.local {
             return self.target.read(async |client| self.compute(client).await).await;
         }
-        let mut body = json!({"keys": self.keys});
-        if let Some(replicas) = self.replicas {
-            body["replicas"] = replicas.into();
-        }
+        let (keys, replicas) = (self.keys.iter().collect(), self.replicas.map(Integer));
+        let body = OwnersBody { keys, replicas, epoch: None };
         let call = Call::post(ring_path(&self.app, &["owners"])?).json(&body)?;
         self.target.show(call, &self.app, |found| self.text(found)).await
     }
@@ -252,27 +222,26 @@ impl Lookup {
     /// Fetches the ring and computes the keys' owners in this process, for `--local`.
     async fn compute(&self, client: &Client) -> Result<(), CommandError> {
         let named = self.replicas.map(replicas_within_limits).transpose()?;
-        let view: RingView = client.ring(&self.app).await?;
+        let view = client.ring(&self.app).await?;
         let replicas = named.map_or(view.replicas(), usize::from);
         let results = self.keys.iter().map(|key| {
-            let owners = view.owners(key.as_bytes(), replicas);
-            Owners { owners: owners.into_iter().map(str::to_owned).collect() }
+            // A worker whose id is not valid cannot be on a ring.
+            let owners = view.owners(key.as_bytes(), replicas).into_iter();
+            OwnersOfKey { owners: owners.filter_map(|id| id.parse().ok()).collect() }
         });
-        let found = Found { epoch: view.epoch().0, results: results.collect() };
+        let found = OwnersList { epoch: view.epoch(), results: results.collect() };
         match self.target.output {
-            Output::Json => print_json(&json!(found).to_string()),
+            Output::Json => print_json(&json_line(&found)?),
             Output::Name => print_name(&self.app),
             Output::Table | Output::Wide => print(&self.text(found)),
         }
     }
 
-    fn text(&self, found: Found) -> String {
+    fn text(&self, found: OwnersList) -> String {
         let mut table = self.target.table(&["KEY", "OWNERS"]);
-        for (key, Owners { owners }) in self.keys.iter().zip(&found.results) {
-            let owners = match owners.is_empty() {
-                true => "(no workers)".into(),
-                false => owners.join(", "),
-            };
+        for (key, OwnersOfKey { owners }) in self.keys.iter().zip(&found.results) {
+            let owners: Vec<_> = owners.iter().map(InstanceId::as_str).collect();
+            let owners = if owners.is_empty() { "(no workers)".into() } else { owners.join(", ") };
             table.row(&[key, &owners]);
         }
         format!("epoch {}\n{}", found.epoch, table.text())
@@ -288,51 +257,18 @@ fn replicas_within_limits(replicas: u64) -> Result<u8, Error> {
     })
 }
 
-#[derive(serde::Serialize, Deserialize)]
-struct Found {
-    epoch: u64,
-    results: Vec<Owners>,
-}
-
-#[derive(serde::Serialize, Deserialize)]
-struct Owners {
-    owners: Vec<String>,
-}
-
 impl Simulate {
     async fn run(self) -> Result<(), CommandError> {
-        let mut body = json!({"leave": self.leave, "join": self.join});
-        if !self.keys.is_empty() {
-            body["keys"] = self.keys.clone().into();
-        }
+        let keys = (!self.keys.is_empty()).then(|| self.keys.iter().collect());
+        let body = SimulateBody { leave: Some(self.leave), join: Some(self.join), keys };
         let call = Call::post(ring_path(&self.app, &["simulate"])?).json(&body)?;
         let text = |simulated| simulated_text(&self.target, &simulated);
         self.target.show(call, &self.app, text).await
     }
 }
 
-#[derive(Deserialize)]
-struct Simulated {
-    epoch: u64,
-    keys: u64,
-    moved: u64,
-    moves: Vec<Value>,
-    #[serde(default)]
-    moves_left_off: u64,
-    workers: Vec<Share>,
-}
-
-#[derive(Deserialize)]
-struct Share {
-    id: String,
-    weight_before: u64,
-    weight_after: u64,
-    share_before: f64,
-    share_after: f64,
-}
-
-fn simulated_text(target: &Target, simulated: &Simulated) -> String {
-    let Simulated { epoch, keys, moved, moves, moves_left_off, workers } = simulated;
+fn simulated_text(target: &Target, simulated: &SimulatedView) -> String {
+    let SimulatedView { epoch, keys, moved, moves, moves_left_off, workers } = simulated;
     let part = percent(*moved as f64 / (*keys).max(1) as f64);
     let mut text = format!("epoch {epoch}: {moved} of {keys} keys would move ({part})\n\n");
     if *moved > 0 && workers.iter().all(|worker| worker.weight_after == 0) {
@@ -346,12 +282,8 @@ fn simulated_text(target: &Target, simulated: &Simulated) -> String {
     text += &table.text();
     if !moves.is_empty() {
         let mut table = target.table(&["KEY", "FROM", "TO"]);
-        for one in moves {
-            table.row(&[
-                &str_or_dash(&one["key"]),
-                &str_or_dash(&one["from"]),
-                &str_or_dash(&one["to"]),
-            ]);
+        for KeyMoved { key, from, to } in moves {
+            table.row(&[&or_dash(key.key.as_ref()), &or_dash(from.as_ref()), &or_dash(to.as_ref())]);
         }
         text += &format!("\n\n{}", table.text());
     }
@@ -398,19 +330,13 @@ impl Create {
     }
 
     fn put(&self, seed: Option<u64>, replicas: Option<u64>) -> Result<Call, Error> {
-        let mut body = json!({});
-        if let Some(seed) = seed {
-            body["seed"] = seed.into();
-        }
-        if let Some(replicas) = replicas {
-            body["replicas"] = replicas.into();
-        }
+        let body = RingBody { seed: seed.map(Integer), replicas: replicas.map(Integer) };
         Call::put(ring_path(&self.app, &[])?).json(&body)
     }
 
     fn print_changed(&self, answer: &Answer, what: &str) -> Result<(), CommandError> {
         print_answer(self.target.output, answer, &self.app, || {
-            let Changed { epoch, .. } = answer.json()?;
+            let RingChanged { epoch, .. } = answer.json()?;
             Ok(self.text(what, epoch.unwrap_or_default()))
         })
     }
@@ -418,12 +344,12 @@ impl Create {
     /// Reports that nothing had to be changed. With `-o json`, prints the same fields as after a
     /// change, so that scripts can treat both cases alike.
     fn print_unchanged(&self, there: &Answer, ring: &RingDescription) -> Result<(), CommandError> {
-        let Revision(epoch) = ring.epoch;
+        let epoch = ring.epoch;
         match self.target.output {
             Output::Json => {
                 let revision = there.revision.unwrap_or(ring.epoch);
-                let answer = json!({"app": self.app, "epoch": epoch, "revision": revision});
-                print_json(&answer.to_string())
+                let answer = RingChanged { app: self.app.clone(), epoch: Some(epoch), revision };
+                print_json(&json_line(&answer)?)
             }
             Output::Name => print_name(&self.app),
             Output::Table | Output::Wide => {
@@ -433,7 +359,7 @@ impl Create {
         }
     }
 
-    fn text(&self, what: &str, epoch: u64) -> String {
+    fn text(&self, what: &str, epoch: Revision) -> String {
         format!("the ring of {} {what}; epoch {epoch}", escaped(&self.app))
     }
 }
@@ -444,8 +370,9 @@ mod tests {
 
     #[test]
     fn a_joiner_may_have_a_weight_and_an_id_with_an_equals_sign() {
-        let joiner = |text: &str| text.parse::<Joiner>();
-        let expect = |id: &str, weight| Ok(Joiner { id: id.into(), weight });
+        let expect = |id: &str, weight: Option<u64>| {
+            Ok(Joiner { id: id.parse().expect("an id"), weight: weight.map(Integer) })
+        };
         assert_eq!(joiner("f9"), expect("f9", None));
         assert_eq!(joiner("f9=4"), expect("f9", Some(4)));
         assert_eq!(joiner("zone=a=4"), expect("zone=a", Some(4)));

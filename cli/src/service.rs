@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use roster_client::{Call, Client, Error};
-use serde_json::{Value, json};
+use roster_wire::instance::InstanceView;
+use roster_wire::list::InstanceList;
+use roster_wire::scalar::Moment;
+use serde_json::json;
 
 use crate::instance;
 use crate::lists::each_page;
 use crate::output::{CommandError, Output, Target, print, print_json, print_name};
-use crate::table::{Table, TableStyle, str_or_dash};
+use crate::table::{Table, TableStyle, or_dash};
 
 /// Filter for the instances that the Nova driver registers.
 const NOVA_FILTER: &str = r#"metadata.servicegroup == "nova""#;
@@ -43,7 +46,7 @@ struct List {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Row {
     zone: String,
-    updated_at: Option<String>,
+    updated_at: Option<Moment>,
     processes: usize,
 }
 
@@ -76,8 +79,8 @@ impl List {
         let call = Call::get("/v1/instances".into()).query("filter", NOVA_FILTER);
         let mut rows = Rows::new();
         let call = call.query("heartbeats", true);
-        each_page(client, &call, Some("instances"), instance::name, None, |_, page| {
-            let is_listed = |one: &&Value| str_or_dash(&one["app"]).starts_with(&self.prefix);
+        each_page::<InstanceList>(client, &call, instance::name, None, |_, page| {
+            let is_listed = |one: &&InstanceView| one.app.starts_with(&self.prefix);
             fold(&mut rows, page.iter().filter(is_listed));
             true
         })
@@ -89,15 +92,15 @@ impl List {
 /// Rows by binary and host.
 type Rows = BTreeMap<(String, String), Row>;
 
-fn fold<'a>(rows: &mut Rows, instances: impl Iterator<Item = &'a Value>) {
+fn fold<'a>(rows: &mut Rows, instances: impl Iterator<Item = &'a InstanceView>) {
     for instance in instances {
-        let text = |name: &str| str_or_dash(&instance["metadata"][name]).to_owned();
+        let text = |name: &str| or_dash(instance.metadata.get(name));
         let row = rows.entry((text("binary"), text("host"))).or_default();
-        let last_heartbeat = instance["last_heartbeat"].as_str().map(str::to_owned);
+        let last_heartbeat = instance.last_heartbeat.flatten();
         // If a service's processes report different zones, the one with the latest heartbeat
-        // counts. The times are RFC 3339 strings in UTC, so they can be compared as text.
+        // counts.
         if row.processes == 0 || last_heartbeat > row.updated_at {
-            row.zone = instance["zone"].as_str().unwrap_or_default().to_owned();
+            row.zone = instance.zone.to_string();
             row.updated_at = last_heartbeat;
         }
         row.processes += 1;
@@ -108,16 +111,16 @@ fn as_table(rows: &Rows, style: TableStyle) -> String {
     let mut table =
         Table::with(&["Binary", "Host", "Zone", "Status", "State", "Updated_At"], style);
     for ((binary, host), row) in rows {
-        let updated_at = row.updated_at.as_deref().map_or_else(|| "-".into(), to_seconds);
+        let updated_at = or_dash(row.updated_at.map(to_seconds));
         table.row(&[binary, host, &row.zone, &"-", &":-)", &updated_at]);
     }
     table.text()
 }
 
 /// Converts `2026-11-21T20:36:17.350Z` to the format of `nova-manage`, `2026-11-21 20:36:17`.
-fn to_seconds(time: &str) -> String {
-    let whole = time.split(['.', 'Z']).next().unwrap_or(time);
-    whole.replacen('T', " ", 1)
+fn to_seconds(moment: Moment) -> String {
+    let time = humantime::format_rfc3339_seconds(moment.time()).to_string();
+    time.trim_end_matches('Z').replacen('T', " ", 1)
 }
 
 fn as_json((binary, host): &(String, String), row: &Row) -> String {
@@ -131,15 +134,20 @@ fn as_json((binary, host): &(String, String), row: &Row) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
-    fn process(app: &str, id: &str, state: &str, heartbeat: &str) -> Value {
+    fn process(app: &str, id: &str, state: &str, heartbeat: &str) -> InstanceView {
         let (host, pid) = id.split_once('/').expect("host/pid");
         let binary = app.replace('.', "-");
-        json!({
+        let instance = json!({
             "app": app, "id": id, "zone": "nova", "state": state, "last_heartbeat": heartbeat,
             "metadata": {"servicegroup": "nova", "binary": binary, "host": host, "pid": pid},
-        })
+            "incarnation": 7, "ip": "", "port": 0, "hostname": "", "version": "", "weight": 1,
+            "payload": "", "ttl": "30s", "session": "4", "registered_at": heartbeat, "revision": 7,
+        });
+        serde_json::from_value(instance).expect("an instance")
     }
 
     #[test]

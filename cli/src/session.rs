@@ -1,10 +1,12 @@
 //! `roster session`: sessions, which keep instances, locks and candidacies alive with one
 //! heartbeat.
 
-use roster_client::{Call, Error, HeartbeatStatus, SessionSettings, path, session_number};
-use roster_registry::duration::{self, Span};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use roster_client::{Call, Error, HeartbeatStatus, Revision, SessionSettings, path, session_number};
+use roster_registry::duration::Span;
+use roster_wire::heartbeat::RenewedView;
+use roster_wire::list::SessionList;
+use roster_wire::session::{SessionClosed, SessionView};
+use serde_json::json;
 use tokio::time::{Duration, Instant, sleep_until};
 
 use crate::event_lines::escaped;
@@ -13,7 +15,7 @@ use crate::output::{
     CommandError, Output, Target, note, print, print_answer, print_json, print_name, qualified,
 };
 use crate::shutdown;
-use crate::table::{Table, str_or_dash};
+use crate::table::{Table, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Session {
@@ -116,29 +118,22 @@ async fn list_sessions(List { paging, target }: List) -> Result<(), CommandError
     let source = Source {
         target: &target,
         call: Call::get("/v1/sessions".into()),
-        items: Some("sessions"),
         columns: &["SESSION", "NAME", "TTL", "KEEPS"],
-        row: |table, session| {
-            let [id, name, ttl] =
-                ["session", "name", "ttl"].map(|field| str_or_dash(&session[field]));
-            table.row(&[&id, &name, &ttl, &owned_text(session)]);
+        row: |table, session: &SessionView| {
+            table.row(&[&session.session, &session.name, &session.ttl, &owned_text(session)]);
         },
-        name: |session| str_or_dash(&session["session"]).to_owned(),
-        limit: paging.limit(),
+        name: |session| session.session.to_string(),
     };
-    source.show(paging.follow, changes_of(&["instance", "lock", "election"])).await
+    source.show_list::<SessionList>(paging, changes_of(&["instance", "lock", "election"])).await
 }
 
 /// Lists the instances, locks and elections that end with a session, in one line.
-fn owned_text(session: &Value) -> String {
-    let list = |field: &str| session[field].as_array().into_iter().flatten();
-    let instances =
-        list("instances").map(|it| qualified(str_or_dash(&it["app"]), str_or_dash(&it["id"])));
-    let named =
-        |kind, field| list(field).map(move |it| format!("{kind} {}", str_or_dash(&it["name"])));
-    let mut parts: Vec<String> =
-        instances.chain(named("lock", "locks")).chain(named("election", "elections")).collect();
-    if let Some(left_off @ 1..) = session["left_off"].as_u64() {
+fn owned_text(session: &SessionView) -> String {
+    let instances = session.instances.iter().map(|held| qualified(&held.app, &held.id));
+    let locks = session.locks.iter().map(|lock| format!("lock {}", lock.name));
+    let elections = session.elections.iter().map(|election| format!("election {}", election.name));
+    let mut parts: Vec<String> = instances.chain(locks).chain(elections).collect();
+    if let Some(left_off @ 1..) = session.left_off {
         parts.push(format!("{left_off} more"));
     }
     if parts.is_empty() { "-".into() } else { parts.join(", ") }
@@ -173,53 +168,35 @@ impl Show {
         let source = Source {
             target: &self.target,
             call: Call::get(session_path(&self.session, &[])?),
-            items: None,
             columns: &["SESSION", "NAME", "TTL", "TYPE", "OBJECT", "+>FENCING TOKEN"],
             row: rows,
-            name: |session| str_or_dash(&session["session"]).to_owned(),
-            limit: None,
+            name: |session| session.session.to_string(),
         };
-        source.show(self.follow, changes_of(&["instance", "lock", "election"])).await
+        source.show_object(self.follow, changes_of(&["instance", "lock", "election"])).await
     }
 }
 
 /// Adds a row for each object that depends on the session, or one row if there are none.
-fn rows(table: &mut Table, session: &Value) {
-    let [id, name, ttl] = ["session", "name", "ttl"].map(|field| str_or_dash(&session[field]));
-    let mut is_empty = true;
-    let mut row = |kind: &str, what: &str, fencing_token: &Value| {
-        is_empty = false;
-        let fencing_token = fencing_token
-            .as_u64()
-            .map_or_else(|| "-".into(), |fencing_token| fencing_token.to_string());
-        table.row(&[&id, &name, &ttl, &kind, &what, &fencing_token]);
+fn rows(table: &mut Table, session: &SessionView) {
+    let SessionView { session: id, name, ttl, instances, locks, elections, .. } = session;
+    let mut row = |kind: &str, what: &str, fencing_token: Option<Revision>| {
+        table.row(&[id, name, ttl, &kind, &what, &or_dash(fencing_token)]);
     };
-    let list = |field: &str| session[field].as_array().cloned().unwrap_or_default();
-    for instance in list("instances") {
-        let what = qualified(str_or_dash(&instance["app"]), str_or_dash(&instance["id"]));
-        row("instance", &what, &Value::Null);
+    for instance in instances {
+        row("instance", &qualified(&instance.app, &instance.id), None);
     }
-    for lock in list("locks") {
-        let kind = if lock["fencing_token"].is_null() { "lock, waiting" } else { "lock" };
-        row(kind, str_or_dash(&lock["name"]), &lock["fencing_token"]);
+    for lock in locks {
+        let kind = if lock.fencing_token.is_some() { "lock" } else { "lock, waiting" };
+        row(kind, &lock.name, lock.fencing_token);
     }
-    for election in list("elections") {
-        let kind = if election["fencing_token"].is_null() {
-            "election, candidate"
-        } else {
-            "election, leader"
-        };
-        row(kind, str_or_dash(&election["name"]), &election["fencing_token"]);
+    for election in elections {
+        let leads = election.fencing_token.is_some();
+        let kind = if leads { "election, leader" } else { "election, candidate" };
+        row(kind, &election.name, election.fencing_token);
     }
-    if is_empty {
-        table.row(&[&id, &name, &ttl, &"-", &"-", &"-"]);
+    if instances.is_empty() && locks.is_empty() && elections.is_empty() {
+        row("-", "-", None);
     }
-}
-
-/// The answer to a heartbeat.
-#[derive(Deserialize)]
-struct Renewed {
-    heartbeat_interval: String,
 }
 
 impl KeepAlive {
@@ -264,8 +241,7 @@ impl KeepAlive {
                         let text = || Ok(format!("session {id} renewed"));
                         print_answer(self.target.output, &answer, session, text)?;
                     }
-                    let Renewed { heartbeat_interval } = answer.json()?;
-                    duration::parse(&heartbeat_interval).unwrap_or(RETRY_DELAY)
+                    answer.json::<RenewedView>()?.heartbeat_interval.duration()
                 }
                 Err(error) if error.is_retryable() && !is_first && !self.once => {
                     note(&format!("heartbeat failed, retrying: {error}"));
@@ -304,8 +280,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Destroy {
     async fn run(self) -> Result<(), CommandError> {
         let call = Call::delete(session_path(&self.session, &[])?);
-        let text = |ended: Value| {
-            let (instances, revision) = (&ended["instances"], &ended["revision"]);
+        let text = |SessionClosed { instances, revision, .. }| {
             let id = escaped(&self.session);
             format!(
                 "session {id} was closed, {instances} instances deregistered at revision {revision}"

@@ -2,17 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use roster_client::{Call, Client, Error, Revision, ShardToken, path};
+use roster_client::{Call, Client, Error, Revision, path};
 use roster_registry::duration::Span;
-use serde_json::{Value, json};
+use roster_registry::names::{AppName, InstanceId, ShardId};
+use roster_wire::assignment::{ReleaseBody, ReleaseView, Releasing, SetShardView, WorkerLine};
+use roster_wire::list::{SetShardList, ShardSetList, WorkerList};
+use roster_wire::ring::Joiner;
+use roster_wire::scalar::Integer;
+use roster_wire::shard_set::{JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView};
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::event_lines::escaped;
 use crate::lists::{
     Follow, List as AllSets, Paging, Source, changes_of, each_page, show_and_watch,
 };
 use crate::output::{CommandError, Output, Target, note, print_answer, print_json};
-use crate::ring::Joiner;
-use crate::table::{Table, address, str_or_dash};
+use crate::ring::joiner;
+use crate::table::{Table, address, or_dash};
 
 #[derive(Debug, clap::Args)]
 pub struct Shards {
@@ -118,11 +125,11 @@ struct Plan {
     /// Name of the shard set, which divides instances (its shards) among workers
     set: String,
     /// Id of a worker that would join, or change its weight (default 1); can be repeated
-    #[arg(long, value_name = "ID[=WEIGHT]")]
+    #[arg(long, value_name = "ID[=WEIGHT]", value_parser = joiner)]
     join: Vec<Joiner>,
     /// Id of a worker that would leave; can be repeated
     #[arg(long, value_name = "ID")]
-    leave: Vec<String>,
+    leave: Vec<InstanceId>,
     #[command(flatten)]
     target: Target,
 }
@@ -133,7 +140,7 @@ struct Release {
     set: String,
     /// Names of the shards, as printed by `roster shards list`
     #[arg(required = true, value_name = "SHARD")]
-    shards: Vec<String>,
+    shards: Vec<ShardId>,
     /// Fail unless the shards are held with this fencing token: the number in the column TOKEN of
     /// `roster shards list`, which changes whenever a shard is reassigned
     #[arg(long, value_name = "NUMBER")]
@@ -148,7 +155,7 @@ struct Create {
     set: String,
     /// App whose instances are the workers
     #[arg(long, value_name = "APP")]
-    workers: String,
+    workers: AppName,
     /// Apps whose instances are the shards; '*' for all except the workers' app
     #[arg(long, required = true, value_delimiter = ',', value_name = "APP,…")]
     apps: Vec<String>,
@@ -225,29 +232,32 @@ impl List {
         let source = Source {
             target: &self.target,
             call,
-            items: Some("shards"),
             columns: &["SHARD", "ADDRESS", "HOLDER", ">TOKEN", "NEXT", "STATE"],
             row: shard_row,
             name: shard_name,
-            limit: self.paging.limit(),
         };
-        source.show(self.paging.follow, request).await
+        source.show_list::<SetShardList>(self.paging, request).await
     }
 }
 
-fn shard_row(table: &mut Table, shard: &Value) {
-    let [name, holder, next] = ["shard", "holder", "next"].map(|field| str_or_dash(&shard[field]));
-    let (address, state) = (address(shard), shard_state(shard));
-    table.row(&[&name, &address, &holder, &shard["fencing_token"], &next, &state]);
+fn shard_row(table: &mut Table, shard: &SetShardView) {
+    table.row(&[
+        &shard.shard,
+        &address(shard.ip.as_deref().unwrap_or_default(), shard.port.unwrap_or(0)),
+        &or_dash(shard.holder.as_ref()),
+        &shard.fencing_token,
+        &or_dash(shard.next.as_ref()),
+        &shard_state(shard),
+    ]);
 }
 
-fn shard_name(shard: &Value) -> String {
-    str_or_dash(&shard["shard"]).to_owned()
+fn shard_name(shard: &SetShardView) -> String {
+    shard.shard.clone()
 }
 
-fn shard_state(shard: &Value) -> &'static str {
-    match (shard["deleted"].as_bool(), shard["holder"].is_string(), shard["next"].is_string()) {
-        (Some(true), _, _) => "deleted, held",
+fn shard_state(shard: &SetShardView) -> &'static str {
+    match (shard.deleted, shard.holder.is_some(), shard.next.is_some()) {
+        (true, _, _) => "deleted, held",
         (_, false, _) => "unassigned",
         (_, true, true) => "moving",
         (_, true, false) => "held",
@@ -271,21 +281,17 @@ impl Workers {
         let source = Source {
             target: &self.target,
             call: Call::get(set_path(&self.set, &["workers"])?),
-            items: Some("workers"),
             columns: &columns,
             row: worker_row,
-            name: |worker| str_or_dash(&worker["id"]).to_owned(),
-            limit: self.paging.limit(),
+            name: |worker| worker.id.clone(),
         };
-        source.show(self.paging.follow, request).await
+        source.show_list::<WorkerList>(self.paging, request).await
     }
 }
 
-fn worker_row(table: &mut Table, worker: &Value) {
-    let [id, state, zone] = ["id", "state", "zone"].map(|field| str_or_dash(&worker[field]));
-    let numbers = ["weight", "held", "incoming", "revoking", "load"];
-    let [weight, held, incoming, revoking, load] = numbers.map(|name| &worker[name]);
-    table.row(&[&id, &address(worker), &state, &zone, weight, held, incoming, revoking, load]);
+fn worker_row(table: &mut Table, worker: &WorkerLine) {
+    let WorkerLine { id, ip, port, state, zone, weight, held, incoming, revoking, load } = worker;
+    table.row(&[id, &address(ip, *port), state, zone, weight, held, incoming, revoking, load]);
 }
 
 async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandError> {
@@ -306,44 +312,34 @@ async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandErr
     let source = Source {
         target: &target,
         call: Call::get("/v1/shard-sets".into()),
-        items: Some("shard_sets"),
         columns: &columns,
         row: sets_row,
-        name: |set| str_or_dash(&set["set"]).to_owned(),
-        limit: paging.limit(),
+        name: |set| set.set.clone(),
     };
-    source.show(paging.follow, request).await
+    source.show_list::<ShardSetList>(paging, request).await
 }
 
-fn sets_row(table: &mut Table, set: &Value) {
-    let counts = &set["counts"];
-    let numbers = ["shards", "assigned", "pending", "unassigned", "suspect", "available_workers"];
-    let [shards, assigned, pending, unassigned, suspect, available] =
-        numbers.map(|name| &counts[name]);
+fn sets_row(table: &mut Table, set: &ShardSetView) {
     table.row(&[
-        &str_or_dash(&set["set"]),
-        &str_or_dash(&set["workers"]),
-        shards,
-        assigned,
-        pending,
-        unassigned,
-        suspect,
-        available,
+        &set.set,
+        &set.workers,
+        &set.counts.shards,
+        &set.counts.assigned,
+        &set.counts.pending,
+        &set.counts.unassigned,
+        &set.counts.suspect,
+        &set.counts.available_workers,
         &covered_text(set),
-        &set["copies"],
-        &set["epoch"],
+        &set.copies,
+        &set.epoch,
     ]);
 }
 
 impl Set {
     async fn delete(self) -> Result<(), CommandError> {
         let call = Call::delete(set_path(&self.set, &[])?);
-        let text = |answer: Value| {
-            format!(
-                "shard set {} was deleted at revision {}",
-                escaped(&self.set),
-                answer["revision"]
-            )
+        let text = |ShardSetChanged { revision, .. }| {
+            format!("shard set {} was deleted at revision {revision}", escaped(&self.set))
         };
         self.target.send(call, &self.set, text).await
     }
@@ -361,10 +357,10 @@ impl WatchableSet {
 
     /// Prints the response to `GET /v1/shard-sets/{set}/{what}`. With `--watch`, prints it again
     /// when workers, instances or the holders of shards change.
-    async fn show(
+    async fn show<T: DeserializeOwned>(
         &self,
         what: &[&str],
-        text: impl Fn(&Value) -> String,
+        text: impl Fn(&T) -> String,
     ) -> Result<(), CommandError> {
         let Set { set, target } = &self.of;
         let request = changes_of(&["worker", "instance"]);
@@ -377,24 +373,19 @@ impl WatchableSet {
 }
 
 /// Describes which instances a shard set covers: their apps, and the set's metadata filter, if any.
-fn covered_text(set: &Value) -> String {
-    let apps = set["apps"].as_array().into_iter().flatten().map(str_or_dash).collect::<Vec<_>>();
-    let metadata = set["metadata"].as_object().into_iter().flatten();
-    let metadata = metadata.map(|(key, value)| match value.as_str() {
+fn covered_text(set: &ShardSetView) -> String {
+    let metadata = set.metadata.iter().map(|(key, value)| match value {
         Some(value) => format!("{key}={value}"),
-        None => key.clone(),
+        None => key.to_string(),
     });
     let metadata = metadata.collect::<Vec<_>>().join(",");
     let with = if metadata.is_empty() { "" } else { " with " };
-    format!("{}{with}{metadata}", apps.join(","))
+    format!("{}{with}{metadata}", set.apps.join(","))
 }
 
-fn set_text(target: &Target, set: &Value) -> String {
-    let counts = &set["counts"];
+fn set_text(target: &Target, set: &ShardSetView) -> String {
     let mut table = target.table(&["SET", "WORKERS", "APPS", ">COPIES", ">EPOCH"]);
-    let name = str_or_dash(&set["set"]);
-    let workers = str_or_dash(&set["workers"]);
-    table.row(&[&name, &workers, &covered_text(set), &set["copies"], &set["epoch"]]);
+    table.row(&[&set.set, &set.workers, &covered_text(set), &set.copies, &set.epoch]);
     let columns = [
         ">SHARDS",
         ">ASSIGNED",
@@ -408,30 +399,25 @@ fn set_text(target: &Target, set: &Value) -> String {
     ];
     let mut counted = target.table(&columns);
     counted.row(&[
-        &counts["shards"],
-        &counts["assigned"],
-        &counts["pending"],
-        &counts["unassigned"],
-        &counts["suspect"],
-        &counts["deleted"],
-        &counts["workers"],
-        &counts["available_workers"],
-        &set["imbalance"],
+        &set.counts.shards,
+        &set.counts.assigned,
+        &set.counts.pending,
+        &set.counts.unassigned,
+        &set.counts.suspect,
+        &set.counts.deleted,
+        &set.counts.workers,
+        &set.counts.available_workers,
+        &set.imbalance,
     ]);
     format!("{}\n\n{}", table.text(), counted.text())
 }
 
-fn scaling_text(scaling: &Value) -> String {
-    let number = |name: &str| scaling[name].to_string();
-    let victims = scaling["victims"].as_array().into_iter().flatten().map(str_or_dash);
-    let victims = victims.collect::<Vec<_>>().join(", ");
+fn scaling_text(scaling: &ScalingView) -> String {
+    let ScalingView { desired, current, min, max, reason, victims, .. } = scaling;
+    let victims = victims.iter().map(InstanceId::as_str).collect::<Vec<_>>().join(", ");
     let mut text = format!(
-        "{} workers recommended, {} running (min {}, max {}): {}",
-        number("desired"),
-        number("current"),
-        number("min"),
-        number("max"),
-        escaped(str_or_dash(&scaling["reason"])),
+        "{desired} workers recommended, {current} running (min {min}, max {max}): {}",
+        escaped(reason),
     );
     if !victims.is_empty() {
         text += &format!("\nstop first: {}", escaped(&victims));
@@ -441,43 +427,38 @@ fn scaling_text(scaling: &Value) -> String {
 
 impl Plan {
     async fn run(self) -> Result<(), CommandError> {
-        let body = json!({"join": self.join, "leave": self.leave});
+        let joining = |Joiner { id, weight }| JoiningWorker { id, weight, zone: None };
+        let join = self.join.into_iter().map(joining).collect();
+        let body = PlanBody { join: Some(join), leave: Some(self.leave) };
         let call = Call::post(set_path(&self.set, &["plan"])?).json(&body)?;
         self.target.show(call, &self.set, |plan| plan_text(&self.target, &plan)).await
     }
 }
 
-fn plan_text(target: &Target, plan: &Value) -> String {
-    let list = |name: &str| plan[name].as_array().cloned().unwrap_or_default();
-    let (moves, left_off) = (list("moves"), plan["moves_left_off"].as_u64().unwrap_or(0));
+fn plan_text(target: &Target, plan: &PlanView) -> String {
+    let PlanView { epoch, moves, moves_left_off, voluntary, fewest, loads } = plan;
     let mut text = format!(
-        "epoch {}: {} of the shards would move, {} of them from workers that stay (the minimum is {})\n\n",
-        plan["epoch"],
-        moves.len() as u64 + left_off,
-        plan["voluntary"],
-        plan["fewest"],
+        "epoch {epoch}: {} of the shards would move, {voluntary} of them from workers that stay \
+         (the minimum is {fewest})\n\n",
+        moves.len().saturating_add(*moves_left_off),
     );
-    if moves.iter().any(|one| one["to"].is_null()) {
+    if moves.iter().any(|one| one.to.is_none()) {
         text += "nobody would work on these shards, because no other worker is in service\n\n";
     }
     let mut table = target.table(&["WORKER", ">SHARDS", ">NEW SHARDS"]);
-    for load in list("loads") {
-        table.row(&[&str_or_dash(&load["worker"]), &load["before"], &load["after"]]);
+    for load in loads {
+        table.row(&[&load.worker, &load.before, &load.after]);
     }
     text += &table.text();
     if !moves.is_empty() {
         let mut table = target.table(&["SHARD", "FROM", "TO"]);
-        for one in &moves {
-            table.row(&[
-                &str_or_dash(&one["shard"]),
-                &str_or_dash(&one["from"]),
-                &str_or_dash(&one["to"]),
-            ]);
+        for MoveView { shard, from, to } in moves {
+            table.row(&[shard, &or_dash(from.as_ref()), &or_dash(to.as_ref())]);
         }
         text += &format!("\n\n{}", table.text());
     }
-    if left_off > 0 {
-        text += &format!("\n{left_off} more moves are not listed");
+    if *moves_left_off > 0 {
+        text += &format!("\n{moves_left_off} more moves are not listed");
     }
     text
 }
@@ -485,22 +466,20 @@ fn plan_text(target: &Target, plan: &Value) -> String {
 impl Release {
     async fn run(self) -> Result<(), CommandError> {
         let client = self.target.client()?;
-        let shard_tokens = match self.fencing_token {
-            Some(fencing_token) => self.shard_tokens_with(fencing_token),
+        let shards = match self.fencing_token {
+            Some(token) => self.shards.iter().map(|shard| releasing(shard, token)).collect(),
             None => self.read_shard_tokens(&client).await?,
         };
-        if shard_tokens.is_empty() {
+        if shards.is_empty() {
             return self.print_no_results();
         }
-        let call = Call::post(set_path(&self.set, &["release"])?)
-            .json(&json!({"shards": shard_tokens}))?;
-        let answer = client.send(call).await?;
-        let results: Value = answer.json()?;
+        let body = ReleaseBody { shards };
+        let answer = client.send(Call::post(set_path(&self.set, &["release"])?).json(&body)?).await?;
+        let released: ReleaseView = answer.json()?;
         print_answer(self.target.output, &answer, &self.set, || {
-            Ok(released_text(&self.target, &results, &shard_tokens))
+            Ok(released_text(&self.target, &released, &body.shards))
         })?;
-        let results = results["results"].as_array().into_iter().flatten();
-        match results.filter(|one| !one["code"].is_null()).count() {
+        match released.results.iter().filter(|one| one.code.is_some()).count() {
             0 => Ok(()),
             _ => Err(CommandError::PartlyRefused("some shards were not released")),
         }
@@ -515,28 +494,21 @@ impl Release {
         }
     }
 
-    fn shard_tokens_with(&self, fencing_token: Revision) -> Vec<ShardToken> {
-        self.shards.iter().map(|shard| ShardToken { shard: shard.clone(), fencing_token }).collect()
-    }
-
     /// Reads the current fencing tokens, and reports shards that have no holder.
-    async fn read_shard_tokens(&self, client: &Client) -> Result<Vec<ShardToken>, CommandError> {
+    async fn read_shard_tokens(&self, client: &Client) -> Result<Vec<Releasing>, CommandError> {
         let call = Call::get(set_path(&self.set, &["shards"])?).query("deleted", true);
         let mut known = BTreeMap::new();
-        each_page(client, &call, Some("shards"), shard_name, None, |_, shards| {
-            known.extend(shards.iter().map(|shard| {
-                let holds = shard["holder"].is_string();
-                let fencing_token = shard["fencing_token"].as_u64().filter(|_| holds);
-                (str_or_dash(&shard["shard"]).to_owned(), fencing_token.map(Revision))
-            }));
+        each_page::<SetShardList>(client, &call, shard_name, None, |_, shards| {
+            for SetShardView { shard, holder, fencing_token, .. } in shards {
+                known.insert(shard, holder.map(|_| fencing_token));
+            }
             true
         })
         .await?;
         let mut shard_tokens = Vec::new();
         for shard in &self.shards {
-            match known.get(shard) {
-                Some(Some(fencing_token)) => shard_tokens
-                    .push(ShardToken { shard: shard.clone(), fencing_token: *fencing_token }),
+            match known.get(shard.as_str()) {
+                Some(Some(fencing_token)) => shard_tokens.push(releasing(shard, *fencing_token)),
                 Some(None) => note(&format!("{shard} has no holder; nothing to release")),
                 None => {
                     let problem = format!("shard set {:?} has no shard {shard:?}", self.set);
@@ -548,15 +520,18 @@ impl Release {
     }
 }
 
-fn released_text(target: &Target, answer: &Value, shard_tokens: &[ShardToken]) -> String {
+fn releasing(shard: &ShardId, Revision(fencing_token): Revision) -> Releasing {
+    Releasing { shard: shard.clone(), fencing_token: Integer(fencing_token) }
+}
+
+fn released_text(target: &Target, released: &ReleaseView, asked: &[Releasing]) -> String {
     let mut table = target.table(&["SHARD", ">TOKEN", "RESULT"]);
-    let results = answer["results"].as_array().into_iter().flatten();
-    for (result, ShardToken { fencing_token, .. }) in results.zip(shard_tokens) {
-        let result_text = match result["code"].as_str() {
+    for (result, Releasing { fencing_token, .. }) in released.results.iter().zip(asked) {
+        let result_text = match &result.code {
             None => "released".to_owned(),
-            Some(code) => format!("{code}: {}", str_or_dash(&result["detail"])),
+            Some(code) => format!("{code}: {}", or_dash(result.detail.as_ref())),
         };
-        table.row(&[&str_or_dash(&result["shard"]), fencing_token, &result_text]);
+        table.row(&[&result.shard, &fencing_token.0, &result_text]);
     }
     table.text()
 }
@@ -566,30 +541,27 @@ impl Create {
         let call = Call::put(set_path(&self.set, &[])?).json(&self.body())?;
         let answer = self.target.client()?.send(call).await?;
         print_answer(self.target.output, &answer, &self.set, || {
-            let revision = answer.json::<Value>()?["revision"].clone();
+            let ShardSetChanged { revision, .. } = answer.json()?;
             let was = if answer.status == 201 { "created" } else { "updated" };
             Ok(format!("shard set {} was {was} at revision {revision}", escaped(&self.set)))
         })
     }
 
-    fn body(&self) -> Value {
-        let mut body = json!({"workers": self.workers, "apps": self.apps});
-        if !self.metadata.is_empty() {
-            body["metadata"] = json!(self.metadata.iter().cloned().collect::<BTreeMap<_, _>>());
+    fn body(&self) -> ShardSetBody {
+        let metadata = self.metadata.iter();
+        let metadata = metadata.map(|(key, value)| (key.into(), value.as_ref().map(Into::into)));
+        let scaling = self.shards_per_worker.map(|shards_per_worker| ScalingBody {
+            shards_per_worker: Some(Integer(shards_per_worker)),
+            min: self.min.map(Integer),
+            max: self.max.map(Integer),
+            cooldown: self.cooldown.map(|Span(cooldown)| cooldown.into()),
+        });
+        ShardSetBody {
+            workers: self.workers.clone(),
+            apps: self.apps.iter().map(Into::into).collect(),
+            copies: self.copies.map(|copies| Integer(copies.into())),
+            scaling,
+            metadata: (!self.metadata.is_empty()).then(|| metadata.collect()),
         }
-        if let Some(copies) = self.copies {
-            body["copies"] = copies.into();
-        }
-        if let Some(shards_per_worker) = self.shards_per_worker {
-            let mut scaling = json!({"shards_per_worker": shards_per_worker, "max": self.max});
-            if let Some(min) = self.min {
-                scaling["min"] = min.into();
-            }
-            if let Some(Span(cooldown)) = self.cooldown {
-                scaling["cooldown"] = format!("{}ms", cooldown.as_millis()).into();
-            }
-            body["scaling"] = scaling;
-        }
-        body
     }
 }

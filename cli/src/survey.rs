@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roster_client::{Answer, Call, Error, Options};
-use serde::Deserialize;
+use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView};
+use roster_wire::scalar::Hex;
 
 use crate::connection::Connection;
 use crate::nodes::member_endpoints;
@@ -15,80 +16,16 @@ use crate::nodes::member_endpoints;
 /// others.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The fields of the answer of `/v1/cluster` that commands show or check.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Cluster {
-    pub cluster_id: Option<String>,
-    pub leader: Option<String>,
-    pub term: u64,
-    /// The number of nodes that should vote.
-    #[serde(default)]
-    pub voters: usize,
-    pub nodes: Vec<Member>,
-    pub alarms: Vec<Alarm>,
-    pub heartbeats_per_second: Option<u64>,
-    /// The format version of the cluster's log entries and state; an operator raises it after an
-    /// upgrade. 0 if the node's binary is too old to report it.
-    #[serde(default)]
-    pub level: u32,
-    #[serde(default)]
-    pub can_upgrade: bool,
+/// Returns the alarm that explains why writes fail.
+pub(crate) fn outage(cluster: &ClusterView) -> Option<&AlarmView> {
+    let codes = ["read-only", "no-quorum", "no-leader"];
+    cluster.alarms.iter().find(|alarm| codes.contains(&alarm.code.as_str()))
 }
 
-/// A node, as listed in `/v1/cluster`. The answering node collects the optional fields from the
-/// listed node, so they are `None` if that node did not respond.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Member {
-    pub id: String,
-    pub api: String,
-    pub peer: String,
-    pub role: Option<String>,
-    #[serde(default)]
-    pub votes: bool,
-    /// True while an operator has drained the node for maintenance. Older versions of Roster omit
-    /// `drained` and `may_stop`.
-    #[serde(default)]
-    pub drained: bool,
-    #[serde(default)]
-    pub may_stop: bool,
-    pub applied: Option<u64>,
-    pub lag: Option<u64>,
-    pub state_hash: Option<String>,
-    pub version: Option<String>,
-    /// Time at which the node last sent a complete backup. Older versions of Roster omit it.
-    #[serde(default)]
-    pub last_backup: Option<String>,
-}
-
-impl Cluster {
-    /// Returns the alarm that explains why writes fail.
-    pub fn outage(&self) -> Option<&Alarm> {
-        let codes = ["read-only", "no-quorum", "no-leader"];
-        self.alarms.iter().find(|alarm| codes.contains(&alarm.code.as_str()))
-    }
-
-    /// Returns whether most voters answer. Only then can they add a node with a new disk.
-    fn has_majority(&self) -> bool {
-        let voters = || self.nodes.iter().filter(|node| node.votes);
-        2 * voters().filter(|node| node.role.is_some()).count() > voters().count()
-    }
-}
-
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Alarm {
-    pub code: String,
-    pub since: String,
-    pub detail: String,
-}
-
-/// The fields of the answer of `/v1/node` that commands check.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Node {
-    pub id: String,
-    cluster_id: Option<String>,
-    leader: Option<String>,
-    #[serde(default)]
-    state_hashes: Vec<(u64, String)>,
+/// Returns whether most voters answer. Only then can they add a node with a new disk.
+fn has_majority(cluster: &ClusterView) -> bool {
+    let voters = || cluster.nodes.iter().filter(|node| node.votes);
+    2 * voters().filter(|node| node.role.is_some()).count() > voters().count()
 }
 
 /// The answers of one node.
@@ -96,9 +33,9 @@ pub(crate) struct Node {
 pub(crate) struct Report {
     /// The node's address and credentials.
     pub at: Connection,
-    pub node: Result<Node, Error>,
+    pub node: Result<NodeView, Error>,
     /// The answer of `/v1/cluster`: its parsed fields and the raw response.
-    pub cluster: Result<(Cluster, Answer), Error>,
+    pub cluster: Result<(ClusterView, Answer), Error>,
     /// The result of `/readyz`. `Ok` means that the node serves requests, including writes.
     pub ready: Result<(), Error>,
 }
@@ -122,7 +59,7 @@ impl Report {
         self.node.as_ref().ok().map(|node| node.id.as_str())
     }
 
-    fn members(&self) -> &[Member] {
+    fn members(&self) -> &[MemberView] {
         self.cluster.as_ref().map_or(&[], |(cluster, _)| &cluster.nodes)
     }
 }
@@ -160,7 +97,7 @@ impl Survey {
     ///
     /// # Errors
     /// The first error, if no node answers.
-    pub fn cluster(&self) -> Result<&(Cluster, Answer), Error> {
+    pub fn cluster(&self) -> Result<&(ClusterView, Answer), Error> {
         let best = self.0.iter().rev().filter(|report| report.cluster.is_ok());
         let best = best.max_by_key(|report| (!report.members().is_empty(), report.ready.is_ok()));
         match best.or(self.0.first()) {
@@ -220,17 +157,17 @@ impl Survey {
         found
     }
 
-    fn report(&self, member: &Member) -> Option<&Report> {
+    fn report(&self, member: &MemberView) -> Option<&Report> {
         self.0.iter().find(|report| report.id() == Some(&member.id))
     }
 
     /// Describes why the machine that runs this command got no answer from `member`. Returns `None`
     /// if there is no fault to report.
-    fn silent(&self, cluster: &Cluster, member: &Member) -> Option<String> {
+    fn silent(&self, cluster: &ClusterView, member: &MemberView) -> Option<String> {
         if self.report(member).is_some() {
             return None;
         }
-        let Member { id, api, role, .. } = member;
+        let MemberView { id, api, role, .. } = member;
         let is_own = |at: &str| at.split("://").last() == Some(api);
         let own = self.0.iter().find(|report| is_own(&report.at.endpoints));
         let why = own.and_then(|report| report.node.as_ref().err());
@@ -238,7 +175,7 @@ impl Survey {
             (None, why) => {
                 let why = why.map_or_else(|| "no answer to the other nodes".into(), reason);
                 // Without a majority, the alarm `no-quorum` says what to do about lost disks.
-                let advice = if cluster.has_majority() {
+                let advice = if has_majority(cluster) {
                     "; if its disk is lost, with `--replace-disk`"
                 } else {
                     " with the data that it had"
@@ -259,7 +196,7 @@ impl Survey {
 
     /// Describes a node that this machine can reach but some other nodes cannot. Also returns the
     /// number of those nodes.
-    fn cut_off(&self, member: &Member) -> Option<(usize, String)> {
+    fn cut_off(&self, member: &MemberView) -> Option<(usize, String)> {
         // A node that is starting, or has an empty or a wrong disk, gives its peers no status
         // either. It fails the check `cluster`, which comes first and names the real reason.
         if self.report(member)?.ready.as_ref().is_err_and(|e| reason(e).starts_with("cluster: ")) {
@@ -294,7 +231,7 @@ impl Survey {
         })
     }
 
-    fn foreign(&self, cluster: &Cluster) -> impl Iterator<Item = String> {
+    fn foreign(&self, cluster: &ClusterView) -> impl Iterator<Item = String> {
         self.0.iter().filter_map(|report| {
             let node = report.node.as_ref().ok()?;
             let other = node.cluster_id.as_ref().filter(|id| Some(*id) != cluster.cluster_id.as_ref())?;
@@ -309,11 +246,11 @@ impl Survey {
     /// Describes nodes whose states differ. Compares their state hashes at the log indexes for
     /// which several nodes have reported one.
     fn diverged(&self) -> Option<String> {
-        let mut hashes = BTreeMap::<(Option<&str>, u64), BTreeMap<&str, Vec<&str>>>::new();
+        let mut hashes = BTreeMap::<(Option<&str>, u64), BTreeMap<Hex, Vec<&str>>>::new();
         for node in self.0.iter().filter_map(|report| report.node.as_ref().ok()) {
             for (index, hash) in &node.state_hashes {
                 let at = hashes.entry((node.cluster_id.as_deref(), *index)).or_default();
-                at.entry(hash).or_default().push(&node.id);
+                at.entry(*hash).or_default().push(&node.id);
             }
         }
         let ((_, index), differ) = hashes.into_iter().find(|(_, hashes)| hashes.len() > 1)?;
@@ -343,7 +280,7 @@ impl Survey {
     }
 }
 
-fn versions(cluster: &Cluster) -> Option<String> {
+fn versions(cluster: &ClusterView) -> Option<String> {
     let known =
         cluster.nodes.iter().filter_map(|node| Some((node.version.as_ref()?, node.id.as_str())));
     let versions = grouped(known);

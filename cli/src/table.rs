@@ -1,8 +1,9 @@
 //! Text tables with columns as wide as their contents.
 
+use std::fmt::Display;
+
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
-use serde_json::Value;
 use unicode_width::UnicodeWidthStr;
 
 use crate::colour::{state_style, text_of};
@@ -69,7 +70,7 @@ impl Table {
     }
 
     /// Adds a row. `cells` has a cell for every column, including those that only `-o wide` shows.
-    pub fn row(&mut self, cells: &[&dyn std::fmt::Display]) {
+    pub fn row(&mut self, cells: &[&dyn Display]) {
         self.rows.push(cells.iter().map(|cell| escaped(&cell.to_string())).collect());
     }
 
@@ -138,20 +139,19 @@ impl Table {
     }
 }
 
-/// Returns the text of a JSON string, or "-" for any other JSON value.
-pub(crate) fn str_or_dash(value: &Value) -> &str {
-    value.as_str().unwrap_or("-")
+/// Returns the text of a value, or "-" if there is none.
+pub(crate) fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
 /// Returns the address of an instance, with the port if there is one, and "-" if there is no
 /// address.
-pub(crate) fn address(instance: &Value) -> String {
-    let ip = instance["ip"].as_str().filter(|ip| !ip.is_empty());
-    match (ip, instance["port"].as_u64().filter(|port| *port > 0)) {
-        (Some(ip), Some(port)) if ip.contains(':') => format!("[{ip}]:{port}"),
-        (Some(ip), Some(port)) => format!("{ip}:{port}"),
-        (Some(ip), None) => ip.to_owned(),
-        (None, _) => "-".into(),
+pub(crate) fn address(ip: &str, port: u32) -> String {
+    match (ip, port) {
+        ("", _) => "-".into(),
+        (_, 0) => ip.to_owned(),
+        _ if ip.contains(':') => format!("[{ip}]:{port}"),
+        _ => format!("{ip}:{port}"),
     }
 }
 

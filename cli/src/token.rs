@@ -1,27 +1,25 @@
 //! `roster token` and `roster whoami`. This program generates the secret of a token, and the
 //! cluster only gets the token's hash.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use roster_client::{Call, Client, Error, Outcome, Revision, path};
+use roster_client::{Call, Client, Error, Outcome, path};
 use roster_registry::access::Grant;
-use roster_registry::duration::{Span, parse_utc};
+use roster_registry::duration::Span;
 use roster_registry::names::TokenName;
 use roster_registry::quota::{Quota, Quotas};
 use rustls::crypto::aws_lc_rs::default_provider;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use roster_wire::scalar::{Integer, Millis};
+use roster_wire::token::{SecretView, TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 use sha2::{Digest, Sha256};
 
 use crate::connection::ConnectionOptions;
 use crate::event_lines::escaped;
 use crate::files::{PRIVATE, StagedFile, rename_to_old};
 use crate::output::{CommandError, Output, Target, note, print, print_answer, print_name};
-use crate::quotas::{self, QuotaSetting, Usage};
+use crate::quotas::{self, QuotaSetting};
 
 #[derive(Debug, clap::Args)]
 pub struct TokenCommands {
@@ -142,34 +140,21 @@ struct Rotate {
     connection: ConnectionOptions,
 }
 
-/// A token as the cluster shows it.
-#[derive(Deserialize)]
-struct TokenView {
-    name: String,
-    grants: Vec<String>,
-    #[serde(default)]
-    quotas: Quotas,
-    #[serde(default)]
-    usage: Vec<Usage>,
-    note: String,
-    secrets: Vec<Secret>,
-    revision: Revision,
+/// Returns a secret's total lifetime, from creation to expiry; `None` if it does not expire.
+fn lifetime(secret: &SecretView) -> Option<Millis> {
+    secret.expires_at?.0.checked_sub(secret.created_at.0).map(Millis)
 }
 
-#[derive(Deserialize)]
-struct Secret {
-    created_at: String,
-    expires_at: Option<String>,
-}
-
-impl Secret {
-    /// Returns the secret's total lifetime, from creation to expiry, in the API's duration format;
-    /// `None` if the secret does not expire.
-    fn lifetime(&self) -> Option<String> {
-        let time = |text: &str| parse_utc(text).unwrap_or(SystemTime::UNIX_EPOCH);
-        let lifetime =
-            time(self.expires_at.as_ref()?).duration_since(time(&self.created_at)).ok()?;
-        Some(Span(lifetime).into())
+/// Returns a request for a token with these settings. It leaves the token's secrets as they are.
+pub(crate) fn token_body(grants: &[String], quotas: Quotas, note: Option<&str>) -> TokenBody {
+    let quotas = quotas.into_iter().map(|(quota, limit)| (quota, Some(Integer(limit))));
+    TokenBody {
+        grants: grants.iter().map(Into::into).collect(),
+        quotas: Some(quotas.collect()),
+        sha256: None,
+        expires: None,
+        overlap: None,
+        note: note.map(Into::into),
     }
 }
 
@@ -190,7 +175,7 @@ impl TokenCommands {
             TokenCommand::Update(update) => update.run().await,
             TokenCommand::Rotate(rotate) => rotate.run().await,
             TokenCommand::Revoke(Named { name, target }) => {
-                let text = |_: Value| format!("token {name} is revoked");
+                let text = |_: TokenChanged| format!("token {name} is revoked");
                 target.send(Call::delete(token_path(&name)?), name.as_str(), text).await
             }
         }
@@ -202,19 +187,15 @@ fn token_path(name: &TokenName) -> Result<String, Error> {
 }
 
 async fn list(client: &Client, target: &Target) -> Result<(), CommandError> {
-    #[derive(Deserialize)]
-    struct Tokens {
-        tokens: Vec<TokenView>,
-    }
     let answer = client.send(Call::get("/v1/tokens".into())).await?;
     if target.output == Output::Name {
         return answer
-            .json::<Tokens>()?
+            .json::<TokenList>()?
             .tokens
             .iter()
             .try_for_each(|token| print_name(&token.name));
     }
-    print_answer(target.output, &answer, "", || Ok(rows(target, &answer.json::<Tokens>()?.tokens)))
+    print_answer(target.output, &answer, "", || Ok(rows(target, &answer.json::<TokenList>()?.tokens)))
 }
 
 /// Returns a table of tokens.
@@ -223,9 +204,9 @@ fn rows(target: &Target, tokens: &[TokenView]) -> String {
         target.table(&["TOKEN", "GRANTS", ">OBJECTS", ">BYTES", "EXPIRES", "NOTE", "+>REVISION"]);
     for TokenView { name, grants, usage, note, secrets, revision, .. } in tokens {
         let end = match secrets.last() {
-            None if name == "anonymous" => "-",
-            None => "expired",
-            Some(secret) => secret.expires_at.as_deref().unwrap_or("never"),
+            None if name == "anonymous" => "-".to_owned(),
+            None => "expired".to_owned(),
+            Some(secret) => secret.expires_at.map_or_else(|| "never".into(), |at| at.to_string()),
         };
         let [objects, bytes] = [Quota::Objects, Quota::Bytes].map(|it| quotas::used(usage, it));
         table.row(&[name, &grants.join(", "), &objects, &bytes, &end, note, revision]);
@@ -237,7 +218,9 @@ impl Create {
     async fn run(self) -> Result<(), CommandError> {
         let Self { name, expires, note: description, out, connection, .. } = &self;
         let client = connection.connection()?.client()?;
-        let mut body = json!({ "grants": texts(&self.grants), "quotas": quotas::changed(Quotas::new(), &self.quotas), "note": description, "expires": expires });
+        let quotas = quotas::changed(Quotas::new(), &self.quotas);
+        let mut body = token_body(&texts(&self.grants), quotas, description.as_deref());
+        body.expires = expires.as_ref().map(Into::into);
         let call = Call::put(token_path(name)?).if_absent();
         if name.is_anonymous() {
             client.send(call.json(&body)?).await?;
@@ -245,7 +228,7 @@ impl Create {
             return print(&format!("requests without a token may now: {grants}"));
         }
         let token = NewToken::new(name, out.as_deref(), false)?;
-        body["sha256"] = token.sha256().into();
+        body.sha256 = Some(token.sha256().into());
         token.register(&client, call.json(&body)?).await
     }
 }
@@ -261,9 +244,9 @@ impl Update {
         };
         let grants = if grants.is_empty() { known.grants } else { texts(grants) };
         let quotas = quotas::changed(known.quotas, settings);
-        let body = json!({ "grants": grants, "quotas": quotas, "note": known.note });
+        let body = token_body(&grants, quotas, Some(&known.note));
         let call = Call::put(token_path(name)?).if_unchanged_since(known.revision).json(&body)?;
-        target.send(call, name.as_str(), |_: Value| text.clone()).await
+        target.send(call, name.as_str(), |_: TokenChanged| text.clone()).await
     }
 }
 
@@ -283,13 +266,15 @@ impl Rotate {
                 );
                 return Err(Error::Invalid(why).into());
             }
-            last => last.and_then(Secret::lifetime),
+            last => last.and_then(lifetime).map(|lifetime| lifetime.to_string()),
         };
         let token = NewToken::new(name, out.as_deref(), true)?;
-        let body = json!({
-            "grants": known.grants, "quotas": known.quotas, "note": known.note, "sha256": token.sha256(),
-            "expires": expires, "overlap": String::from(*overlap),
-        });
+        let body = TokenBody {
+            sha256: Some(token.sha256().into()),
+            expires: expires.map(Into::into),
+            overlap: Some(overlap.0.into()),
+            ..token_body(&known.grants, known.quotas, Some(&known.note))
+        };
         let call = Call::put(token_path(name)?).if_unchanged_since(known.revision);
         token.register(&client, call.json(&body)?).await
     }
@@ -384,23 +369,13 @@ pub(crate) fn sha256(token: &str) -> String {
     format!("{:x}", Sha256::digest(token))
 }
 
-/// The answer of `/v1/whoami`.
-#[derive(Deserialize)]
-pub(crate) struct Caller {
-    name: Option<String>,
-    grants: Vec<String>,
-    #[serde(default)]
-    usage: Vec<Usage>,
-}
-
-impl fmt::Display for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.name {
-            None => write!(f, "the cluster is open: everybody may do everything, without a token"),
-            Some(name) if self.grants.is_empty() => write!(f, "{name} has no grants"),
-            Some(name) => write!(f, "{name} may: {}", self.grants.join(", ")),
-        }
-    }
+/// Says who the caller is and what it may do.
+pub(crate) fn caller_text(WhoamiView { name, grants, .. }: &WhoamiView) -> String {
+    escaped(&match name {
+        None => "the cluster is open: everybody may do everything, without a token".into(),
+        Some(name) if grants.is_empty() => format!("{name} has no grants"),
+        Some(name) => format!("{name} may: {}", grants.join(", ")),
+    })
 }
 
 #[derive(Debug, clap::Args)]
@@ -412,9 +387,9 @@ pub struct Whoami {
 impl Whoami {
     pub async fn run(self) -> Result<(), CommandError> {
         let answer = self.target.client()?.send(Call::get("/v1/whoami".into())).await?;
-        let caller: Caller = answer.json()?;
+        let caller: WhoamiView = answer.json()?;
         let name = caller.name.as_deref().unwrap_or_default();
-        let usage = match caller.usage.iter().any(Usage::is_limited) {
+        let usage = match caller.usage.iter().any(|usage| usage.limit.is_some()) {
             true => format!("\n\n{}", quotas::rows(&self.target, &caller.usage)),
             false => String::new(),
         };
@@ -422,7 +397,7 @@ impl Whoami {
             self.target.output,
             &answer,
             name,
-            || Ok(escaped(&caller.to_string()) + &usage),
+            || Ok(caller_text(&caller) + &usage),
         )
     }
 }

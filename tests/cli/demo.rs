@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
+use crate::answers;
 use crate::run::{Cluster, Running, within};
 use crate::scripted::{Action, Scripted, endpoints};
 
@@ -84,7 +85,8 @@ async fn a_demo_whose_output_is_closed_ends_quietly_and_cleans_up() {
 
 #[tokio::test]
 async fn the_demo_calls_nodes_in_containers_at_their_published_ports() {
-    let cluster = json!({"nodes": [{"api": "roster-1:7400", "role": "leader"}]});
+    let member = answers::member("1", json!({"api": "roster-1:7400"}));
+    let cluster = answers::cluster(json!({"nodes": [member]}));
     let node = Scripted::on([("/v1/cluster", vec![Action::Answer(200, cluster)])]).await;
     let published = endpoints(&[&node]);
     let mut demo = Running::start(&["demo"], &published);

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::answers;
 use crate::run::{Cluster, Ended, ended, out};
 use crate::scripted::{Action, Scripted, endpoints, unused_address};
 
@@ -59,22 +60,20 @@ async fn without_any_answer_the_addresses_are_the_cause() {
 #[tokio::test]
 async fn alarms_clocks_and_unstable_instances_are_causes() {
     let node = async |id: &str, time: &str| {
-        let member = |id| {
-            json!({"id": id, "api": format!("10.0.0.{id}:7400"), "peer": "", "role": "follower",
-                   "version": "0.1.0"})
-        };
+        let member = |id| answers::member(id, json!({"role": "follower", "version": "0.1.0"}));
         let alarm =
             |code| json!({"code": code, "since": "2026-11-21T20:36:17.350Z", "detail": code});
-        let cluster = json!({"cluster_id": "01J", "leader": "1", "term": 7, "level": 1,
-            "can_upgrade": true, "nodes": [member("1"), member("2")], "heartbeats_per_second": 1,
-            "alarms": [alarm("slow-network"), alarm("no-workers"), alarm("read-only")]});
+        let cluster = answers::cluster(json!({
+            "can_upgrade": true, "nodes": [member("1"), member("2")],
+            "alarms": [alarm("slow-network"), alarm("no-workers"), alarm("read-only")],
+        }));
         let event = |revision: u64| {
             json!({"event": "delete", "kind": "instance", "revision": revision, "app": "pay",
                    "id": "flapping", "reason": "expired"})
         };
         let events = json!({"events": [event(9), event(7), event(5)], "next_cursor": null});
         let diagnostics = json!({"time": time, "settings": {}, "log": []});
-        let status = json!({"id": id, "cluster_id": "01J", "leader": "1"});
+        let status = answers::node(id, json!({}));
         let always = |answer: Value| {
             vec![Action::Always(Box::new(move || Action::Answer(200, answer.clone())))]
         };

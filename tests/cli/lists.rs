@@ -3,16 +3,12 @@
 use axum::response::Response;
 use serde_json::{Value, json};
 
+use crate::answers;
 use crate::run::{Running, ended, out};
 use crate::scripted::{Action, Scripted, Then, endpoints, stream};
 
 fn instance(id: &str, state: &str) -> Value {
-    json!({
-        "app": "a/b", "id": id, "incarnation": 7, "ip": "10.0.0.1", "port": 8719, "hostname": "h",
-        "version": "1.0", "zone": "", "weight": 1, "metadata": {"build": "47"}, "payload": "",
-        "state": state, "ttl": "30s", "session": "4", "registered_at": "2026-11-21T20:36:17.350Z",
-        "revision": 7,
-    })
+    answers::instance(json!({"app": "a/b", "id": id, "state": state, "metadata": {"build": "47"}}))
 }
 
 fn page(ids: &[(&str, &str)], next: Option<&str>) -> Action {
@@ -54,7 +50,8 @@ async fn an_ipv6_address_has_brackets_before_its_port() {
         (&["shards", "list", "polling"], "shards", shard),
         (&["events"], "events", event),
     ] {
-        let page = json!({list: [item], "next_cursor": null, "revision": 9, "covered": [[1, 9]]});
+        let page = json!({list: [item], "next_cursor": null, "revision": 9, "covered": [[1, 9]],
+            "first_revision": 1});
         let node = Scripted::start([Action::Answer(200, page)]).await;
         let shown = out(command, &endpoints(&[&node])).await;
         assert!(shown.contains(" [fd00::1]:8719 "), "{command:?}: {shown}");
@@ -133,7 +130,8 @@ async fn omitted_self_preservation_scopes_are_counted() {
 
 #[tokio::test]
 async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
-    let app = json!({"app": "pay", "counts": {"up": 3, "draining": 2}, "revision": 5});
+    let counts = json!({"up": 3, "suspect": 0, "draining": 2, "maintenance": 0});
+    let app = json!({"app": "pay", "kind": 0, "metrics": false, "counts": counts, "revision": 5});
     let node = Scripted::start([Action::Answer(200, app)]).await;
     let refused = ended(&["app", "delete", "pay", "--cascade"], &endpoints(&[&node])).await;
     assert_eq!(refused.code, Some(2), "{refused:?}");
@@ -161,14 +159,11 @@ async fn serving(cluster: Value, node: Value) -> Scripted {
 #[tokio::test]
 async fn the_cluster_is_shown_by_a_node_that_belongs_to_it() {
     let cluster = |id: Option<&str>, nodes: Value| {
-        let status = json!({
-            "cluster_id": id, "leader": id.map(|_| "3"), "term": 7, "nodes": nodes, "alarms": [],
-            "heartbeats_per_second": null,
-        });
-        serving(status, json!({"id": "3", "cluster_id": id, "leader": "3"}))
+        let status = json!({"cluster_id": id, "leader": id.map(|_| "3"), "nodes": nodes});
+        let node = json!({"cluster_id": id, "leader": "3"});
+        serving(answers::cluster(status), answers::node("3", node))
     };
-    let member =
-        json!([{"id": "3", "api": "10.0.0.3:7400", "peer": "10.0.0.3:7500", "role": "leader"}]);
+    let member = json!([answers::member("3", json!({}))]);
     let new_disks = [cluster(None, json!([])).await, cluster(None, json!([])).await];
     let node = cluster(Some("01J"), member).await;
     let all = endpoints(&[&new_disks[0], &new_disks[1], &node]);
@@ -181,16 +176,13 @@ async fn the_cluster_is_shown_by_a_node_that_belongs_to_it() {
 #[tokio::test]
 async fn differences_between_nodes_are_shown() {
     let member = |id: &str, role: Option<&str>, version| {
-        json!({"id": id, "api": format!("10.0.0.{id}:7400"), "peer": format!("10.0.0.{id}:7500"),
-               "role": role, "version": version})
+        answers::member(id, json!({"role": role, "version": version}))
     };
     let node = async |id: &str, leader: Option<&str>, of_second: Option<&str>, hash: &str| {
         let nodes = json!([member("1", Some("leader"), "0.1.0"), member("2", of_second, "0.2.0")]);
-        let cluster = json!({"cluster_id": "01J", "leader": leader, "term": 7, "nodes": nodes,
-                             "alarms": [], "heartbeats_per_second": null});
-        let node = json!({"id": id, "cluster_id": "01J", "leader": leader,
-                          "state_hashes": [[1024, "ab"], [2048, hash]]});
-        serving(cluster, node).await
+        let cluster = answers::cluster(json!({"leader": leader, "nodes": nodes}));
+        let node = json!({"leader": leader, "state_hashes": [[1024, "ab"], [2048, hash]]});
+        serving(cluster, answers::node(id, node)).await
     };
     let first = node("1", Some("1"), None, "cd").await;
     let second = node("2", None, Some("follower"), "ef").await;
@@ -210,12 +202,11 @@ async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
         ("in_service: this node is drained", 0, "\nwrites succeed\n"),
         ("disk: it is full; in_service: this node is drained", 5, "\nwrites fail: disk: "),
     ] {
-        let cluster = json!({"cluster_id": "01J", "leader": "1", "term": 7, "nodes": [],
-                             "alarms": [], "heartbeats_per_second": null});
+        let cluster = answers::cluster(json!({}));
         let refusal = json!({"code": "not-ready", "detail": failed, "outcome": "none"});
         let node = Scripted::on([
             ("/v1/cluster", vec![Action::Answer(200, cluster)]),
-            ("/v1/node", vec![Action::Answer(200, json!({"id": "3", "cluster_id": "01J"}))]),
+            ("/v1/node", vec![Action::Answer(200, answers::node("3", json!({})))]),
             ("/readyz", vec![Action::Answer(503, refusal)]),
         ])
         .await;
@@ -227,8 +218,10 @@ async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
 #[tokio::test]
 async fn a_watched_list_also_shows_changes_without_an_event() {
     let page = |names: &[&str]| {
-        let session = |name: &&str| json!({"session": name, "name": name, "ttl": "10m"});
-        let sessions: Vec<_> = names.iter().map(session).collect();
+        let session = |(id, name): (usize, &&str)| {
+            answers::session(json!({"session": id.to_string(), "name": name}))
+        };
+        let sessions: Vec<_> = names.iter().enumerate().map(session).collect();
         json!({"sessions": sessions, "next_cursor": null, "revision": 9})
     };
     let first = Response::builder().status(200).header("roster-revision", "9");

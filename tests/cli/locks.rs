@@ -9,6 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
+use crate::answers;
 use crate::commands::{Running, Terminal, output};
 use crate::scripted::{
     Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream, within,
@@ -377,7 +378,7 @@ async fn breaking_a_lock_without_a_fencing_token_is_never_retried() {
 #[tokio::test]
 async fn locks_and_elections_are_shown_as_tables() {
     let lock = json!({
-        "name": "db/1", "waiting": 2, "revision": 9, "holders": [
+        "name": "db/1", "holding": 2, "waiting": 2, "revision": 9, "holders": [
             {"owner": "a\u{1b}", "session": "4", "fencing_token": 5, "mode": "shared"},
             {"owner": "", "session": "7", "fencing_token": 9, "mode": "shared"}],
     });
@@ -411,14 +412,16 @@ async fn locks_and_elections_are_shown_as_tables() {
 
 #[tokio::test]
 async fn watched_locks_and_elections_follow_the_events_of_their_kind() {
-    for (command, kinds) in [
-        (&["lock", "list", "-w"][..], "kind=lock&"),
-        (&["election", "list", "-w"], "kind=election&"),
-        (&["session", "show", "4", "-w"], "kind=instance%2Clock%2Celection&"),
+    let empty = |list: &str| json!({list: [], "next_cursor": null, "revision": 9});
+    let session = answers::session(json!({}));
+    for (command, answer, kinds) in [
+        (&["lock", "list", "-w"][..], empty("locks"), "kind=lock&"),
+        (&["election", "list", "-w"], empty("elections"), "kind=election&"),
+        (&["session", "show", "4", "-w"], session, "kind=instance%2Clock%2Celection&"),
     ] {
         let node = Scripted::on([
             ("/v1/watch", vec![stream(&[], Then::Stay)]),
-            ("/v1/", vec![Action::Answer(200, json!({"session": "4", "revision": 9}))]),
+            ("/v1/", vec![Action::Answer(200, answer)]),
         ])
         .await;
         let running = Running::start(command, &[&node]);
@@ -483,11 +486,11 @@ async fn a_holder_is_notified_of_its_own_loss_only() {
 #[tokio::test]
 async fn services_are_listed_like_nova_manage_service_list() {
     let instance = |app: &str, host: &str| {
-        json!({
+        answers::instance(json!({
             "app": app, "id": format!("{host}/7"), "zone": "nova", "state": "draining",
             "last_heartbeat": "2026-11-21T20:36:17.350Z",
             "metadata": {"servicegroup": "nova", "binary": app.replace('.', "-"), "host": host},
-        })
+        }))
     };
     let instances = [instance("nova.compute", "h1"), instance("nova.scheduler", "h2")];
     let page = |instance: &Value, cursor: Value| {

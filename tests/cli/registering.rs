@@ -36,6 +36,11 @@ async fn a_kept_instance_is_deregistered_when_the_command_is_stopped() {
     );
 }
 
+/// The result of an item that has succeeded.
+fn done() -> Value {
+    json!({"app": "pay", "id": "a", "incarnation": 2, "revision": 9})
+}
+
 fn results(items: &[Value]) -> Action {
     Action::Answer(200, json!({"results": items, "revision": 9}))
 }
@@ -53,7 +58,6 @@ async fn a_file_is_sent_in_batches_of_5000_lines() {
         writeln!(text, r#"{{"app":"pay","id":"i{number}","ttl":"10m"}}"#).expect("text");
     }
     let file = file(&text);
-    let done = || json!({"app": "pay", "id": "i", "incarnation": 2});
     let node = Scripted::start([results(&vec![done(); 5_000]), results(&vec![done(); 2_000])]);
     let node = node.await;
     let path = file.path().display().to_string();
@@ -76,14 +80,13 @@ async fn refused_lines_are_reported_and_all_others_registered() {
     let file = file(
         "{\"app\":\"pay\",\"id\":\"a\"}\n\nno JSON\n{\"app\":\"pay\"}\n{\"app\":\"pay\",\"id\":\"b\"}\n",
     );
-    let done = json!({"app": "pay", "id": "a", "incarnation": 2});
     let refused = json!({"code": "invalid-ip", "detail": "too long", "outcome": "none"});
-    let node = Scripted::start([results(&[done, refused])]).await;
+    let node = Scripted::start([results(&[done(), refused])]).await;
     let path = file.path().display().to_string();
     let output = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
     assert_eq!((output.code, output.out.as_str()), (Some(4), "1 instances were registered\n"));
     for part in
-        ["line 3: not a JSON object", "line 4: \"id\" is missing", "line 5: pay/b: invalid-ip"]
+        ["line 3: not a JSON object", "line 4: missing field `id`", "line 5: pay/b: invalid-ip"]
     {
         assert!(output.error.contains(part), "{part}: {}", output.error);
     }
@@ -92,8 +95,7 @@ async fn refused_lines_are_reported_and_all_others_registered() {
 #[tokio::test]
 async fn a_file_used_for_registering_can_be_used_for_deregistering() {
     let file = file("{\"app\":\"pay\",\"id\":\"a\",\"ip\":\"10.0.0.1\",\"ttl\":\"10m\"}\n");
-    let done = json!({"app": "pay", "id": "a", "incarnation": 2});
-    let node = Scripted::start([results(&[done])]).await;
+    let node = Scripted::start([results(&[done()])]).await;
     let path = file.path().display().to_string();
     let arguments = ["instance", "deregister", "--file", &path];
     assert_eq!(ended(&arguments, &endpoints(&[&node])).await.code, Some(2), "not without --yes");
@@ -105,12 +107,11 @@ async fn a_file_used_for_registering_can_be_used_for_deregistering() {
 #[tokio::test]
 async fn instances_from_a_file_are_kept_although_a_line_was_refused() {
     let file = file("{\"app\":\"pay\",\"id\":\"a\"}\nno JSON\n");
-    let done = json!({"app": "pay", "id": "a", "incarnation": 2});
     let opened = json!({"session": "4", "ttl": "60s", "heartbeat_interval": "20s", "revision": 2});
     let closed = json!({"session": "4", "instances": 1, "revision": 9});
     let node = Scripted::on([
         ("POST /v1/sessions", vec![Action::Answer(201, opened)]),
-        ("POST /v1/instances:batch", vec![results(&[done])]),
+        ("POST /v1/instances:batch", vec![results(&[done()])]),
         ("DELETE /v1/sessions/4", vec![Action::Answer(200, closed)]),
     ]);
     let node = node.await;
@@ -127,8 +128,7 @@ async fn instances_from_a_file_are_kept_although_a_line_was_refused() {
 #[tokio::test]
 async fn an_item_without_a_result_counts_as_refused() {
     let file = file("{\"app\":\"pay\",\"id\":\"a\"}\n{\"app\":\"pay\",\"id\":\"b\"}\n");
-    let done = json!({"app": "pay", "id": "a", "incarnation": 2});
-    let node = Scripted::start([results(&[done])]).await;
+    let node = Scripted::start([results(&[done()])]).await;
     let path = file.path().display().to_string();
     let output = ended(&["instance", "register", "--file", &path], &endpoints(&[&node])).await;
     assert_eq!((output.code, output.out.as_str()), (Some(4), "1 instances were registered\n"));

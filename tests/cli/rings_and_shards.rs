@@ -69,7 +69,7 @@ async fn owners_look_the_same_whether_a_node_or_the_client_computes_them() {
 async fn no_table_has_a_header_with_no_headers() {
     let found = json!({"epoch": 42, "results": [{"owners": ["f2"]}]});
     let plan = json!({"epoch": 5, "moves": [{"shard": "pay/a", "from": "f1", "to": "f2"}],
-        "voluntary": 0, "fewest": 0, "loads": [{"worker": "f1", "before": 1, "after": 0}]});
+        "moves_left_off": 0, "voluntary": 0, "fewest": 0, "loads": [{"worker": "f1", "before": 1, "after": 0}]});
     for (command, body, expected) in [
         (&["ring", "lookup", "fetchers", "disk-1"][..], found, "epoch 42\ndisk-1  f2\n"),
         (&["shards", "plan", "polling", "--leave", "f1"], plan, "\n\nf1  1  0\n\npay/a  f1  f2\n"),
@@ -280,18 +280,21 @@ async fn shard_sets_are_created_shown_and_deleted() {
     let changed = json!({"set": "polling", "revision": 7});
     let (_, out, error, received) = run(&create, vec![Action::Answer(201, changed.clone())]).await;
     assert_eq!(out, "shard set polling was created at revision 7\n", "{error}");
-    let scaling = json!({"shards_per_worker": 50, "max": 9, "cooldown": "90000ms"});
+    let scaling = json!({"shards_per_worker": 50, "max": 9, "cooldown": "1m30s"});
     let body = json!({"workers": "fetchers", "apps": ["pay", "cart"], "copies": 2,
         "metadata": {"app_type": null, "tier": "gold"}, "scaling": scaling});
     assert_eq!(received[0], ("PUT /v1/shard-sets/polling".into(), body));
 
+    let counts = json!({"shards": 0, "assigned": 0, "pending": 0, "unassigned": 0, "suspect": 0,
+        "deleted": 0, "workers": 0, "available_workers": 0, "suspect_workers": 0});
     let set = json!({"set": "polling", "workers": "fetchers", "apps": ["*"], "copies": 1,
-        "metadata": {"app_type": null, "tier": "gold"}, "counts": {}, "imbalance": 0, "epoch": 5});
+        "metadata": {"app_type": null, "tier": "gold"}, "counts": counts, "imbalance": 0,
+        "epoch": 5, "revision": 5});
     let (_, out, _, _) = run(&["shards", "get", "polling"], answer(set)).await;
     assert!(out.contains("* with app_type,tier=gold"), "{out}");
 
     let scaling = json!({"desired": 2, "current": 3, "min": 1, "max": 9, "reason": "too many",
-        "victims": ["f3"], "shards": 90});
+        "victims": ["f3"], "shards": 90, "history": []});
     let (_, out, _, _) = run(&["shards", "scaling", "polling"], answer(scaling)).await;
     assert_eq!(out, "2 workers recommended, 3 running (min 1, max 9): too many\nstop first: f3\n");
 

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 
+use crate::answers;
 use crate::run::{Ended, ended, roster, within};
 use crate::scripted::{Action, Scripted, endpoints, problem};
 
@@ -225,7 +226,8 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
 
 /// Returns a scripted node's response that describes the token `ci` with these secrets.
 fn token(secrets: Value) -> Action {
-    let token = json!({"name": "ci", "grants": [], "note": "", "secrets": secrets, "revision": 7});
+    let token = json!({"name": "ci", "grants": [], "note": "", "secrets": secrets, "revision": 7,
+        "quotas": {}, "usage": []});
     Action::Answer(200, token)
 }
 
@@ -269,8 +271,8 @@ async fn a_token_whose_secret_has_expired_does_not_become_permanent() {
 #[tokio::test]
 async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
     let other = Scripted::start([]).await;
-    let member = json!({"id": "2", "api": other.address.to_string(), "peer": "", "role": "leader"});
-    let cluster = json!({"term": 1, "nodes": [member], "alarms": []});
+    let member = answers::member("2", json!({"api": other.address.to_string()}));
+    let cluster = answers::cluster(json!({"nodes": [member]}));
     let folder = tempfile::tempdir().expect("a folder");
     for arguments in [["cluster", "show"], ["backup", folder.path().to_str().expect("text")]] {
         let node =
@@ -284,10 +286,18 @@ async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
 
 #[tokio::test]
 async fn escape_sequences_in_an_answer_do_not_reach_the_terminal() {
-    let renewed = json!({"ttl": "\u{1b}[2J", "heartbeat_interval": "\u{1b}[2J"});
+    let scaling = json!({"desired": 1, "current": 1, "min": 1, "max": 1, "reason": "\u{1b}[2J",
+        "victims": [], "shards": 0, "history": []});
+    let node = Scripted::start([Action::Answer(200, scaling)]).await;
+    let scaling = ended(&["shards", "scaling", "polling"], &endpoints(&[&node])).await;
+    assert_exit(&scaling, 0, r"max 1): \u{1b}[2J");
+
+    // The error for an answer that cannot be parsed may quote it.
+    let renewed = json!({"ttl": "\u{1b}[2J", "heartbeat_interval": "\u{1b}[2J", "revision": 9});
     let node = Scripted::start([Action::Answer(200, renewed)]).await;
     let renewed = ended(&["instance", "heartbeat", "pay", "a"], &endpoints(&[&node])).await;
-    assert_exit(&renewed, 0, r"TTL \u{1b}[2J, heartbeat interval \u{1b}[2J");
+    assert_exit(&renewed, 1, "must be a duration");
+    assert!(!renewed.error.contains('\x1b') && renewed.out.is_empty(), "{renewed:?}");
 }
 
 #[tokio::test]

@@ -95,6 +95,15 @@ pub struct CountsView {
     pub maintenance: u64,
 }
 
+impl CountsView {
+    /// Returns the number of instances in all states.
+    pub fn total(self) -> u64 {
+        [self.up, self.suspect, self.draining, self.maintenance]
+            .into_iter()
+            .fold(0, u64::saturating_add)
+    }
+}
+
 impl From<Counts> for CountsView {
     fn from(counts: Counts) -> Self {
         let Counts { up, suspect, draining, maintenance } = counts;

@@ -4,6 +4,7 @@
 //! while the page is encoded, so that it never holds a copy of all of them.
 
 use roster_registry::names::Revision;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -15,6 +16,18 @@ use crate::lock::{ElectionView, LockView};
 use crate::session::SessionView;
 use crate::shard::ShardView;
 use crate::shard_set::ShardSetView;
+
+/// A page of any list, for readers that treat all lists alike.
+pub trait Page: Serialize + DeserializeOwned {
+    /// The type of the list's objects.
+    type Item;
+
+    /// The objects on this page.
+    fn items_mut(&mut self) -> &mut Vec<Self::Item>;
+
+    /// The cursor of the next page; `None` on the last one.
+    fn next_cursor(&self) -> Option<&str>;
+}
 
 macro_rules! lists {
     ($($(#[$doc:meta])+ $list:ident { $items:ident: $item:ident })*) => {$(
@@ -34,6 +47,18 @@ macro_rules! lists {
             /// Creates a page. `next_cursor` is `None` on the last one.
             pub fn new($items: I, next_cursor: Option<String>, revision: Revision) -> Self {
                 Self { $items, next_cursor, revision }
+            }
+        }
+
+        impl Page for $list {
+            type Item = $item;
+
+            fn items_mut(&mut self) -> &mut Vec<$item> {
+                &mut self.$items
+            }
+
+            fn next_cursor(&self) -> Option<&str> {
+                self.next_cursor.as_deref()
             }
         }
     )*};

@@ -2,12 +2,11 @@
 //! the operator's overrides that allow or suspend evictions.
 
 use roster_client::Call;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use roster_wire::self_preservation::{AlarmView, EvictionOverrideBody, EvictionOverrideChanged, OverrideMode, PreservedScopeView, ScopeKind, SelfPreservationStatus, SelfPreservationView, SettingsView};
 
 use crate::event_lines::escaped;
 use crate::output::{CommandError, Target};
-use crate::table::{Table, TableStyle, str_or_dash};
+use crate::table::{Table, TableStyle, or_dash};
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -81,10 +80,10 @@ impl Evictions {
                 // `allow` expires by default. If an operator forgot to clear it, the next network
                 // failure could evict all instances.
                 args.expires.get_or_insert_with(|| "1h".into());
-                args.set_override("allow", "are evicted at the normal rate").await
+                args.set_override(OverrideMode::Allow, "are evicted at the normal rate").await
             }
             Some(EvictionsCommand::Suspend(args)) => {
-                args.set_override("suspend", "are not evicted").await
+                args.set_override(OverrideMode::Suspend, "are not evicted").await
             }
             Some(EvictionsCommand::Clear(clear)) => clear.run().await,
         }
@@ -96,38 +95,13 @@ const EVICTIONS: &str = "evictions";
 
 const PATH: &str = "/v1/cluster/evictions";
 
-#[derive(Deserialize)]
-struct Status {
-    settings: Settings,
-    scopes: Vec<Value>,
-    /// The number of entries that the node omitted from `scopes`. A scope is a group of instances,
-    /// such as an app, whose evictions self-preservation slows down.
-    #[serde(default)]
-    more: u64,
-    overrides: Vec<Value>,
-    #[serde(default)]
-    more_overrides: u64,
-    suspect: u64,
-}
-
-#[derive(Deserialize)]
-struct Settings {
-    threshold_percent: u64,
-    app_threshold_percent: u64,
-    window: String,
-    min_instances: u64,
-    min_instances_of_all: u64,
-    evict_within: String,
-    eviction_rate: u64,
-}
-
 async fn show(target: &Target) -> Result<(), CommandError> {
     let call = Call::get(PATH.into());
     target.show(call, EVICTIONS, |status| status_text(&status, target.style())).await
 }
 
-fn status_text(status: &Status, style: TableStyle) -> String {
-    let Settings {
+fn status_text(status: &SelfPreservationStatus, style: TableStyle) -> String {
+    let SettingsView {
         threshold_percent,
         app_threshold_percent,
         window,
@@ -136,41 +110,33 @@ fn status_text(status: &Status, style: TableStyle) -> String {
         evict_within,
         eviction_rate,
     } = &status.settings;
-    let (window, evict_within) = (escaped(window), escaped(evict_within));
-    let mut text = match status.scopes.is_empty() {
-        true => format!("not active; {} instances are suspect", status.suspect),
-        false => {
-            let mut table = Table::with(
-                &["SCOPE", "ACTIVE SINCE", ">EXPIRED", ">OF", ">EVICTIONS PER MINUTE"],
-                style,
-            );
-            for self_preservation in &status.scopes {
-                let (missing, of) = (&self_preservation["missing"], &self_preservation["of"]);
-                let since = str_or_dash(&self_preservation["since"]);
-                table.row(&[
-                    &scope_text(self_preservation),
-                    &since,
-                    missing,
-                    of,
-                    &self_preservation["evictions_per_minute"],
-                ]);
-            }
-            let more = more_text(status.more, "with fewer expired instances");
-            format!(
-                "active: evictions are slowed down; {} instances are suspect\n{}{more}",
-                status.suspect,
-                table.text()
-            )
+    let SelfPreservationView { scopes, more, overrides, more_overrides } = &status.preserved_scopes;
+    let mut text = if scopes.is_empty() {
+        format!("not active; {} instances are suspect", status.suspect)
+    } else {
+        let mut table = Table::with(
+            &["SCOPE", "ACTIVE SINCE", ">EXPIRED", ">OF", ">EVICTIONS PER MINUTE"],
+            style,
+        );
+        for scope in scopes {
+            let AlarmView { since, missing, of, .. } = &scope.alarm;
+            let rate = format!("{:?}", scope.evictions_per_minute);
+            table.row(&[&scope_text(scope), since, missing, of, &rate]);
         }
+        let more = more_text(*more, "with fewer expired instances");
+        format!(
+            "active: evictions are slowed down; {} instances are suspect\n{}{more}",
+            status.suspect,
+            table.text()
+        )
     };
-    if !status.overrides.is_empty() {
+    if !overrides.is_empty() {
         let mut table = Table::with(&["OVERRIDE", "SCOPE", "EXPIRES", "REASON"], style);
-        for entry in &status.overrides {
-            let mode = str_or_dash(&entry["mode"]);
-            let (expires, reason) = (str_or_dash(&entry["expires"]), str_or_dash(&entry["reason"]));
-            table.row(&[&mode, &scope_text(entry), &expires, &reason]);
+        for entry in overrides {
+            let scope = entry.app.as_ref().map_or_else(|| "all".into(), |app| format!("app {app}"));
+            table.row(&[&entry.mode.as_str(), &scope, &or_dash(entry.expires), &entry.reason]);
         }
-        let more = more_text(status.more_overrides, "overrides");
+        let more = more_text(*more_overrides, "overrides");
         text += &format!("\n\n{}{more}", table.text());
     }
     text + &format!(
@@ -182,18 +148,18 @@ fn status_text(status: &Status, style: TableStyle) -> String {
 }
 
 /// Returns a line with the number of omitted entries, if any.
-fn more_text(count: u64, what: &str) -> String {
+fn more_text(count: usize, what: &str) -> String {
     match count {
         0 => String::new(),
         _ => format!("\nand {count} more {what}"),
     }
 }
 
-fn scope_text(of: &Value) -> String {
-    match str_or_dash(&of["scope"]) {
-        "app" => format!("app {}", str_or_dash(&of["app"])),
-        "node" => format!("instances served by node {}", str_or_dash(&of["node"])),
-        other => other.to_owned(),
+fn scope_text(PreservedScopeView { app, alarm, .. }: &PreservedScopeView) -> String {
+    match (app, &alarm.node) {
+        (Some(app), _) => format!("app {app}"),
+        (None, Some(node)) => format!("instances served by node {node}"),
+        (None, None) => alarm.scope.clone(),
     }
 }
 
@@ -205,19 +171,17 @@ fn whose(app: Option<&str>) -> String {
 }
 
 impl SetOverride {
-    async fn set_override(self, mode: &str, what: &str) -> Result<(), CommandError> {
-        let mut body = match &self.app {
-            Some(app) => json!({"scope": "app", "app": app}),
-            None => json!({"scope": "all"}),
+    async fn set_override(self, mode: OverrideMode, what: &str) -> Result<(), CommandError> {
+        let body = EvictionOverrideBody {
+            scope: if self.app.is_some() { ScopeKind::App } else { ScopeKind::All },
+            app: self.app.as_ref().map(Into::into),
+            mode,
+            reason: Some(self.reason.into()),
+            expires: self.expires.map(Into::into),
         };
-        body["mode"] = mode.into();
-        body["reason"] = self.reason.clone().into();
-        if let Some(expires) = &self.expires {
-            body["expires"] = expires.clone().into();
-        }
         let call = Call::put(PATH.into()).json(&body)?;
-        let text = |answer: Value| {
-            format!("{} {what} as of revision {}", whose(self.app.as_deref()), answer["revision"])
+        let text = |EvictionOverrideChanged { revision, .. }| {
+            format!("{} {what} as of revision {revision}", whose(self.app.as_deref()))
         };
         self.target.send(call, EVICTIONS, text).await
     }
@@ -229,13 +193,15 @@ impl Clear {
         if let Some(app) = &self.app {
             call = call.query("scope", "app").query("app", app);
         }
-        let text = |_: Value| format!("override for {} removed", whose(self.app.as_deref()));
+        let text = |_: EvictionOverrideChanged| format!("override for {} removed", whose(self.app.as_deref()));
         self.target.send(call, EVICTIONS, text).await
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -246,7 +212,7 @@ mod tests {
             "scopes": [{"scope": "app", "app": "pay", "since": "2026-11-21T20:36:19.350Z",
                         "missing": 900, "of": 1_000, "evictions_per_minute": 60.0, "revision": 7}],
             "overrides": [{"scope": "all", "mode": "suspend", "reason": "network work",
-                           "expires": null, "revision": 9}],
+                           "since": "2026-11-21T20:36:19.350Z", "expires": null, "revision": 9}],
             "more": 17, "more_overrides": 3, "suspect": 880, "revision": 9,
         });
         let text =

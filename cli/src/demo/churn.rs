@@ -8,7 +8,8 @@
 use std::time::{Duration, Instant};
 
 use roster_client::{Call, Error, path};
-use serde_json::json;
+use roster_wire::instance::{OutOfServiceState, OverrideBody, PatchBody};
+use roster_wire::scalar::Integer;
 use tokio::time::sleep;
 
 use crate::demo::fleet::{Fleet, Service, TTL};
@@ -201,7 +202,7 @@ impl<'a> Churn<'a> {
     /// already matches, simulates the crash of a random worker instead.
     async fn scale_workers(&mut self) -> Result<String, Error> {
         let scaling = self.fleet.scaling().await?;
-        let wanted = scaling["desired"].as_u64().unwrap_or(0) as usize;
+        let wanted = scaling.desired as usize;
         let running = self.fleet.workers.len();
         let signal = format!("{wanted} workers desired, {running} running");
         if running < wanted {
@@ -211,10 +212,8 @@ impl<'a> Churn<'a> {
         if running > wanted {
             // `victims` lists the workers that the cluster recommends stopping first, because
             // stopping them moves the fewest shards.
-            let victims = scaling["victims"].as_array().into_iter().flatten();
-            let victim = victims
-                .filter_map(|id| id.as_str())
-                .find_map(|id| self.fleet.workers.remove_entry(id));
+            let mut victims = scaling.victims.iter();
+            let victim = victims.find_map(|id| self.fleet.workers.remove_entry(id.as_str()));
             if let Some((id, worker)) = victim {
                 worker.leave().await?;
                 return Ok(format!("{signal}: {id} released its shards and left"));
@@ -255,7 +254,8 @@ impl<'a> Churn<'a> {
         let weight = self.rng.u16(1..=4);
         let app = self.fleet.caches_app();
         let call = Call::patch(path(&["v1", "apps", &app, "instances", id])?);
-        self.fleet.client(0).send(call.json(&json!({"weight": weight}))?).await?;
+        let patch = PatchBody { weight: Some(Some(Integer(weight.into()))), ..PatchBody::default() };
+        self.fleet.client(0).send(call.json(&patch)?).await?;
         Ok(format!("{id} now has weight {weight} on the ring"))
     }
 
@@ -264,11 +264,11 @@ impl<'a> Churn<'a> {
         let Some((app, id)) = self.pick_to_drain() else {
             return self.move_services().await;
         };
-        let call = Call::put(override_of(&app, &id)?).json(&json!({
-            "state": "draining",
-            "reason": "roster demo",
-            "expires": format!("{}s", 2 * DRAINED_FOR.as_secs()),
-        }))?;
+        let call = Call::put(override_of(&app, &id)?).json(&OverrideBody {
+            state: OutOfServiceState::Draining,
+            reason: Some("roster demo".into()),
+            expires: Some(format!("{}s", 2 * DRAINED_FOR.as_secs()).into()),
+        })?;
         self.fleet.client(0).send(call).await?;
         let text = format!("{id} is draining for {} s", DRAINED_FOR.as_secs());
         self.drained.push(Drained { app, id, until: Instant::now() + DRAINED_FOR });
@@ -305,7 +305,7 @@ impl<'a> Churn<'a> {
             "= {} instances, {} workers ({} desired), {} ring members",
             self.fleet.services.len(),
             self.fleet.workers.len(),
-            scaling["desired"],
+            scaling.desired,
             self.fleet.caches.len(),
         ))
     }

@@ -12,7 +12,12 @@ use roster_client::{
     Call, Client, Error, KeepAlive, Options, Registration, RingMember, RingView, RingWork,
     ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, path,
 };
-use serde_json::{Value, json};
+use roster_registry::names::AppName;
+use roster_wire::app::PolicyBody;
+use roster_wire::list::{InstanceList, SetShardList};
+use roster_wire::ring::RingBody;
+use roster_wire::scalar::{Integer, Millis};
+use roster_wire::shard_set::{ScalingBody, ScalingView, ShardSetBody};
 
 use crate::connection::Connection;
 use crate::demo::assignment_diff::Holders;
@@ -180,7 +185,7 @@ impl Fleet {
     /// registration could create an app again that the cleanup has deleted.
     pub async fn make_apps(&self) -> Result<(), Error> {
         for app in &self.apps() {
-            let call = Call::put(path(&["v1", "apps", app])?).json(&json!({}))?;
+            let call = Call::put(path(&["v1", "apps", app])?).json(&PolicyBody::default())?;
             self.client(0).send(call).await?;
         }
         Ok(())
@@ -219,11 +224,19 @@ impl Fleet {
 
     pub async fn make_shard_set(&self) -> Result<(), Error> {
         let per_worker = self.services_wanted.div_ceil(self.workers_wanted);
-        let set = json!({
-            "workers": self.workers_app(),
-            "apps": self.services(),
-            "scaling": {"shards_per_worker": per_worker, "max": 1_000, "cooldown": "1s"},
-        });
+        let scaling = ScalingBody {
+            shards_per_worker: Some(Integer(u32::try_from(per_worker).unwrap_or(u32::MAX))),
+            min: None,
+            max: Some(Integer(1_000)),
+            cooldown: Some(Millis(1_000)),
+        };
+        let set = ShardSetBody {
+            workers: AppName::new(self.workers_app()).map_err(|e| Error::Invalid(e.to_string()))?,
+            apps: self.services().iter().map(Into::into).collect(),
+            copies: None,
+            scaling: Some(scaling),
+            metadata: None,
+        };
         let call = Call::put(path(&["v1", "shard-sets", self.set()])?).json(&set)?;
         self.client(0).send(call).await?;
         Ok(())
@@ -257,7 +270,7 @@ impl Fleet {
     /// Creates a ring for the app of the demo's cache instances.
     pub async fn make_ring(&self) -> Result<(), Error> {
         let call =
-            Call::put(path(&["v1", "apps", &self.caches_app(), "ring"])?).json(&json!({}))?;
+            Call::put(path(&["v1", "apps", &self.caches_app(), "ring"])?).json(&RingBody::default())?;
         self.client(0).send(call).await.map(drop)
     }
 
@@ -299,12 +312,11 @@ impl Fleet {
     pub async fn holders(&self) -> Result<(Holders, usize), Error> {
         let (mut holders, mut pending) = (Holders::new(), 0);
         let call = Call::get(path(&["v1", "shard-sets", self.set(), "shards"])?);
-        let list: Value = self.client(0).send(call.query("limit", 10_000)).await?.json()?;
-        for shard in list["shards"].as_array().into_iter().flatten() {
-            let text = |name: &str| shard[name].as_str().map(str::to_owned);
-            pending += usize::from(shard["next"].is_string() || shard["holder"].is_null());
-            if let (Some(shard), Some(holder)) = (text("shard"), text("holder")) {
-                holders.insert(shard, holder);
+        let list: SetShardList = self.client(0).send(call.query("limit", 10_000)).await?.json()?;
+        for shard in list.shards {
+            pending += usize::from(shard.next.is_some() || shard.holder.is_none());
+            if let Some(holder) = shard.holder {
+                holders.insert(shard.shard, holder);
             }
         }
         Ok((holders, pending))
@@ -317,14 +329,13 @@ impl Fleet {
         for app in self.services() {
             let call = Call::get(path(&["v1", "apps", &app, "instances"])?);
             let call = call.query("consistency", "stale").query("limit", 10_000);
-            let list: Value = node.send(call).await?.json()?;
-            let ids = list["instances"].as_array().into_iter().flatten();
-            known.extend(ids.filter_map(|one| Some(format!("{app}/{}", one["id"].as_str()?))));
+            let list: InstanceList = node.send(call).await?.json()?;
+            known.extend(list.instances.iter().map(|one| format!("{app}/{}", one.id)));
         }
         Ok(known)
     }
 
-    pub async fn scaling(&self) -> Result<Value, Error> {
+    pub async fn scaling(&self) -> Result<ScalingView, Error> {
         let call = Call::get(path(&["v1", "shard-sets", self.set(), "scaling"])?);
         self.client(0).send(call).await?.json()
     }

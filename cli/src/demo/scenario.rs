@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use roster_client::{Action, Error, Event, Item, Revision, Watch, WatchRequest};
-use serde_json::Value;
+use roster_wire::shard_set::ScalingView;
 use tokio::time::sleep;
 
 use crate::demo::assignment_diff::{AssignmentDiff, Holders};
@@ -281,9 +281,8 @@ fn deletions_table(deleted: &[Event]) -> String {
     table.text()
 }
 
-fn scaling_text(scaling: &Value) -> String {
-    let reason = escaped(scaling["reason"].as_str().unwrap_or_default());
-    format!("{} workers desired, {} running ({reason})", scaling["desired"], scaling["current"])
+fn scaling_text(ScalingView { desired, current, reason, .. }: &ScalingView) -> String {
+    format!("{desired} workers desired, {current} running ({})", escaped(reason))
 }
 
 fn indented(text: &str) -> String {

@@ -6,6 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use roster_registry::names::{AppName, InstanceId};
+use roster_wire::batch::{BatchBody, BatchView, ItemBody, ItemFailed, ItemView, Op};
+use roster_wire::instance::ChangedView;
+use roster_wire::scalar::Integer;
+use serde::de::DeserializeOwned;
 use roster_client::{
     Call, Client, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
     SessionSettings, Status,
@@ -19,13 +24,12 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
 use crate::event_lines::escaped;
 use crate::instance::{InstanceRef, key_and_value};
 use crate::output::{
-    CONFLICT, CommandError, Output, Target, confirm, note, print, print_answer, print_json,
+    CONFLICT, CommandError, Output, Target, confirm, json_line, note, print, print_answer, print_json,
     print_name, qualified,
 };
 use crate::progress;
 use crate::session::report_heartbeats;
 use crate::shutdown;
-use crate::table::str_or_dash;
 
 /// Maximum number of instances per `POST /v1/instances:batch`. The nodes refuse larger batches.
 const ITEMS_MAX: usize = 5_000;
@@ -231,26 +235,25 @@ impl Register {
 
     async fn register_all(&self, file: &Path, session: Option<&str>) -> Result<(), CommandError> {
         let client = self.target.client()?;
-        let given = self.session.as_deref().or(session).map(str::to_owned);
-        let ttl = self.ttl.map(|Span(ttl)| format!("{}ms", ttl.as_millis()));
-        let (takeover, no_create_app) = (self.takeover, self.no_create_app);
-        let complete = |item: &mut Map<String, Value>| {
-            item.insert("op".into(), "register".into());
-            if let Some(session) = &given {
-                item.remove("ttl");
-                item.insert("session".into(), session.as_str().into());
-            } else if let Some(ttl) = ttl.as_ref().filter(|_| !item.contains_key("ttl")) {
-                item.insert("ttl".into(), ttl.as_str().into());
+        let session = self.session.as_deref().or(session);
+        let item_of = |mut line: Line| {
+            line.insert("op".into(), json!(Op::Register));
+            let mut item: ItemBody = parse(line)?;
+            if let Some(session) = session {
+                (item.session, item.ttl) = (Some(session.into()), None);
+            } else {
+                item.ttl = item.ttl.or(self.ttl.map(|Span(ttl)| ttl.into()));
             }
-            if takeover {
-                item.insert("takeover".into(), true.into());
+            if self.takeover {
+                item.takeover = Some(true);
             }
-            if no_create_app {
-                item.insert("create_app".into(), false.into());
+            if self.no_create_app {
+                item.create_app = Some(false);
             }
+            Ok(item)
         };
         let batches = Batches::new(&client, self.target.output, "registered");
-        batches.send_file(file, complete).await
+        batches.send_file(file, item_of).await
     }
 
     /// Registers all instances in one session and keeps it alive until Ctrl-C.
@@ -308,12 +311,8 @@ impl Deregister {
             call = call.query("reason", reason);
         }
         let name = which.name()?;
-        let text = |answer: Value| {
-            format!(
-                "instance {} was deregistered at revision {}",
-                escaped(&name),
-                answer["revision"]
-            )
+        let text = |ChangedView { revision, .. }| {
+            format!("instance {} was deregistered at revision {revision}", escaped(&name))
         };
         self.target.send(call, &name, text).await
     }
@@ -321,15 +320,25 @@ impl Deregister {
     async fn deregister_all(&self, file: &Path) -> Result<(), CommandError> {
         confirm(self.yes, &format!("deregister all instances in {}", file.display()))?;
         let client = self.target.client()?;
-        // Drop all fields except those that identify the instance, so that the file that was used
-        // for registering also works here.
-        let complete = |item: &mut Map<String, Value>| {
-            item.retain(|key, _| ["app", "id", "incarnation"].contains(&key.as_str()));
-            item.insert("op".into(), "deregister".into());
+        let item_of = |line| {
+            let Identified { app, id, incarnation } = parse(line)?;
+            Ok(ItemBody { incarnation, ..ItemBody::new(Op::Deregister, app, id) })
         };
         let batches = Batches::new(&client, self.target.output, "deregistered");
-        batches.send_file(file, complete).await
+        batches.send_file(file, item_of).await
     }
+}
+
+/// A line of the input file.
+type Line = Map<String, Value>;
+
+/// The fields of a line that identify an instance. Deregistering ignores all others, so that the
+/// file that was used for registering also works for it.
+#[derive(Deserialize)]
+struct Identified {
+    app: AppName,
+    id: InstanceId,
+    incarnation: Option<Integer<u64>>,
 }
 
 /// Sends the lines of a file in batches.
@@ -349,7 +358,7 @@ struct Batches<'a> {
 struct Item {
     line: u64,
     name: String,
-    value: Value,
+    body: ItemBody,
 }
 
 impl<'a> Batches<'a> {
@@ -362,7 +371,7 @@ impl<'a> Batches<'a> {
     async fn send_file(
         self,
         file: &Path,
-        complete: impl Fn(&mut Map<String, Value>),
+        item_of: impl Fn(Line) -> Result<ItemBody, String>,
     ) -> Result<(), CommandError> {
         let opened = match file.as_os_str() == "-" {
             // Opening /dev/stdin would fail if standard input is a socket, as under ssh.
@@ -372,14 +381,14 @@ impl<'a> Batches<'a> {
             false => File::open(file).await,
         };
         let opened = opened.map_err(|e| unreadable(file, &e))?;
-        self.send_lines(file, BufReader::new(opened), complete).await
+        self.send_lines(file, BufReader::new(opened), item_of).await
     }
 
     async fn send_lines(
         mut self,
         file: &Path,
         input: impl AsyncBufRead + Unpin,
-        complete: impl Fn(&mut Map<String, Value>),
+        item_of: impl Fn(Line) -> Result<ItemBody, String>,
     ) -> Result<(), CommandError> {
         let mut lines = input.lines();
         let mut number = 0;
@@ -393,13 +402,15 @@ impl<'a> Batches<'a> {
             if text.trim().is_empty() {
                 continue;
             }
-            match item_of(number, &text, &complete) {
-                Ok(item) => {
+            let line = serde_json::from_str(&text).map_err(|e| format!("not a JSON object: {e}"));
+            match line.and_then(&item_of) {
+                Ok(body) => {
                     if self.items.len() == ITEMS_MAX || self.bytes + text.len() > BYTES_MAX {
                         self.send().await?;
                     }
                     self.bytes += text.len();
-                    self.items.push(item);
+                    let name = qualified(body.app.as_str(), body.id.as_str());
+                    self.items.push(Item { line: number, name, body });
                 }
                 Err(problem) => self.refused(number, &problem),
             }
@@ -409,22 +420,18 @@ impl<'a> Batches<'a> {
     }
 
     async fn send(&mut self) -> Result<(), CommandError> {
-        #[derive(Deserialize)]
-        struct Results {
-            results: Vec<Value>,
-        }
         if self.items.is_empty() {
             return Ok(());
         }
         let items = std::mem::take(&mut self.items);
         self.bytes = 0;
-        let values: Vec<&Value> = items.iter().map(|item| &item.value).collect();
-        let call = Call::post("/v1/instances:batch".into()).json(&json!({ "items": values }))?;
+        let body = BatchBody { items: items.iter().map(|item| &item.body).collect::<Vec<_>>() };
+        let call = Call::post("/v1/instances:batch".into()).json(&body)?;
         let call = call.idempotency_key(&roster_client::new_idempotency_key())?;
         let first = items.first().map_or(0, |item| item.line);
         let sent = self.client.send(call).await;
         let answer = sent.inspect_err(|why| self.report_stop(first, why.outcome()))?;
-        let Results { results } = answer.json()?;
+        let BatchView { results, .. } = answer.json()?;
         for (item, result) in items.iter().zip(&results) {
             self.take(item, result)?;
         }
@@ -454,20 +461,16 @@ impl<'a> Batches<'a> {
         note(&format!("{done} instances were {what}. {rest}; continue from that line"));
     }
 
-    fn take(&mut self, item: &Item, result: &Value) -> Result<(), CommandError> {
-        match result["code"].as_str() {
-            Some(code) => {
-                let problem = format!("{}: {code}: {}", item.name, str_or_dash(&result["detail"]));
-                self.refused(item.line, &problem);
-            }
-            None => self.succeeded += 1,
+    fn take(&mut self, item: &Item, result: &ItemView) -> Result<(), CommandError> {
+        if let ItemView::Failed(ItemFailed { code, detail, .. }) = result {
+            self.refused(item.line, &format!("{}: {code}: {detail}", item.name));
+        } else {
+            self.succeeded += 1;
         }
-        match self.output {
-            Output::Json => self.progress.suspend(|| print_json(&result.to_string())),
-            Output::Name if result["code"].is_null() => {
-                self.progress.suspend(|| print_name(&item.name))
-            }
-            Output::Name | Output::Table | Output::Wide => Ok(()),
+        match (self.output, result) {
+            (Output::Json, _) => self.progress.suspend(|| print_json(&json_line(result)?)),
+            (Output::Table | Output::Wide, _) | (Output::Name, ItemView::Failed(_)) => Ok(()),
+            (Output::Name, _) => self.progress.suspend(|| print_name(&item.name)),
         }
     }
 
@@ -501,18 +504,7 @@ fn unreadable(file: &Path, e: &io::Error) -> Error {
     Error::Invalid(format!("cannot read {}: {e}", file.display()))
 }
 
-fn item_of(
-    line: u64,
-    text: &str,
-    complete: impl Fn(&mut Map<String, Value>),
-) -> Result<Item, String> {
-    let mut item: Map<String, Value> =
-        serde_json::from_str(text).map_err(|e| format!("not a JSON object: {e}"))?;
-    complete(&mut item);
-    let field = |name: &str| match item.get(name).and_then(Value::as_str) {
-        Some(text) => Ok(text.to_owned()),
-        None => Err(format!("{name:?} is missing")),
-    };
-    let name = qualified(&field("app")?, &field("id")?);
-    Ok(Item { line, name, value: item.into() })
+/// Parses the fields of a line. The error names the field that is invalid.
+fn parse<T: DeserializeOwned>(line: Line) -> Result<T, String> {
+    serde_path_to_error::deserialize(Value::Object(line)).map_err(|e| e.to_string())
 }

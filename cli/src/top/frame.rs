@@ -2,12 +2,14 @@
 
 use ratatui::style::{Style, Stylize};
 use ratatui::text::{Line, Span};
-use serde_json::Value;
+use roster_wire::app::CountsView;
+use roster_wire::cluster::{ClusterView, MemberView, Role};
+use roster_wire::self_preservation::PreservedScopeView;
 
 use crate::colour::state_style;
 use crate::event_lines::{escaped, row};
-use crate::table::{Table, str_or_dash};
-use crate::top::reading::{Agreement, AppStatus, Health, NodeStatus, Reading, preserved_scopes};
+use crate::table::{Table, or_dash};
+use crate::top::reading::{Agreement, AppStatus, Health, Reading, preserved_scopes};
 
 /// Maximum number of apps, of shard sets and of events that `roster top --once` prints.
 const LINES_WITHOUT_TERMINAL: usize = 20;
@@ -161,11 +163,11 @@ impl Frame<'_> {
         let mut lines = vec![
             format!("roster top   {}   {time} UTC{paused}", escaped(node)).into(),
             health.label.fg(health.colour) + Span::raw(format!(": {}", escaped(&health.why))),
-            self.figures().into(),
-            self.instances(),
         ];
-        if preserved_scopes(cluster) > 0 {
-            lines.push(self.self_preservation().yellow().into());
+        if let Some(cluster) = cluster {
+            lines.extend([self.figures(cluster).into(), instances(cluster.counts)]);
+            let worst = cluster.self_preservation.as_ref().and_then(|it| it.scopes.first());
+            lines.extend(worst.map(|scope| Line::from(self_preservation(scope).yellow())));
         }
         if let Some(problem) = problem {
             lines.push(escaped(problem).red().into());
@@ -173,11 +175,9 @@ impl Frame<'_> {
         lines
     }
 
-    fn figures(&self) -> String {
-        let cluster = &self.reading.cluster;
+    fn figures(&self, cluster: &ClusterView) -> String {
         let leader = cluster.leader.as_deref().map_or_else(|| "none".into(), escaped);
-        let heartbeats = cluster.heartbeats_per_second;
-        let heartbeats = heartbeats.map_or_else(|| "-".into(), |heartbeats| heartbeats.to_string());
+        let heartbeats = or_dash(cluster.heartbeats_per_second);
         let same = match self.reading.agreement {
             Agreement::NotCompared => "not compared yet".into(),
             Agreement::Same { nodes } => format!("identical on {nodes} nodes"),
@@ -185,9 +185,9 @@ impl Frame<'_> {
         };
         let self_preservation = if preserved_scopes(cluster) > 0 { "ON" } else { "off" };
         let term = cluster.term;
-        let ttl_scale = match cluster.ttl_scale["advertised"].as_u64() {
-            Some(percent) if percent != 100 => format!("   TTLs at {percent} %"),
-            Some(_) | None => String::new(),
+        let ttl_scale = match cluster.ttl_scale.advertised {
+            100 => String::new(),
+            percent => format!("   TTLs at {percent} %"),
         };
         format!(
             "leader {leader}   term {term}   heartbeats {heartbeats}/s   self-preservation {self_preservation}   \
@@ -195,44 +195,11 @@ impl Frame<'_> {
         )
     }
 
-    fn instances(&self) -> Line<'static> {
-        let counts = &self.reading.cluster.counts;
-        let all: u64 = counts.values().sum();
-        let mut line = Line::from(format!("instances {all}: "));
-        for state in ["up", "suspect", "draining", "maintenance"] {
-            let count = counts.get(state).copied().unwrap_or(0);
-            let style = if count > 0 { state_style(state) } else { Style::new() };
-            line.extend([Span::styled(format!("{state} {count}"), style), Span::raw("   ")]);
-        }
-        line
-    }
-
-    fn self_preservation(&self) -> String {
-        let preserved_scopes = self
-            .reading
-            .cluster
-            .self_preservation
-            .as_ref()
-            .map(|self_preservation| &self_preservation["scopes"]);
-        let worst = preserved_scopes
-            .and_then(|preserved_scopes| preserved_scopes.get(0))
-            .unwrap_or(&Value::Null);
-        let whose = worst["app"].as_str().map_or_else(
-            || escaped(str_or_dash(&worst["scope"])),
-            |app| format!("app {}", escaped(app)),
-        );
-        let [missing, of, rate] = ["missing", "of", "evictions_per_minute"]
-            .map(|field| escaped(&worst[field].to_string()));
-        format!(
-            "self-preservation: {missing} of {of} instances expired ({whose}), {rate} evictions/min"
-        )
-    }
-
     fn nodes(&self) -> Vec<Line<'static>> {
-        let nodes = &self.reading.cluster.nodes;
+        let nodes = self.reading.cluster.iter().flat_map(|cluster| &cluster.nodes);
         let mut table =
             Table::new(&["NODE", "ROLE", ">APPLIED", ">LAG", "STATE HASH", "ADDRESS", "VERSION"]);
-        nodes.iter().for_each(|node| node_row(&mut table, node));
+        nodes.for_each(|node| node_row(&mut table, node));
         lines_of(table, None)
     }
 
@@ -246,18 +213,17 @@ impl Frame<'_> {
         match self.view.sort {
             // The API returns the apps sorted by name.
             Sort::Name => {}
-            Sort::Instances => apps.sort_by_key(|app| std::cmp::Reverse(app.instances())),
+            Sort::Instances => apps.sort_by_key(|app| std::cmp::Reverse(app.counts.total())),
             Sort::Changes => apps.sort_by_key(|app| std::cmp::Reverse(app.changes)),
-            Sort::Suspect => apps.sort_by_key(|app| std::cmp::Reverse(app.count("suspect"))),
+            Sort::Suspect => apps.sort_by_key(|app| std::cmp::Reverse(app.counts.suspect)),
         }
         let first = self.view.first(Part::Apps, apps.len(), rows);
         let columns =
             ["APP", ">INSTANCES", ">UP", ">SUSPECT", ">DRAINING", ">MAINTENANCE", ">CHANGES"];
         let mut table = Table::new(&columns);
         for app in apps.iter().skip(first).take(rows) {
-            let [up, suspect, draining, maintenance] =
-                ["up", "suspect", "draining", "maintenance"].map(|state| app.count(state));
-            let (all, changes) = (app.instances(), app.changes);
+            let CountsView { up, suspect, draining, maintenance } = app.counts;
+            let (all, changes) = (app.counts.total(), app.changes);
             table.row(&[&app.app, &all, &up, &suspect, &draining, &maintenance, &changes]);
         }
         let count = counted(apps.len(), self.reading.more_apps);
@@ -280,12 +246,16 @@ impl Frame<'_> {
         ];
         let mut table = Table::new(&columns);
         for set in sets.iter().skip(first).take(rows) {
-            let numbers =
-                ["shards", "assigned", "pending", "unassigned", "suspect", "available_workers"];
-            let [shards, assigned, moving, unassigned, suspect, workers] =
-                numbers.map(|field| &set["counts"][field]);
-            let (name, app) = (str_or_dash(&set["set"]), str_or_dash(&set["workers"]));
-            table.row(&[&name, &app, shards, assigned, moving, unassigned, suspect, workers]);
+            table.row(&[
+                &set.set,
+                &set.workers,
+                &set.counts.shards,
+                &set.counts.assigned,
+                &set.counts.pending,
+                &set.counts.unassigned,
+                &set.counts.suspect,
+                &set.counts.available_workers,
+            ]);
         }
         let count = counted(sets.len(), self.reading.more_sets);
         lines_of(table, Some(self.title(Part::Sets, &format!("Shard sets: {count}"))))
@@ -306,12 +276,31 @@ fn counted(count: usize, more: bool) -> String {
     format!("{count}{more}")
 }
 
-fn node_row(table: &mut Table, node: &NodeStatus) {
-    let number = |value: Option<u64>| value.map_or_else(|| "-".into(), |value| value.to_string());
-    let text = |value: &Option<String>| value.clone().unwrap_or_else(|| "-".into());
-    let role = node.role.clone().unwrap_or_else(|| "unreachable".into());
-    let (applied, lag) = (number(node.applied), number(node.lag));
-    let (hash, version) = (text(&node.state_hash), text(&node.version));
+fn instances(counts: CountsView) -> Line<'static> {
+    let CountsView { up, suspect, draining, maintenance } = counts;
+    let mut line = Line::from(format!("instances {}: ", counts.total()));
+    for (state, count) in
+        [("up", up), ("suspect", suspect), ("draining", draining), ("maintenance", maintenance)]
+    {
+        let style = if count > 0 { state_style(state) } else { Style::new() };
+        line.extend([Span::styled(format!("{state} {count}"), style), Span::raw("   ")]);
+    }
+    line
+}
+
+fn self_preservation(scope: &PreservedScopeView) -> String {
+    let PreservedScopeView { app, alarm, evictions_per_minute: rate, .. } = scope;
+    let whose = app.as_ref().map_or_else(|| alarm.scope.clone(), |app| format!("app {app}"));
+    let (missing, of, whose) = (alarm.missing, alarm.of, escaped(&whose));
+    format!(
+        "self-preservation: {missing} of {of} instances expired ({whose}), {rate:?} evictions/min"
+    )
+}
+
+fn node_row(table: &mut Table, node: &MemberView) {
+    let role = node.role.map_or("unreachable", Role::as_str);
+    let (applied, lag) = (or_dash(node.applied), or_dash(node.lag));
+    let (hash, version) = (or_dash(node.state_hash), or_dash(node.version.as_ref()));
     table.row(&[&node.id, &role, &applied, &lag, &hash, &node.api, &version]);
 }
 
@@ -327,12 +316,11 @@ fn lines_of(mut table: Table, title: Option<Line<'static>>) -> Vec<Line<'static>
 mod tests {
     use ratatui::text::Text;
     use roster_client::Error;
-    use serde_json::json;
 
     use super::*;
 
     fn reading() -> Reading {
-        let app = |name: &str| serde_json::from_value(json!({"app": name})).expect("an app");
+        let app = |name: &str| AppStatus { app: name.into(), counts: CountsView::default(), changes: 0 };
         let apps = ["a", "b", "c"].map(app).to_vec();
         Reading { apps, ..Reading::without(&Error::Invalid("nobody answers".into())) }
     }

@@ -6,8 +6,11 @@ use std::time::{Duration, Instant, SystemTime};
 use futures::future::BoxFuture;
 use ratatui::style::Color;
 use roster_client::{Call, Client, Error, Event, EventsRequest, Options, Order};
-use serde::Deserialize;
-use serde_json::Value;
+use roster_wire::app::{AppLine, CountsView};
+use roster_wire::cluster::ClusterView;
+use roster_wire::list::{AppList, ShardSetList};
+use roster_wire::scalar::Hex;
+use roster_wire::shard_set::ShardSetView;
 
 use crate::connection::Connection;
 
@@ -28,58 +31,13 @@ const HASHES_MAX: usize = 200;
 /// Period over which the changes of an app are counted.
 const CHANGES_WITHIN: Duration = Duration::from_secs(10);
 
-/// The fields of the answer of `GET /v1/cluster` that are shown.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub(super) struct ClusterStatus {
-    pub leader: Option<String>,
-    pub term: u64,
-    pub nodes: Vec<NodeStatus>,
-    #[serde(default)]
-    pub alarms: Vec<Alarm>,
-    pub self_preservation: Option<Value>,
-    #[serde(default)]
-    pub counts: BTreeMap<String, u64>,
-    pub heartbeats_per_second: Option<u64>,
-    #[serde(default)]
-    pub ttl_scale: Value,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-pub(super) struct NodeStatus {
-    pub id: String,
-    pub api: String,
-    pub role: Option<String>,
-    pub applied: Option<u64>,
-    pub lag: Option<u64>,
-    pub state_hash: Option<String>,
-    pub state_hash_at: Option<u64>,
-    pub version: Option<String>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-pub(super) struct Alarm {
-    pub code: String,
-    pub detail: String,
-}
-
-#[derive(Clone, Debug, Deserialize)]
+/// An app and its recent changes.
+#[derive(Clone, Debug)]
 pub(super) struct AppStatus {
     pub app: String,
-    #[serde(default)]
-    pub counts: BTreeMap<String, u64>,
+    pub counts: CountsView,
     /// Number of changes of the app's instances within the last 10 s.
-    #[serde(skip)]
     pub changes: usize,
-}
-
-impl AppStatus {
-    pub fn instances(&self) -> u64 {
-        self.counts.values().sum()
-    }
-
-    pub fn count(&self, state: &str) -> u64 {
-        self.counts.get(state).copied().unwrap_or(0)
-    }
 }
 
 /// The result of comparing the state hashes of the nodes.
@@ -101,11 +59,11 @@ pub(super) struct Reading {
     /// The node that answered, and when.
     pub node: String,
     pub at: SystemTime,
-    pub cluster: ClusterStatus,
+    /// `None` until a node answers.
+    pub cluster: Option<ClusterView>,
     pub agreement: Agreement,
     pub apps: Vec<AppStatus>,
-    /// Shard sets, as returned by the API.
-    pub sets: Vec<Value>,
+    pub sets: Vec<ShardSetView>,
     /// True if the cluster has more apps, or more shard sets, than were read.
     pub more_apps: bool,
     pub more_sets: bool,
@@ -121,7 +79,7 @@ impl Reading {
         Self {
             node: String::new(),
             at: SystemTime::now(),
-            cluster: ClusterStatus::default(),
+            cluster: None,
             agreement: Agreement::NotCompared,
             apps: Vec::new(),
             sets: Vec::new(),
@@ -146,9 +104,9 @@ fn stale_text(why: &Error) -> String {
 /// node that is not ready may fail these requests but still report the cluster's status.
 pub(super) struct NodeAnswers {
     node: String,
-    cluster: ClusterStatus,
-    apps: Result<Apps, Error>,
-    sets: Result<Sets, Error>,
+    cluster: ClusterView,
+    apps: Result<AppList, Error>,
+    sets: Result<ShardSetList, Error>,
     events: Result<Vec<Event>, Error>,
 }
 
@@ -169,7 +127,7 @@ impl NodeAnswers {
 pub(super) struct Poller {
     nodes: Vec<(String, Client)>,
     at: usize,
-    hashes: BTreeMap<u64, BTreeMap<String, String>>,
+    hashes: BTreeMap<u64, BTreeMap<String, Hex>>,
     /// One entry per recent instance event: the time at which a poll saw it, and its app.
     changes: VecDeque<(Instant, String)>,
     newest_counted: Option<u64>,
@@ -235,25 +193,25 @@ impl Poller {
         if let Ok(events) = &events {
             self.count_changes(events);
         }
-        let (apps, sets) = (apps.unwrap_or_default(), sets.unwrap_or_default());
+        let (apps, sets) = (apps.ok(), sets.ok());
         Reading {
             node,
             at: SystemTime::now(),
-            cluster,
+            cluster: Some(cluster),
             agreement: self.agreement(),
-            apps: self.with_changes(apps.apps),
-            sets: sets.shard_sets,
-            more_apps: apps.next_cursor.is_some(),
-            more_sets: sets.next_cursor.is_some(),
+            more_apps: apps.as_ref().is_some_and(|page| page.next_cursor.is_some()),
+            more_sets: sets.as_ref().is_some_and(|page| page.next_cursor.is_some()),
+            apps: apps.map(|page| self.with_changes(page.apps)).unwrap_or_default(),
+            sets: sets.map(|page| page.shard_sets).unwrap_or_default(),
             events: events.unwrap_or_default(),
             problem,
         }
     }
 
-    fn keep_hashes(&mut self, cluster: &ClusterStatus) {
+    fn keep_hashes(&mut self, cluster: &ClusterView) {
         for node in &cluster.nodes {
             if let (Some(at), Some(hash)) = (node.state_hash_at, &node.state_hash) {
-                self.hashes.entry(at).or_default().insert(node.id.clone(), hash.clone());
+                self.hashes.entry(at).or_default().insert(node.id.clone(), *hash);
             }
         }
         while self.hashes.len() > HASHES_MAX {
@@ -291,26 +249,17 @@ impl Poller {
         self.newest_counted = newest.max(self.newest_counted).or(Some(0));
     }
 
-    fn with_changes(&self, apps: Vec<AppStatus>) -> Vec<AppStatus> {
+    fn with_changes(&self, apps: Vec<AppLine>) -> Vec<AppStatus> {
         let mut changes = BTreeMap::<&str, usize>::new();
         for (_, app) in &self.changes {
             *changes.entry(app).or_default() += 1;
         }
-        let of = |app: &AppStatus| changes.get(app.app.as_str()).copied().unwrap_or(0);
-        apps.into_iter().map(|app| AppStatus { changes: of(&app), ..app }).collect()
+        let status = |AppLine { app, counts, .. }| {
+            let changes = changes.get(app.as_str()).copied().unwrap_or(0);
+            AppStatus { app, counts, changes }
+        };
+        apps.into_iter().map(status).collect()
     }
-}
-
-#[derive(Default, Deserialize)]
-struct Apps {
-    apps: Vec<AppStatus>,
-    next_cursor: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-struct Sets {
-    shard_sets: Vec<Value>,
-    next_cursor: Option<String>,
 }
 
 async fn ask(node: String, client: Client) -> Result<NodeAnswers, Error> {
@@ -358,10 +307,9 @@ impl Health {
 
     pub fn of(reading: &Reading) -> Self {
         let health = |label, colour, why| Self { label, why, colour };
-        let cluster = &reading.cluster;
-        if cluster.nodes.is_empty() {
+        let Some(cluster) = reading.cluster.as_ref().filter(|it| !it.nodes.is_empty()) else {
             return health("Unknown", Self::BAD, "no answer yet".into());
-        }
+        };
         if cluster.leader.is_none() {
             let why = "no leader known; writes fail until one is elected";
             return health("Down", Self::BAD, why.into());
@@ -396,27 +344,26 @@ impl Health {
 
 /// Returns the number of scopes in which self-preservation slows evictions down. A scope is one
 /// app, one node, or the whole cluster.
-pub(super) fn preserved_scopes(cluster: &ClusterStatus) -> u64 {
-    let Some(self_preservation) = &cluster.self_preservation else { return 0 };
-    let shown = self_preservation["scopes"].as_array().map_or(0, Vec::len) as u64;
-    shown + self_preservation["more"].as_u64().unwrap_or(0)
+pub(super) fn preserved_scopes(cluster: &ClusterView) -> usize {
+    cluster.self_preservation.as_ref().map_or(0, |it| it.scopes.len().saturating_add(it.more))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use roster_client::Revision;
 
     use super::*;
+    use crate::samples::{alarm, cluster, member};
 
-    fn answers(apps: Result<Apps, Error>, events: Result<Vec<Event>, Error>) -> NodeAnswers {
-        let (node, cluster, sets) = (String::new(), ClusterStatus::default(), Ok(Sets::default()));
-        NodeAnswers { node, cluster, apps, sets, events }
+    fn answers(apps: Result<AppList, Error>, events: Result<Vec<Event>, Error>) -> NodeAnswers {
+        let sets = Ok(ShardSetList::new(Vec::new(), None, Revision(1)));
+        NodeAnswers { node: String::new(), cluster: cluster(Vec::new()), apps, sets, events }
     }
 
-    fn of_app(name: &str) -> Result<Apps, Error> {
-        let counts = BTreeMap::new();
-        let apps = vec![AppStatus { app: name.into(), counts, changes: 0 }];
-        Ok(Apps { apps, next_cursor: None })
+    fn of_app(name: &str) -> Result<AppList, Error> {
+        let (counts, revision) = (CountsView::default(), Revision(1));
+        let apps = vec![AppLine { app: name.into(), kind: 0, counts, revision }];
+        Ok(AppList::new(apps, None, revision))
     }
 
     fn change(revision: u64) -> Event {
@@ -446,11 +393,8 @@ mod tests {
     #[test]
     fn an_outage_is_reported_before_lesser_problems() {
         let of = |alarms: &[&str]| {
-            let alarms = alarms.iter().map(|code| json!({"code": code, "detail": code}));
-            let node = json!({"id": "2", "api": "b:7400", "role": null});
-            let cluster = json!({"leader": "1", "term": 1, "nodes": [node],
-                "alarms": alarms.collect::<Vec<_>>()});
-            let cluster = serde_json::from_value(cluster).expect("a status");
+            let alarms = alarms.iter().copied().map(alarm).collect();
+            let cluster = Some(ClusterView { alarms, ..cluster(vec![member(2, None)]) });
             let reading = Reading { cluster, ..Reading::without(&refused()) };
             let Health { label, why, .. } = Health::of(&reading);
             (label, why)
