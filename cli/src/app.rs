@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
+use roster_client::{Call, Error, Revision, WatchRequest, path};
+use roster_registry::duration::Span;
 use roster_wire::app::{AppDeleted, AppLine, AppView, CountsView, PolicyBody};
 use roster_wire::document::{DocumentChanged, DocumentView};
 use roster_wire::list::{AppList, DocumentList};
 use roster_wire::scalar::Integer;
-use roster_client::{Call, Error, Revision, WatchRequest, path};
-use roster_registry::duration::Span;
 use serde_json::value::RawValue;
 
 use crate::event_lines::{escaped, escaped_json};
@@ -387,9 +387,12 @@ impl DocumentName {
     /// Prints the document. With `-o table` or `-o wide`, prints only its JSON value, as it was
     /// written.
     async fn show(self) -> Result<(), CommandError> {
-        let text = |DocumentView { value, .. }| match io::stdout().is_terminal() {
-            true => escaped_json(value.get()),
-            false => value.get().to_owned(),
+        let text = |DocumentView { value, .. }| {
+            if io::stdout().is_terminal() {
+                escaped_json(value.get())
+            } else {
+                value.get().to_owned()
+            }
         };
         self.target.show(Call::get(self.path()?), &self.name, text).await
     }
@@ -406,11 +409,10 @@ fn read_document(file: &Path) -> Result<Box<RawValue>, Error> {
     };
     let mut text = String::new();
     let most = DOCUMENT_BYTES_MAX + 1;
-    let read = match file.as_os_str() == "-" {
-        true => io::stdin().lock().take(most).read_to_string(&mut text),
-        false => {
-            std::fs::File::open(file).and_then(|opened| opened.take(most).read_to_string(&mut text))
-        }
+    let read = if file.as_os_str() == "-" {
+        io::stdin().lock().take(most).read_to_string(&mut text)
+    } else {
+        std::fs::File::open(file).and_then(|opened| opened.take(most).read_to_string(&mut text))
     };
     read.map_err(|e| problem(&e))?;
     if text.len() as u64 > DOCUMENT_BYTES_MAX {

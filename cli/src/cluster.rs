@@ -149,9 +149,10 @@ fn headline(status: &ClusterView) -> String {
     let heartbeats = heartbeats
         .map(|heartbeats| format!("; {heartbeats} heartbeats per second"))
         .unwrap_or_default();
-    let upgrade = match status.can_upgrade {
-        true => format!("\nlevel {}; `roster cluster upgrade` raises it", status.level),
-        false => String::new(),
+    let upgrade = if status.can_upgrade {
+        format!("\nlevel {}; `roster cluster upgrade` raises it", status.level)
+    } else {
+        String::new()
     };
     format!("cluster {id}; {leader}{heartbeats}{upgrade}")
 }

@@ -147,9 +147,10 @@ fn pages_below(command: &clap::Command) -> io::Result<String> {
 fn in_ascii(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        match character.is_ascii() {
-            true => escaped.push(character),
-            false => escaped += &format!(r"\[u{:04X}]", u32::from(character)),
+        if character.is_ascii() {
+            escaped.push(character);
+        } else {
+            escaped += &format!(r"\[u{:04X}]", u32::from(character));
         }
     }
     escaped

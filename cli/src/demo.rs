@@ -155,9 +155,10 @@ struct Cluster {
 
 impl Cluster {
     async fn of(demo: &Demo) -> Result<Self, CommandError> {
-        match demo.own_cluster {
-            true => Self::start().await,
-            false => Self::find_or_start(demo.connection.connection()?).await,
+        if demo.own_cluster {
+            Self::start().await
+        } else {
+            Self::find_or_start(demo.connection.connection()?).await
         }
     }
 

@@ -14,9 +14,9 @@ use futures::future::join_all;
 pub use ports::free_ports;
 use roster_client::{Call, Error};
 use roster_registry::names::NodeId;
-use rustix::process::{Signal, geteuid, kill_process};
 use roster_registry::quota::Quotas;
 use roster_wire::cluster::NodeView;
+use rustix::process::{Signal, geteuid, kill_process};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Child;
@@ -191,9 +191,10 @@ impl LocalCluster {
             let folder = node_folder(self.folder.path(), node.id);
             // The readiness check asks the node for its id. With `--secure`, that request needs a
             // token, which may not exist yet, so use the admin socket, which needs none.
-            let connection = match self.dev.secure {
-                true => admin_socket(&folder),
-                false => Connection::open(address(&self.dev, index)),
+            let connection = if self.dev.secure {
+                admin_socket(&folder)
+            } else {
+                Connection::open(address(&self.dev, index))
             };
             if !is_ready(&connection, &folder).await {
                 return false;
@@ -509,9 +510,10 @@ fn invocation(by_cargo: bool) -> String {
 /// Quotes a word for the shell if necessary.
 fn shell_word(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);
-    match !text.is_empty() && text.chars().all(plain) {
-        true => text.into(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if !text.is_empty() && text.chars().all(plain) {
+        text.into()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 

@@ -176,12 +176,13 @@ pub fn escaped_json(json: &str) -> String {
     let mut safe = String::with_capacity(json.len());
     for c in json.chars() {
         let is_printable = matches!(c, '\n' | '\'' | '"' | '\\') || c.escape_debug().len() == 1;
-        match is_printable {
-            true => safe.push(c),
-            false => c.encode_utf16(&mut [0; 2]).iter().for_each(|unit| {
+        if is_printable {
+            safe.push(c);
+        } else {
+            for unit in c.encode_utf16(&mut [0; 2]) {
                 // Writing to a String cannot fail.
                 let _ = write!(safe, "\\u{unit:04x}");
-            }),
+            }
         }
     }
     safe

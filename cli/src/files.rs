@@ -52,9 +52,10 @@ impl<'a> StagedFile<'a> {
 
     /// Renames the file to its final path.
     pub fn persist(self) -> Result<(), String> {
-        let persisted = match self.replaces {
-            true => self.file.persist(self.path),
-            false => self.file.persist_noclobber(self.path),
+        let persisted = if self.replaces {
+            self.file.persist(self.path)
+        } else {
+            self.file.persist_noclobber(self.path)
         };
         persisted.map(drop).map_err(|e| problem(self.path, &e.error))
     }

@@ -10,7 +10,9 @@ use roster_client::{
     Action, Call, Client, Error, Event, EventsRequest, Incarnation, Item, WatchRequest, path,
 };
 use roster_wire::heartbeat::RenewedView;
-use roster_wire::instance::{ChangedView, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged, PatchBody};
+use roster_wire::instance::{
+    ChangedView, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged, PatchBody,
+};
 use roster_wire::list::InstanceList;
 use roster_wire::scalar::Integer;
 use serde_json::{Value, json};
@@ -232,7 +234,9 @@ impl Instance {
             InstanceCommand::Heartbeat(heartbeat) => heartbeat.run().await,
             InstanceCommand::Update(update) => update.run().await,
             InstanceCommand::Drain(args) => args.set_override(OutOfServiceState::Draining).await,
-            InstanceCommand::Maintenance(args) => args.set_override(OutOfServiceState::Maintenance).await,
+            InstanceCommand::Maintenance(args) => {
+                args.set_override(OutOfServiceState::Maintenance).await
+            }
             InstanceCommand::Resume(resume) => resume.run().await,
         }
     }

@@ -459,8 +459,12 @@ mod tests {
     async fn a_list_that_starts_again_has_each_object_once() {
         let page = |names: &[&str], next_cursor: Option<&str>| {
             let (holding, waiting, revision) = (0, 0, Revision(9));
-            let lock = |name: &&str| {
-                LockView { name: (*name).into(), holders: Vec::new(), holding, waiting, revision }
+            let lock = |name: &&str| LockView {
+                name: (*name).into(),
+                holders: Vec::new(),
+                holding,
+                waiting,
+                revision,
             };
             let locks: Vec<_> = names.iter().map(lock).collect();
             (200, json!(LockList::new(locks, next_cursor.map(Into::into), revision)))

@@ -97,9 +97,10 @@ impl LoginCommand {
 
 /// Reads the token from the terminal without showing it, or from standard input.
 fn read_token() -> Result<String, CommandError> {
-    let token = match io::stdin().is_terminal() {
-        true => rpassword::prompt_password("Token: ")?,
-        false => io::read_to_string(io::stdin())?,
+    let token = if io::stdin().is_terminal() {
+        rpassword::prompt_password("Token: ")?
+    } else {
+        io::read_to_string(io::stdin())?
     };
     Ok(token.trim().to_owned())
 }

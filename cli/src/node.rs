@@ -162,8 +162,5 @@ fn table(cluster: &ClusterView, style: TableStyle) -> String {
 /// Returns the text for a node's role in the cluster.
 pub(crate) fn role(node: &MemberView) -> String {
     let role = node.role.map_or("unreachable", Role::as_str);
-    match node.drained {
-        true => format!("{role}, drained"),
-        false => role.to_owned(),
-    }
+    if node.drained { format!("{role}, drained") } else { role.to_owned() }
 }

@@ -14,9 +14,10 @@ use crate::output::note;
 /// there are nodes: nodes in containers may report addresses that are unreachable from here.
 pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
     let cluster: ClusterView = read_cluster(connection).await?.json()?;
-    match connection.nodes().len() == cluster.nodes.len() {
-        true => Ok(connection.clone()),
-        false => to_members(connection, cluster),
+    if connection.nodes().len() == cluster.nodes.len() {
+        Ok(connection.clone())
+    } else {
+        to_members(connection, cluster)
     }
 }
 
@@ -79,7 +80,8 @@ pub(crate) fn member_endpoints<'a>(
 /// knows the members.
 async fn read_cluster(connection: &Connection) -> Result<Answer, Error> {
     let call = || Call::get("/v1/cluster".into());
-    let has_members = |answer: &Answer| answer.json().is_ok_and(|c: ClusterView| !c.nodes.is_empty());
+    let has_members =
+        |answer: &Answer| answer.json().is_ok_and(|c: ClusterView| !c.nodes.is_empty());
     let first = connection.client()?.send(call()).await?;
     if !has_members(&first) {
         for node in connection.nodes() {

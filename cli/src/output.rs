@@ -316,10 +316,7 @@ pub(crate) fn print_answer(
 /// Prints JSON. On a terminal, control characters are written as JSON escapes, which does not
 /// change its meaning.
 pub(crate) fn print_json(json: &str) -> Result<(), CommandError> {
-    match io::stdout().is_terminal() {
-        true => print(&escaped_json(json)),
-        false => print(json),
-    }
+    if io::stdout().is_terminal() { print(&escaped_json(json)) } else { print(json) }
 }
 
 /// Returns a message as one line of JSON, with its fields in alphabetical order.
@@ -330,17 +327,15 @@ pub(crate) fn json_line(message: &impl Serialize) -> Result<String, String> {
 
 /// Prints a name for use by other commands; on a terminal, control characters are escaped.
 pub(crate) fn print_name(name: &str) -> Result<(), CommandError> {
-    match io::stdout().is_terminal() {
-        true => print(&escaped(name)),
-        false => print(name),
-    }
+    if io::stdout().is_terminal() { print(&escaped(name)) } else { print(name) }
 }
 
 /// Joins app and id as in shard names: `%` and `/` in the app become `%25` and `%2F`.
 pub(crate) fn qualified(app: &str, id: &str) -> String {
-    let app = match app.contains(['%', '/']) {
-        true => Cow::Owned(app.replace('%', "%25").replace('/', "%2F")),
-        false => Cow::Borrowed(app),
+    let app = if app.contains(['%', '/']) {
+        Cow::Owned(app.replace('%', "%25").replace('/', "%2F"))
+    } else {
+        Cow::Borrowed(app)
     };
     format!("{app}/{id}")
 }

@@ -1,16 +1,19 @@
 //! `roster ring`: owners of keys on an app's hash ring.
 
-use roster_client::{
-    Answer, Call, Client, Error, Revision, RingDescription, WatchRequest, path,
-};
+use roster_client::{Answer, Call, Client, Error, Revision, RingDescription, WatchRequest, path};
 use roster_registry::limits::RING_REPLICAS_MAX;
 use roster_registry::names::InstanceId;
-use roster_wire::ring::{Joiner, KeyMoved, OwnersBody, OwnersList, OwnersOfKey, RingBody, RingChanged, RingView, SimulateBody, SimulatedView};
+use roster_wire::ring::{
+    Joiner, KeyMoved, OwnersBody, OwnersList, OwnersOfKey, RingBody, RingChanged, RingView,
+    SimulateBody, SimulatedView,
+};
 use roster_wire::scalar::Integer;
 
 use crate::event_lines::escaped;
 use crate::lists::{Follow, show_and_watch};
-use crate::output::{CommandError, Output, Target, json_line, print, print_answer, print_json, print_name};
+use crate::output::{
+    CommandError, Output, Target, json_line, print, print_answer, print_json, print_name,
+};
 use crate::table::or_dash;
 
 #[derive(Debug, clap::Args)]
@@ -283,7 +286,11 @@ fn simulated_text(target: &Target, simulated: &SimulatedView) -> String {
     if !moves.is_empty() {
         let mut table = target.table(&["KEY", "FROM", "TO"]);
         for KeyMoved { key, from, to } in moves {
-            table.row(&[&or_dash(key.key.as_ref()), &or_dash(from.as_ref()), &or_dash(to.as_ref())]);
+            table.row(&[
+                &or_dash(key.key.as_ref()),
+                &or_dash(from.as_ref()),
+                &or_dash(to.as_ref()),
+            ]);
         }
         text += &format!("\n\n{}", table.text());
     }

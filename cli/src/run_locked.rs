@@ -91,10 +91,7 @@ impl LockedCommand<'_> {
     async fn start(&self, held: &HeldLock) -> io::Result<Process> {
         // The command normally runs in a separate process group, led by the guard process. At a
         // terminal it stays in ours, because only the foreground group can read input.
-        let guard = match io::stdin().is_terminal() {
-            true => None,
-            false => Some(Guard::start().await?),
-        };
+        let guard = if io::stdin().is_terminal() { None } else { Some(Guard::start().await?) };
         let mut command = killed_with_parent(self.command)?;
         command.env(self.name.0, self.name.1);
         command.env("ROSTER_FENCING_TOKEN", held.fencing_token().to_string()).kill_on_drop(true);

@@ -1,7 +1,9 @@
 //! `roster session`: sessions, which keep instances, locks and candidacies alive with one
 //! heartbeat.
 
-use roster_client::{Call, Error, HeartbeatStatus, Revision, SessionSettings, path, session_number};
+use roster_client::{
+    Call, Error, HeartbeatStatus, Revision, SessionSettings, path, session_number,
+};
 use roster_registry::duration::Span;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::list::SessionList;

@@ -9,7 +9,10 @@ use roster_wire::assignment::{ReleaseBody, ReleaseView, Releasing, SetShardView,
 use roster_wire::list::{SetShardList, ShardSetList, WorkerList};
 use roster_wire::ring::Joiner;
 use roster_wire::scalar::Integer;
-use roster_wire::shard_set::{JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView};
+use roster_wire::shard_set::{
+    JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody,
+    ShardSetChanged, ShardSetView,
+};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -474,7 +477,8 @@ impl Release {
             return self.print_no_results();
         }
         let body = ReleaseBody { shards };
-        let answer = client.send(Call::post(set_path(&self.set, &["release"])?).json(&body)?).await?;
+        let answer =
+            client.send(Call::post(set_path(&self.set, &["release"])?).json(&body)?).await?;
         let released: ReleaseView = answer.json()?;
         print_answer(self.target.output, &answer, &self.set, || {
             Ok(released_text(&self.target, &released, &body.shards))

@@ -10,9 +10,9 @@ use roster_registry::access::Grant;
 use roster_registry::duration::Span;
 use roster_registry::names::TokenName;
 use roster_registry::quota::{Quota, Quotas};
-use rustls::crypto::aws_lc_rs::default_provider;
 use roster_wire::scalar::{Integer, Millis};
 use roster_wire::token::{SecretView, TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
+use rustls::crypto::aws_lc_rs::default_provider;
 use sha2::{Digest, Sha256};
 
 use crate::connection::ConnectionOptions;
@@ -195,7 +195,9 @@ async fn list(client: &Client, target: &Target) -> Result<(), CommandError> {
             .iter()
             .try_for_each(|token| print_name(&token.name));
     }
-    print_answer(target.output, &answer, "", || Ok(rows(target, &answer.json::<TokenList>()?.tokens)))
+    print_answer(target.output, &answer, "", || {
+        Ok(rows(target, &answer.json::<TokenList>()?.tokens))
+    })
 }
 
 /// Returns a table of tokens.
@@ -238,9 +240,10 @@ impl Update {
         let Self { name, grants, quotas: settings, target } = &self;
         let client = target.client()?;
         let known = read(&client, name).await?;
-        let text = match grants.is_empty() {
-            true => format!("token {name} has its new quotas"),
-            false => format!("token {name} may now: {}", texts(grants).join(", ")),
+        let text = if grants.is_empty() {
+            format!("token {name} has its new quotas")
+        } else {
+            format!("token {name} may now: {}", texts(grants).join(", "))
         };
         let grants = if grants.is_empty() { known.grants } else { texts(grants) };
         let quotas = quotas::changed(known.quotas, settings);
@@ -389,15 +392,11 @@ impl Whoami {
         let answer = self.target.client()?.send(Call::get("/v1/whoami".into())).await?;
         let caller: WhoamiView = answer.json()?;
         let name = caller.name.as_deref().unwrap_or_default();
-        let usage = match caller.usage.iter().any(|usage| usage.limit.is_some()) {
-            true => format!("\n\n{}", quotas::rows(&self.target, &caller.usage)),
-            false => String::new(),
+        let usage = if caller.usage.iter().any(|usage| usage.limit.is_some()) {
+            format!("\n\n{}", quotas::rows(&self.target, &caller.usage))
+        } else {
+            String::new()
         };
-        print_answer(
-            self.target.output,
-            &answer,
-            name,
-            || Ok(caller_text(&caller) + &usage),
-        )
+        print_answer(self.target.output, &answer, name, || Ok(caller_text(&caller) + &usage))
     }
 }

@@ -70,14 +70,16 @@ fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     let mut files = Vec::new();
     let is_certificate = |file: &PathBuf| file.extension().is_some_and(|end| end == "crt");
     for entry in list(path)? {
-        match entry.is_dir() {
-            true => files.extend(list(&entry)?.into_iter().filter(is_certificate)),
-            false => files.extend(Some(entry).filter(is_certificate)),
+        if entry.is_dir() {
+            files.extend(list(&entry)?.into_iter().filter(is_certificate));
+        } else {
+            files.extend(Some(entry).filter(is_certificate));
         }
     }
-    match files.is_empty() {
-        true => Err(format!("{}: no certificates (*.crt) there", path.display())),
-        false => Ok(files),
+    if files.is_empty() {
+        Err(format!("{}: no certificates (*.crt) there", path.display()))
+    } else {
+        Ok(files)
     }
 }
 
@@ -90,9 +92,10 @@ fn add(table: &mut Table, from: &str, chain: &[CertificateDer<'_>]) -> Result<()
             X509Certificate::from_der(der).map_err(|e| format!("{from}: {e}"))?;
         let hosts = certificate.subject_alternative_name().ok().flatten();
         let hosts = hosts.map_or_else(Vec::new, |hosts| hosts.value.general_names.clone());
-        let names = match hosts.is_empty() {
-            true => certificate.subject().to_string(),
-            false => hosts.iter().map(host).collect::<Vec<_>>().join(","),
+        let names = if hosts.is_empty() {
+            certificate.subject().to_string()
+        } else {
+            hosts.iter().map(host).collect::<Vec<_>>().join(",")
         };
         let (validity, now) = (certificate.validity(), OffsetDateTime::now_utc());
         let (begin, end) = (validity.not_before.to_datetime(), validity.not_after.to_datetime());

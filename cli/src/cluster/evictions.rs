@@ -2,7 +2,10 @@
 //! the operator's overrides that allow or suspend evictions.
 
 use roster_client::Call;
-use roster_wire::self_preservation::{AlarmView, EvictionOverrideBody, EvictionOverrideChanged, OverrideMode, PreservedScopeView, ScopeKind, SelfPreservationStatus, SelfPreservationView, SettingsView};
+use roster_wire::self_preservation::{
+    AlarmView, EvictionOverrideBody, EvictionOverrideChanged, OverrideMode, PreservedScopeView,
+    ScopeKind, SelfPreservationStatus, SelfPreservationView, SettingsView,
+};
 
 use crate::event_lines::escaped;
 use crate::output::{CommandError, Target};
@@ -193,7 +196,9 @@ impl Clear {
         if let Some(app) = &self.app {
             call = call.query("scope", "app").query("app", app);
         }
-        let text = |_: EvictionOverrideChanged| format!("override for {} removed", whose(self.app.as_deref()));
+        let text = |_: EvictionOverrideChanged| {
+            format!("override for {} removed", whose(self.app.as_deref()))
+        };
         self.target.send(call, EVICTIONS, text).await
     }
 }

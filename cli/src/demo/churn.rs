@@ -254,7 +254,8 @@ impl<'a> Churn<'a> {
         let weight = self.rng.u16(1..=4);
         let app = self.fleet.caches_app();
         let call = Call::patch(path(&["v1", "apps", &app, "instances", id])?);
-        let patch = PatchBody { weight: Some(Some(Integer(weight.into()))), ..PatchBody::default() };
+        let patch =
+            PatchBody { weight: Some(Some(Integer(weight.into()))), ..PatchBody::default() };
         self.fleet.client(0).send(call.json(&patch)?).await?;
         Ok(format!("{id} now has weight {weight} on the ring"))
     }

@@ -269,8 +269,8 @@ impl Fleet {
 
     /// Creates a ring for the app of the demo's cache instances.
     pub async fn make_ring(&self) -> Result<(), Error> {
-        let call =
-            Call::put(path(&["v1", "apps", &self.caches_app(), "ring"])?).json(&RingBody::default())?;
+        let call = Call::put(path(&["v1", "apps", &self.caches_app(), "ring"])?)
+            .json(&RingBody::default())?;
         self.client(0).send(call).await.map(drop)
     }
 
@@ -357,10 +357,7 @@ impl Fleet {
             let call = call.map(|call| call.query("cascade", true));
             self.delete(call, &format!("app {app}"), &mut left).await;
         }
-        match left.is_empty() {
-            true => Ok(()),
-            false => Err(format!("not deleted: {}", left.join("; "))),
-        }
+        if left.is_empty() { Ok(()) } else { Err(format!("not deleted: {}", left.join("; "))) }
     }
 
     /// Returns the shell commands with which a user can do the same as [`Fleet::clean_up`].

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use roster_registry::names::{AppName, InstanceId};
-use roster_wire::batch::{BatchBody, BatchView, ItemBody, ItemFailed, ItemView, Op};
-use roster_wire::instance::ChangedView;
-use roster_wire::scalar::Integer;
-use serde::de::DeserializeOwned;
 use roster_client::{
     Call, Client, Ended, Error, Incarnation, KeptSession, Outcome, Registered, Registration,
     SessionSettings, Status,
 };
 use roster_registry::duration::Span;
+use roster_registry::names::{AppName, InstanceId};
+use roster_wire::batch::{BatchBody, BatchView, ItemBody, ItemFailed, ItemView, Op};
+use roster_wire::instance::ChangedView;
+use roster_wire::scalar::Integer;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
@@ -24,8 +24,8 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
 use crate::event_lines::escaped;
 use crate::instance::{InstanceRef, key_and_value};
 use crate::output::{
-    CONFLICT, CommandError, Output, Target, confirm, json_line, note, print, print_answer, print_json,
-    print_name, qualified,
+    CONFLICT, CommandError, Output, Target, confirm, json_line, note, print, print_answer,
+    print_json, print_name, qualified,
 };
 use crate::progress;
 use crate::session::report_heartbeats;
@@ -373,12 +373,11 @@ impl<'a> Batches<'a> {
         file: &Path,
         item_of: impl Fn(Line) -> Result<ItemBody, String>,
     ) -> Result<(), CommandError> {
-        let opened = match file.as_os_str() == "-" {
+        let opened = if file.as_os_str() == "-" {
             // Opening /dev/stdin would fail if standard input is a socket, as under ssh.
-            true => {
-                io::stdin().as_fd().try_clone_to_owned().map(|input| File::from_std(input.into()))
-            }
-            false => File::open(file).await,
+            io::stdin().as_fd().try_clone_to_owned().map(|input| File::from_std(input.into()))
+        } else {
+            File::open(file).await
         };
         let opened = opened.map_err(|e| unreadable(file, &e))?;
         self.send_lines(file, BufReader::new(opened), item_of).await

@@ -320,7 +320,8 @@ mod tests {
     use super::*;
 
     fn reading() -> Reading {
-        let app = |name: &str| AppStatus { app: name.into(), counts: CountsView::default(), changes: 0 };
+        let app =
+            |name: &str| AppStatus { app: name.into(), counts: CountsView::default(), changes: 0 };
         let apps = ["a", "b", "c"].map(app).to_vec();
         Reading { apps, ..Reading::without(&Error::Invalid("nobody answers".into())) }
     }
