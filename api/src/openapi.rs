@@ -1,6 +1,6 @@
 //! The OpenAPI document, generated from the code. Operations are described in the doc comments of
-//! their handlers, schemas on the body types, parameters in `parameters`, and errors in the table
-//! of codes in `error`.
+//! their handlers, schemas and query parameters on their types, other parameters in `parameters`,
+//! and errors in the table of codes in `error`.
 //!
 //! utoipa-axum registers each route together with its description, so every route is documented.
 //! `finish` adds the parts that all operations have in common: headers and error answers.

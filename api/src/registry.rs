@@ -14,6 +14,7 @@ use roster_registry::names::{
 };
 use roster_storage::version::Version;
 pub use roster_wire::cluster::Role;
+pub use roster_wire::query::Consistency;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -249,25 +250,6 @@ pub struct HistoryPage {
     /// If `reached` equals the revision at which the query began, the next changes are still being
     /// written to the history, and the caller should try again.
     pub reached: Revision,
-}
-
-/// The consistency of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Consistency {
-    /// Uses a Raft read index, so the read sees every write acknowledged before the request
-    /// (invariant S1 in ARCHITECTURE.md).
-    Linearizable,
-    /// Reads this node's state, however outdated.
-    Stale,
-}
-
-impl Consistency {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Linearizable => "linearizable",
-            Self::Stale => "stale",
-        }
-    }
 }
 
 /// A request to renew one session.

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use roster_registry::command::{Command, Reply};
 use roster_registry::names::Revision;
 use roster_storage::version::Version;
+use roster_wire::query::ReadParams;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use utoipa_axum::router::OpenApiRouter;
@@ -22,7 +23,7 @@ use crate::error::{ApiError, decided};
 use crate::http::access::{Caller, GuardedRegistry, Subject};
 use crate::http::budget::Accounts;
 use crate::http::conventions::record_read;
-use crate::http::extract::{BodyLimit, Reading};
+use crate::http::extract::BodyLimit;
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
 use crate::options::ApiOptions;
@@ -155,7 +156,7 @@ impl Api {
     pub async fn read(
         &self,
         subject: impl Into<Subject<'_>>,
-        reading: Reading,
+        reading: ReadParams,
     ) -> Result<Arc<Version>, ApiError> {
         let version = self.registry.read(subject, reading).await?;
         // What a handler makes of the state may be costly.
@@ -174,7 +175,7 @@ impl Api {
     pub async fn page(
         &self,
         listed: ListId,
-        reading: Reading,
+        reading: ReadParams,
         paging: Paging,
     ) -> Result<Page, ApiError> {
         let listed = ListId { caller: self.registry.caller_name(), ..listed };

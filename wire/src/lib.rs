@@ -22,6 +22,7 @@ pub mod keys;
 pub mod list;
 pub mod lock;
 pub mod metadata;
+pub mod query;
 pub mod ring;
 pub mod scalar;
 pub mod schemas;

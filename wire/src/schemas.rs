@@ -1,7 +1,7 @@
 //! Schemas of the strings and numbers in requests and answers, each described once.
 
 use roster_registry::catalog::State;
-use roster_registry::events::Kind;
+use roster_registry::events::{Kind, Reason};
 use roster_registry::limits::{
     CAMPAIGN_VALUE_BYTES_MAX, ID_BYTES_MAX, OWNER_BYTES_MAX, PAYLOAD_BYTES_MAX, REASON_BYTES_MAX,
     RING_KEY_BYTES_MAX, RING_KEYS_MAX, RING_REPLICAS_MAX, RING_SEED_MAX, SHARD_COPIES_MAX,
@@ -13,6 +13,7 @@ use utoipa::{PartialSchema, ToSchema};
 
 use crate::error::Outcome;
 use crate::keys::Keys;
+use crate::query::{LIMIT_DEFAULT, LIMIT_MAX};
 use crate::scalar::{Base64, Hex, Millis, Moment};
 
 /// Strings without control characters.
@@ -27,6 +28,9 @@ const DURATION: &str = "^ *([0-9]+ *(ns|nsec|us|usec|ms|msec|s|sec|secs|second|s
 
 /// Maximum length of a duration in bytes.
 const DURATION_BYTES_MAX: usize = 64;
+
+/// All states in which an instance can be.
+pub const STATES: [State; 4] = [State::Up, State::Suspect, State::Draining, State::Maintenance];
 
 macro_rules! schemas {
     ($($(#[doc = $doc:literal])+ $name:ident as $schema_name:expr, $schema:expr;)*) => {$(
@@ -62,6 +66,11 @@ fn text_up_to(bytes: usize) -> ObjectBuilder {
 
 fn words(words: impl IntoIterator<Item = &'static str>) -> ObjectBuilder {
     text().enum_values(Some(words))
+}
+
+fn separated_by_commas(words: &[&str]) -> ObjectBuilder {
+    let one = format!("({})", words.join("|"));
+    text().pattern(Some(format!("^{one}(,{one})*$")))
 }
 
 fn integer(from: u64, to: u64) -> ObjectBuilder {
@@ -124,8 +133,7 @@ described! {
     Count = integer(0, u32::MAX.into());
     /// The state of an instance. `up` and `suspect` (expired, but not evicted yet) follow from its
     /// heartbeats. `draining` and `maintenance` are set by an override, and take precedence.
-    InstanceState =
-        words([State::Up, State::Suspect, State::Draining, State::Maintenance].map(State::as_str));
+    InstanceState = words(STATES.map(State::as_str));
     /// The kind of object that an event is about.
     EventKind = words(Kind::VISIBLE.map(Kind::as_str));
     /// The scope of self-preservation: all instances, those of one app, or those that send their
@@ -141,6 +149,20 @@ described! {
     /// A revision, which is the index of an entry in the Raft log. Incarnations, epochs (versions
     /// of rings and shard sets) and fencing tokens are revisions, too.
     Number = integer(0, u64::MAX);
+    /// A flag in a query.
+    Flag = words(["true", "false", "1", "0"]);
+    /// The size of a page.
+    Limit = integer(1, LIMIT_MAX as u64).default(Some(LIMIT_DEFAULT.into()));
+    /// The size of a page of a list that clients usually read completely.
+    LongLimit = integer(1, LIMIT_MAX as u64).default(Some(LIMIT_MAX.into()));
+    /// A string of 1 to 1,024 bytes without control characters.
+    AuthorText = text_up_to(TEXT_BYTES_MAX).min_length(Some(1)).pattern(Some(NO_CONTROLS));
+    /// States of instances, separated by commas.
+    StateList = separated_by_commas(&STATES.map(State::as_str));
+    /// Kinds of events, separated by commas.
+    KindList = separated_by_commas(&Kind::VISIBLE.map(Kind::as_str));
+    /// Reasons of events, separated by commas.
+    ReasonList = separated_by_commas(&Reason::CODES);
 }
 
 schemas! {

@@ -1,7 +1,8 @@
 //! Common parts of the protocols of other registries, such as Consul and Eureka.
 //!
 //! Lists in these protocols have no pages, so each answer is complete. The encoded list of each app
-//! is cached, since most apps do not change between two requests.
+//! is cached, since most apps do not change between two requests. An answer consists of these
+//! buffers themselves: it can have tens of megabytes, which serde would copy for each request.
 
 use std::fmt;
 use std::net::Ipv6Addr;

@@ -8,6 +8,7 @@ use roster_registry::command::PutEvictionOverride;
 use roster_registry::events::SELF_PRESERVATION;
 use roster_registry::eviction::{EvictionMode, Scope, SelfPreservation};
 use roster_registry::names::{AppName, Revision};
+use roster_wire::query::ScopeParams;
 use roster_wire::scalar::{Millis, Moment};
 use roster_wire::self_preservation::{
     AlarmView, EvictionOverrideBody, EvictionOverrideView, PreservedScopeView, ScopeKind,
@@ -183,15 +184,9 @@ pub(crate) fn put_eviction_override(
 }
 
 /// Parses a query's `scope` and `app` parameters, which select one app or all apps.
-pub(crate) fn scope_named(scope: Option<&str>, app: Option<String>) -> Result<Scope, Invalid> {
-    let kind = match scope {
-        Some("all") => ScopeKind::All,
-        Some("app") => ScopeKind::App,
-        Some(_) => return Err(Invalid::new("scope", "must be all or app")),
-        None if app.is_some() => ScopeKind::App,
-        None => ScopeKind::All,
-    };
-    scope_of(kind, app.map(SmolStr::from))
+pub(crate) fn scope_named(ScopeParams { scope, app }: ScopeParams) -> Result<Scope, Invalid> {
+    let implied = if app.is_some() { ScopeKind::App } else { ScopeKind::All };
+    scope_of(scope.unwrap_or(implied), app)
 }
 
 fn scope_of(kind: ScopeKind, app: Option<SmolStr>) -> Result<Scope, Invalid> {

@@ -25,6 +25,7 @@ use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
 };
 use roster_storage::version::Version;
+use roster_wire::query::ReadParams;
 use sha2::{Digest as _, Sha256};
 use smol_str::{SmolStr, ToSmolStr};
 
@@ -35,7 +36,7 @@ use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::budget::{Accounts, Budget};
 use crate::http::conventions::AUDIT;
-use crate::http::extract::{ClientConnection, ConnectionKind, DocumentKey, Reading};
+use crate::http::extract::{ClientConnection, ConnectionKind, DocumentKey};
 use crate::http::in_flight::WatchClaims;
 use crate::http::traffic::AccessIssue;
 use crate::options::{ApiOptions, Authentication};
@@ -586,11 +587,11 @@ impl GuardedRegistry {
     pub async fn read(
         &self,
         subject: impl Into<Subject<'_>>,
-        reading: Reading,
+        reading: ReadParams,
     ) -> Result<Arc<Version>, ApiError> {
         let (subject, access) = (subject.into(), self.access());
         self.caller.check_grants(&access, |grants| subject.authorize(grants))?;
-        let Reading { consistency, min_revision } = reading;
+        let ReadParams { consistency, min_revision } = reading;
         let version = self.registry.read(consistency, min_revision).await;
         let version = version.map_err(ApiError::of_read)?;
         // The read may have caught up on entries that revoke the token, for example after a network

@@ -1,7 +1,6 @@
-//! Extractors for the parts of a request: names in the path, query parameters, conditions and
-//! bodies. Invalid values become an error with status 4xx that names the field.
+//! Extractors for the parts of a request: names in the path, conditions and bodies. Invalid values
+//! become an error with status 4xx that names the field.
 
-use std::borrow::Cow;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,22 +16,21 @@ use http::header::{ACCEPT, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, ORIGIN};
 use http::request::Parts;
 use http_body::Body as _;
 use http_body_util::BodyExt;
-use percent_encoding::{percent_decode, percent_decode_str};
 use roster_registry::command::{Condition, Request as Once};
 use roster_registry::limits::DOCUMENT_BYTES_MAX;
 use roster_registry::names::{
-    AppName, DocumentName, IdempotencyKey, InstanceId, InstanceKey, InvalidName, LockName, NodeId,
-    Revision, ShardSetName, TokenName,
+    AppName, DocumentName, IdempotencyKey, InstanceId, InstanceKey, LockName, NodeId, ShardSetName,
+    TokenName,
 };
+use roster_wire::query::ReadParams;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
-use smol_str::{SmolStr, ToSmolStr, format_smolstr};
+use smol_str::{SmolStr, ToSmolStr};
 use tokio::time::timeout;
 use twox_hash::XxHash64;
 
 use crate::convert::document::DocumentBody;
-use crate::convert::scalar::short_text;
 use crate::error::{ApiError, Invalid};
 use crate::http::in_flight::InFlight;
 use crate::registry::{Consistency, Encoding};
@@ -119,165 +117,6 @@ fn bad_path(rejection: PathRejection) -> ApiError {
     Invalid::new("path", rejection.body_text()).into()
 }
 
-/// Maximum number of times that a request may repeat a parameter, such as `?app=`. A client that
-/// needs the events of more apps or locks can subscribe to all of them instead.
-pub(crate) const VALUES_MAX: usize = 1_000;
-
-/// Length in bytes from which a query counts as in flight, and the memory of each of its parameters.
-const LONG_QUERY_BYTES: usize = 256;
-const PARAMETER_BYTES: usize = 128;
-
-/// The query parameters. A handler takes the parameters that it knows and then calls
-/// [`Params::end`], which rejects all others, such as misspelt ones.
-pub(crate) struct Params {
-    /// Parameters not taken yet.
-    left: Vec<(String, String)>,
-    /// Parameters not taken yet whose value need not be UTF-8, see [`BINARY_PARAMETERS`].
-    left_bytes: Vec<(String, Vec<u8>)>,
-    taken: Vec<String>,
-}
-
-/// Returns true if a parameter's name is safe to use in the error code `invalid-<name>`: only
-/// lower-case letters and underscores, like the names of all known parameters.
-fn is_safe_name(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
-}
-
-/// Parameters whose value need not be UTF-8: the keys of a ring.
-const BINARY_PARAMETERS: [&str; 1] = ["key"];
-
-impl<S: Send + Sync> FromRequestParts<S> for Params {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Self::parse(counted_query(parts)?)
-    }
-}
-
-/// Returns a request's query, after counting the memory that it takes once it is parsed.
-pub(crate) fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
-    let query = parts.uri.query().unwrap_or_default();
-    if query.len() >= LONG_QUERY_BYTES
-        && let Some(in_flight) = parts.extensions.get::<InFlight>()
-    {
-        in_flight.grow(query.len() + PARAMETER_BYTES * query.split('&').count())?;
-    }
-    Ok(query)
-}
-
-impl Params {
-    fn parse(query: &str) -> Result<Self, ApiError> {
-        let mut left: Vec<(String, String)> = Vec::new();
-        let mut left_bytes: Vec<(String, Vec<u8>)> = Vec::new();
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = form_text(name).ok_or_else(|| Invalid::new("query", "is not UTF-8"))?;
-            if BINARY_PARAMETERS.contains(&&*name) {
-                left_bytes.push((name.into_owned(), form_bytes(value.as_bytes())));
-                continue;
-            }
-            let Some(value) = form_text(value) else {
-                let field =
-                    if is_safe_name(&name) { name.into_owned() } else { "query".to_owned() };
-                return Err(Invalid::new(field, "is not UTF-8").into());
-            };
-            left.push((name.into_owned(), value.into_owned()));
-        }
-        Ok(Self { left, left_bytes, taken: Vec::new() })
-    }
-
-    /// Takes a parameter whose value need not be UTF-8.
-    pub fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
-        let at = self.left_bytes.iter().position(|(known, _)| known == name)?;
-        let (name, value) = self.left_bytes.remove(at);
-        self.taken.push(name);
-        Some(value)
-    }
-
-    pub fn text(&mut self, name: &str) -> Option<String> {
-        let at = self.left.iter().position(|(known, _)| known == name)?;
-        let (name, value) = self.left.remove(at);
-        self.taken.push(name);
-        Some(value)
-    }
-
-    /// Takes all values of a parameter that may be repeated, at most [`VALUES_MAX`] times.
-    pub fn all(&mut self, name: &'static str) -> Result<Vec<String>, Invalid> {
-        let taken = self.left.extract_if(.., |(known, _)| known == name);
-        let values: Vec<_> = taken.map(|(_, value)| value).collect();
-        if values.len() > VALUES_MAX {
-            let why = format!("is given {} times; the limit is {VALUES_MAX}", values.len());
-            return Err(Invalid::new(name, why));
-        }
-        Ok(values)
-    }
-
-    pub fn number(&mut self, name: &'static str) -> Result<Option<u64>, Invalid> {
-        let not_a_number = |_| Invalid::new(name, "is not a number");
-        self.text(name).map(|text| text.parse().map_err(not_a_number)).transpose()
-    }
-
-    pub fn flag(&mut self, name: &'static str) -> Result<Option<bool>, Invalid> {
-        match self.text(name).as_deref() {
-            None => Ok(None),
-            Some("true" | "1") => Ok(Some(true)),
-            Some("false" | "0") => Ok(Some(false)),
-            Some(_) => Err(Invalid::new(name, "must be true or false")),
-        }
-    }
-
-    /// Takes the read options: `?consistency=` and `?min_revision=`.
-    pub fn reading(&mut self) -> Result<Reading, Invalid> {
-        let consistency = match self.text("consistency").as_deref() {
-            None | Some("linearizable") => Consistency::Linearizable,
-            Some("stale") => Consistency::Stale,
-            Some(_) => {
-                return Err(Invalid::new("consistency", "must be linearizable or stale"));
-            }
-        };
-        let min_revision = self.number("min_revision")?.map(Revision);
-        Ok(Reading { consistency, min_revision })
-    }
-
-    /// Takes a parameter and parses its value as a validated name, such as an [`AppName`].
-    pub fn name<N>(
-        &mut self,
-        field: &'static str,
-        name: impl Fn(String) -> Result<N, InvalidName>,
-    ) -> Result<Option<N>, Invalid> {
-        self.text(field).map(name).transpose().map_err(Invalid::name(field))
-    }
-
-    /// Returns the author of a change for the history: the name of the caller's token, followed by
-    /// the value of `?by=`. Without a token, the author is the value of `?by=` or, if that is
-    /// missing too, the caller's address.
-    pub fn by(&mut self, token: Option<TokenName>, origin: Origin) -> Result<SmolStr, Invalid> {
-        let by = match self.text("by") {
-            Some(by) if by.is_empty() => return Err(Invalid::new("by", "must not be empty")),
-            by => by.map(|by| short_text("by", by.into())).transpose()?,
-        };
-        Ok(match (token, by) {
-            (Some(token), Some(by)) => format_smolstr!("{token}: {by}"),
-            (Some(token), None) => token.to_smolstr(),
-            (None, by) => by.unwrap_or(origin.0),
-        })
-    }
-
-    /// Rejects the request if it has query parameters that the handler has not taken, which means
-    /// that they are unknown or repeated.
-    pub fn end(self) -> Result<(), ApiError> {
-        let names = self.left.into_iter().map(|(name, _)| name);
-        let mut names = names.chain(self.left_bytes.into_iter().map(|(name, _)| name));
-        match names.next() {
-            None => Ok(()),
-            Some(name) if self.taken.contains(&name) => {
-                Err(Invalid::new(name, "is given more than once").into())
-            }
-            Some(name) => Err(ApiError::unknown_parameter(name)),
-        }
-    }
-}
-
 /// The connection by which a request reached the node. The server adds it to the request's
 /// extensions, so that the event history can name the client's address as the author of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -315,45 +154,13 @@ impl<S: Send + Sync> FromRequestParts<S> for Origin {
     }
 }
 
-/// The read options: consistency and minimum revision.
-#[derive(Clone, Copy)]
-pub(crate) struct Reading {
-    pub consistency: Consistency,
-    pub min_revision: Option<Revision>,
-}
-
 /// Options for a linearizable read.
-pub(crate) const LINEARIZABLE_READ: Reading =
-    Reading { consistency: Consistency::Linearizable, min_revision: None };
+pub(crate) const LINEARIZABLE_READ: ReadParams =
+    ReadParams { consistency: Consistency::Linearizable, min_revision: None };
 
 /// Options for a stale read, which answers from this node's memory without asking the leader.
-pub(crate) const STALE_READ: Reading =
-    Reading { consistency: Consistency::Stale, min_revision: None };
-
-/// Decodes text from a form or a query, where `+` is a space. `None` if it is not UTF-8.
-pub(crate) fn form_text(raw: &str) -> Option<Cow<'_, str>> {
-    if !raw.contains(['+', '%']) {
-        return Some(Cow::Borrowed(raw));
-    }
-    let spaced = raw.replace('+', " ");
-    percent_decode_str(&spaced).decode_utf8().ok().map(|text| Cow::Owned(text.into_owned()))
-}
-
-/// Decodes bytes from a form or a query, where `+` is a space.
-fn form_bytes(raw: &[u8]) -> Vec<u8> {
-    let spaced: Vec<u8> = raw.iter().map(|b| if *b == b'+' { b' ' } else { *b }).collect();
-    percent_decode(&spaced).collect()
-}
-
-/// Decodes the pairs of a form or a query as leniently as a servlet container: invalid UTF-8 is
-/// replaced.
-pub(crate) fn form_pairs(raw: &[u8]) -> impl Iterator<Item = (String, String)> + '_ {
-    let text = |part: &[u8]| String::from_utf8_lossy(&form_bytes(part)).into_owned();
-    raw.split(|b| *b == b'&').filter(|pair| !pair.is_empty()).map(move |pair| {
-        let end = pair.iter().position(|b| *b == b'=').unwrap_or(pair.len());
-        (text(&pair[..end]), text(pair.get(end + 1..).unwrap_or_default()))
-    })
-}
+pub(crate) const STALE_READ: ReadParams =
+    ReadParams { consistency: Consistency::Stale, min_revision: None };
 
 /// The condition of a write: `If-None-Match: *` or `If-Match: "r<revision>"`.
 pub(crate) struct When(pub Condition);

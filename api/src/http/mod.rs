@@ -7,6 +7,7 @@ pub(crate) mod conventions;
 pub(crate) mod extract;
 pub(crate) mod in_flight;
 pub(crate) mod in_use;
+pub(crate) mod query;
 pub(crate) mod retry_after;
 pub(crate) mod service;
 pub mod token_expiry;

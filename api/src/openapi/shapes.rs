@@ -5,7 +5,7 @@
 use roster_wire::event::{EventView, MarkView};
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::RegisteredView;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
@@ -41,27 +41,6 @@ pub(crate) struct EventLine {
 pub(crate) enum RenewedOrRegistered {
     Registered(RegisteredView),
     Renewed(RenewedView),
-}
-
-/// The fields of a Sentinel client's heartbeat, sent as query parameters or as a form body.
-#[derive(Deserialize, ToSchema)]
-pub(crate) struct MachineForm {
-    app: Option<String>,
-    ip: Option<String>,
-    port: Option<String>,
-    hostname: Option<String>,
-    v: Option<String>,
-    version: Option<String>,
-    app_type: Option<String>,
-    pid: Option<String>,
-    start_time: Option<String>,
-}
-
-/// The address of the Sentinel client to remove, sent as query parameters or as a form body.
-#[derive(Deserialize, ToSchema)]
-pub(crate) struct RemovedForm {
-    ip: Option<String>,
-    port: Option<String>,
 }
 
 /// A response that only reports success or failure, in the format of Sentinel's dashboard.

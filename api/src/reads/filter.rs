@@ -19,6 +19,7 @@ use cel::{Context, Env, ParseError, ParseErrors, Value};
 use roster_registry::catalog::{Instance, State};
 use roster_registry::limits::METADATA_ENTRIES_MAX;
 use roster_registry::names::{AppName, InstanceId};
+use roster_wire::schemas::STATES;
 
 use crate::error::{ApiError, Invalid};
 use crate::state::Api;
@@ -77,10 +78,6 @@ const OPERATORS: [&str; 19] = [
     "_?_:_", "_&&_", "_||_", "!_", "_-_", "_+_", "_*_", "_/_", "_%_", "_==_", "_!=_", "_>=_",
     "_<=_", "_>_", "_<_", "-_", "_[_]", "@in", "_in_",
 ];
-
-/// All states in which an instance can be.
-pub(crate) const STATES: [State; 4] =
-    [State::Up, State::Suspect, State::Draining, State::Maintenance];
 
 /// Parses `?state=`: states, separated by commas.
 pub(crate) fn states(text: &str) -> Result<Vec<State>, Invalid> {

@@ -22,23 +22,17 @@ use roster_registry::names::{
 };
 use roster_storage::version::Version;
 use roster_wire::instance::InstanceView;
+use roster_wire::query::{LIMIT_DEFAULT, LIMIT_MAX, LongPageParams, PageParams};
 use serde::{Serialize, Serializer};
 
 use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
-use crate::http::extract::Params;
 use crate::reads::background::YieldTimer;
 use crate::reads::filter::Wanted;
 use crate::reads::kept_versions::{KeptVersion, KeptVersions};
 use crate::registry::Consistency;
-
-/// Default page size.
-pub(crate) const LIMIT_DEFAULT: usize = 500;
-
-/// Maximum page size. A larger `?limit=` is refused with `invalid-limit`.
-pub(crate) const LIMIT_MAX: usize = 10_000;
 
 /// Maximum number of old versions of the state that are kept in memory for pagination cursors. At
 /// the limit, the token with the most of them loses its least recently used one, and requests with
@@ -106,6 +100,19 @@ pub(crate) struct Paging {
 }
 
 impl Paging {
+    pub fn new(PageParams { limit, cursor }: PageParams) -> Result<Self, Invalid> {
+        let limit = limit.map_or(Ok(LIMIT_DEFAULT), usize::try_from).ok();
+        let limit = limit
+            .filter(|limit| (1..=LIMIT_MAX).contains(limit))
+            .ok_or_else(|| Invalid::new("limit", format!("must be 1 to {LIMIT_MAX}")))?;
+        Ok(Self { limit, cursor, after: None })
+    }
+
+    /// Same as [`Self::new`], with pages of [`LIMIT_MAX`] items by default.
+    pub fn long(LongPageParams { limit, cursor }: LongPageParams) -> Result<Self, Invalid> {
+        Self::new(PageParams { limit: limit.or(Some(LIMIT_MAX as u64)), cursor })
+    }
+
     pub fn cursor(&self) -> Option<&str> {
         self.cursor.as_deref()
     }
@@ -127,29 +134,6 @@ impl Paging {
             None => Ok(()),
             Some(_) => Err(Invalid::new("index", "is only possible for the first page of a list")),
         }
-    }
-}
-
-impl Params {
-    pub fn paging(&mut self) -> Result<Paging, Invalid> {
-        self.paging_by(LIMIT_DEFAULT)
-    }
-
-    /// Same as [`Params::paging`], with pages of [`LIMIT_MAX`] items by default, for lists that
-    /// clients usually read completely.
-    pub fn long_paging(&mut self) -> Result<Paging, Invalid> {
-        self.paging_by(LIMIT_MAX)
-    }
-
-    fn paging_by(&mut self, default: usize) -> Result<Paging, Invalid> {
-        let limit = match self.number("limit")? {
-            None => default,
-            Some(limit) => usize::try_from(limit)
-                .ok()
-                .filter(|limit| (1..=LIMIT_MAX).contains(limit))
-                .ok_or_else(|| Invalid::new("limit", format!("must be 1 to {LIMIT_MAX}")))?,
-        };
-        Ok(Paging { limit, cursor: self.text("cursor"), after: None })
     }
 }
 
@@ -517,26 +501,22 @@ impl ListCache {
     }
 }
 
-/// Encodes the instances of an app as the start of a response, `{"instances":[...`. [`list_body`]
-/// appends the rest, which contains the revision and so cannot be cached.
+/// Encodes the instances of an app as a JSON array, for [`list_body`].
 pub(crate) fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
-    let mut bytes = b"{\"instances\":[".to_vec();
-    for (at, (id, instance)) in app.instances.iter().enumerate() {
-        if at > 0 {
-            bytes.push(b',');
-        }
-        // Encoding cannot fail: the writer is a vector, and all keys are strings.
-        let _ = serde_json::to_writer(&mut bytes, &InstanceView::new(catalog, name, id, instance));
-    }
+    let views = app.instances.iter().map(|(id, live)| InstanceView::new(catalog, name, id, live));
+    let mut bytes = Vec::new();
+    // Encoding cannot fail: the writer is a vector, and all keys are strings.
+    let _ = serde_json::Serializer::new(&mut bytes).collect_seq(views);
     // The cache counts the length of a list, so it must keep no unused capacity.
     Bytes::copy_from_slice(&bytes)
 }
 
-/// Completes a cached instance list from [`encode`] to a response body, by appending the closing
-/// bracket, a null cursor and the revision.
+/// Returns the body of an `InstanceList` with a cached array from [`encode`]. The array is a frame
+/// of its own, so that all answers share its memory, which serde would copy for each.
 pub(crate) fn list_body(encoded: Bytes, revision: Revision) -> Body {
-    let tail = format!("],\"next_cursor\":null,\"revision\":{revision}}}");
-    Body::new(Frames::new(vec![encoded, tail.into()]))
+    let head = Bytes::from_static(br#"{"instances":"#);
+    let tail = format!(r#","next_cursor":null,"revision":{revision}}}"#);
+    Body::new(Frames::new(vec![head, encoded, tail.into()]))
 }
 
 /// A response body of known length, made of several buffers so that cached lists can be sent

@@ -10,13 +10,12 @@ use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, SessionId, ShardSetName,
 };
 use roster_storage::version::Version;
-use roster_wire::scalar::parse_millis;
+use roster_wire::query::PollParams;
 
 use crate::convert::event::matching;
 use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
-use crate::http::extract::Params;
 use crate::reads::background::YieldTimer;
 use crate::reads::filter::Wanted;
 use crate::registry::{FeedItem, SubscribeError};
@@ -37,23 +36,15 @@ impl Poll {
     pub fn new(index: Revision, wait: Duration) -> Self {
         Self { index, wait }
     }
-}
 
-impl Params {
-    /// Takes `?wait=`: the maximum wait for a change, or for this node to reach a revision.
-    pub fn wait(&mut self) -> Result<Option<Duration>, Invalid> {
-        let Some(text) = self.text("wait") else { return Ok(None) };
-        let wait = parse_millis(&text).map_err(|why| Invalid::new("wait", why))?;
-        scalar::wait(wait).map(Some)
-    }
-
-    pub fn poll(&mut self) -> Result<Option<Poll>, Invalid> {
-        match (self.number("index")?.map(Revision), self.wait()?) {
+    /// Returns the long poll that a request asks for, if any.
+    pub fn asked(PollParams { index, wait }: PollParams) -> Result<Option<Self>, Invalid> {
+        match (index, wait.map(scalar::wait).transpose()?) {
             (None, None) => Ok(None),
             (None, Some(_)) => {
                 Err(Invalid::new("wait", "needs index=, the revision of the answer you have"))
             }
-            (Some(index), wait) => Ok(Some(Poll { index, wait: wait.unwrap_or(WAIT) })),
+            (Some(index), wait) => Ok(Some(Self { index, wait: wait.unwrap_or(WAIT) })),
         }
     }
 }

@@ -18,12 +18,12 @@ use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
     TokenName,
 };
+use roster_wire::query::ReadParams;
 use smol_str::SmolStr;
 
 use crate::convert::event::{Format, Frames, Mark, MatchedEvent, filter_event};
 use crate::error::ApiError;
 use crate::http::budget::{Budget, Claim, Resource};
-use crate::http::extract::Reading;
 use crate::http::in_flight::holding;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::filter::Wanted;
@@ -66,7 +66,7 @@ pub(crate) struct WatchOptions {
     /// Sends the initial state if the changes after `from` are no longer kept.
     pub restart: bool,
     /// The consistency of the initial state.
-    pub reading: Reading,
+    pub reading: ReadParams,
     /// Maximum time to wait until this node has caught up to the revision `from`.
     pub max_wait: Duration,
 }

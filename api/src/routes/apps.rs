@@ -7,13 +7,14 @@ use roster_registry::names::AppName;
 use roster_storage::version::Version;
 use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use roster_wire::list::AppList;
+use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams};
 use utoipa_axum::routes;
 
 use crate::convert::app::policy;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, Content, Params, Reading, When};
-use crate::openapi::parameters::{After, Cascade, WhichApps};
+use crate::http::extract::{App, Content, When};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Refused,
     UNKNOWN_APP, WRITE,
@@ -35,18 +36,19 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/apps",
     operation_id = "listApps",
     tag = "apps",
-    params(Reading, Paging, After, WhichApps),
+    params(ReadParams, PageParams, ListAppsParams),
     responses(
         (status = 200, description = "A page of apps.", body = AppList),
         Refused::<{ LIST }>,
     ),
 )]
-pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
-    let (reading, mut paging) = (params.reading()?, params.paging()?);
-    let after = params.name("after", AppName::new)?;
+async fn list(
+    api: Api,
+    Query((reading, paging, params)): Query<(ReadParams, PageParams, ListAppsParams)>,
+) -> HandlerResult {
+    let ListAppsParams { after, q: search, state } = params;
+    let mut paging = Paging::new(paging)?;
     paging.start_after(after.map(|app| app.as_str().to_owned()))?;
-    let (search, state) = (params.text("q"), params.text("state"));
-    params.end()?;
     let wanted = Wanted::new(search.as_deref(), state.as_deref())?;
     let listed = ListId { search, state, ..ListId::new("apps", None) };
     let page = api.page(listed, reading, paging).await?;
@@ -107,16 +109,18 @@ fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
     path = "/v1/apps/{app}",
     operation_id = "readApp",
     tag = "apps",
-    params(App, Reading, Poll),
+    params(App, ReadParams, PollParams),
     responses(
         (status = 200, description = "The app.", body = AppView, headers(("ETag" = Tag))),
         Refused::<{ READ | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn read(api: Api, App(name): App, mut params: Params) -> HandlerResult {
-    let (reading, poll) = (params.reading()?, params.poll()?);
-    params.end()?;
-    if let Some(poll) = poll {
+async fn read(
+    api: Api,
+    App(name): App,
+    Query((reading, poll)): Query<(ReadParams, PollParams)>,
+) -> HandlerResult {
+    if let Some(poll) = Poll::asked(poll)? {
         let known = |version: &Version, index| app_changed(version, &name, index);
         api.await_change(
             poll,
@@ -153,14 +157,13 @@ pub(super) async fn read(api: Api, App(name): App, mut params: Params) -> Handle
         Refused::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED }>,
     ),
 )]
-pub(super) async fn put(
+async fn put(
     api: Api,
     App(app): App,
     When(condition): When,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     let policy = policy(content.json_or_default::<PolicyBody>()?)?;
     let command = PutApp { app: app.clone(), policy: policy.clone(), condition };
     let (revision, reply) = api.propose(Command::PutApp(command)).await?;
@@ -175,7 +178,7 @@ pub(super) async fn put(
     path = "/v1/apps/{app}",
     operation_id = "deleteApp",
     tag = "apps",
-    params(App, When, Cascade),
+    params(App, When, DeleteAppParams),
     responses(
         (status = 200, description = "The app was deleted.", body = AppDeleted),
         Refused::<{
@@ -184,14 +187,12 @@ pub(super) async fn put(
         }>,
     ),
 )]
-pub(super) async fn delete(
+async fn delete(
     api: Api,
     App(app): App,
     When(condition): When,
-    mut params: Params,
+    Query(DeleteAppParams { cascade }): Query<DeleteAppParams>,
 ) -> HandlerResult {
-    let cascade = params.flag("cascade")?.unwrap_or(false);
-    params.end()?;
     let command = DeleteApp { app: app.clone(), cascade, condition };
     let (revision, reply) = api.propose(Command::DeleteApp(command)).await?;
     let Reply::AppDeleted { instances } = reply else { return Err(ApiError::unexpected(&reply)) };

@@ -12,6 +12,9 @@ use roster_registry::shards::ShardTable;
 use roster_storage::version::Version;
 use roster_wire::assignment::{ReleaseBody, ReleaseView, SetShardView, WorkerLine, WorkerView};
 use roster_wire::list::{SetShardList, WorkerList};
+use roster_wire::query::{
+    IncarnationParams, ListAssignmentsParams, LongPageParams, PageParams, PollParams, ReadParams,
+};
 use utoipa_axum::routes;
 
 use super::batch::propose_sequentially;
@@ -19,8 +22,8 @@ use super::shard_sets::known;
 use crate::convert::assignment::released_view;
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, Params, Reading, Set, SetWorker};
-use crate::openapi::parameters::{AfterShard, IncarnationGuard, LongPaging, WhichShards};
+use crate::http::extract::{Content, Set, SetWorker};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, LIST, READ, Refused, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
     WRITE,
@@ -49,26 +52,24 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/shard-sets/{set}/shards",
     operation_id = "listAssignments",
     tag = "shard sets",
-    params(Set, Reading, Paging, AfterShard, WhichShards),
+    params(Set, ReadParams, PageParams, ListAssignmentsParams),
     responses(
         (status = 200, description = "A page of shards.", body = SetShardList),
         Refused::<{ LIST | TOO_LARGE | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(super) async fn shards(api: Api, Set(name): Set, mut params: Params) -> HandlerResult {
-    let (reading, mut paging) = (params.reading()?, params.paging()?);
-    let app = params.name("app", AppName::new)?;
-    let worker = params.name("worker", InstanceId::new)?;
-    let shard = params.name("shard", ShardId::new)?;
-    let after = params.name("after", ShardId::new)?;
+async fn shards(
+    api: Api,
+    Set(name): Set,
+    Query((reading, paging, params)): Query<(ReadParams, PageParams, ListAssignmentsParams)>,
+) -> HandlerResult {
+    let ListAssignmentsParams { after, app, worker, shard, deleted, standbys } = params;
+    let mut paging = Paging::new(paging)?;
     paging.start_after(after.map(|shard| shard.as_str().to_owned()))?;
-    let deleted = params.flag("deleted")?.unwrap_or(false);
-    let with_standbys = params.flag("standbys")?.unwrap_or(false);
-    params.end()?;
     let listed =
         ListId { set: Some(name.clone()), worker, shard, deleted, ..ListId::new("work", app) };
     let page = api.page(listed, reading, paging).await?;
-    api.run_in_background(async move { render_shards(&page, &name, with_standbys).await }).await?
+    api.run_in_background(async move { render_shards(&page, &name, standbys).await }).await?
 }
 
 async fn render_shards(page: &Page, name: &ShardSetName, with_standbys: bool) -> HandlerResult {
@@ -232,15 +233,18 @@ async fn standbys(
     path = "/v1/shard-sets/{set}/workers",
     operation_id = "listWorkers",
     tag = "shard sets",
-    params(Set, Reading, LongPaging),
+    params(Set, ReadParams, LongPageParams),
     responses(
         (status = 200, description = "A page of workers.", body = WorkerList),
         Refused::<{ LIST | UNKNOWN_SHARD_SET }>,
     ),
 )]
-pub(super) async fn workers(api: Api, Set(name): Set, mut params: Params) -> HandlerResult {
-    let (reading, paging) = (params.reading()?, params.long_paging()?);
-    params.end()?;
+async fn workers(
+    api: Api,
+    Set(name): Set,
+    Query((reading, paging)): Query<(ReadParams, LongPageParams)>,
+) -> HandlerResult {
+    let paging = Paging::long(paging)?;
     let listed = ListId { set: Some(name.clone()), ..ListId::new("workers", None) };
     let page = api.page(listed, reading, paging).await?;
     api.run_in_background(async move { render_workers(&page, &name) }).await?
@@ -274,20 +278,18 @@ fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<Wor
     path = "/v1/shard-sets/{set}/workers/{id}",
     operation_id = "readAssignments",
     tag = "shard sets",
-    params(SetWorker, Reading, Poll, IncarnationGuard),
+    params(SetWorker, ReadParams, PollParams, IncarnationParams),
     responses(
         (status = 200, description = "The worker's shards.", body = WorkerView),
         Refused::<{ READ | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
     ),
 )]
-pub(super) async fn worker(
+async fn worker(
     api: Api,
     SetWorker { set: name, worker }: SetWorker,
-    mut params: Params,
+    Query((reading, poll, params)): Query<(ReadParams, PollParams, IncarnationParams)>,
 ) -> HandlerResult {
-    let (reading, poll) = (params.reading()?, params.poll()?);
-    let incarnation = params.number("incarnation")?.map(Incarnation);
-    params.end()?;
+    let (poll, incarnation) = (Poll::asked(poll)?, params.incarnation);
     if let Some(poll) = poll {
         let version = api.read(&name, reading).await?;
         let set = known(&version, &name)?;
@@ -352,13 +354,12 @@ fn is_current(
         Refused::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
     ),
 )]
-pub(super) async fn release_by_worker(
+async fn release_by_worker(
     api: Api,
     SetWorker { set, worker }: SetWorker,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     release(&api, set, ReleasedBy::Worker(worker), content.json()?).await
 }
 
@@ -379,13 +380,12 @@ pub(super) async fn release_by_worker(
         Refused::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
     ),
 )]
-pub(super) async fn release_by_operator(
+async fn release_by_operator(
     api: Api,
     Set(set): Set,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     release(&api, set, ReleasedBy::Operator, content.json()?).await
 }
 

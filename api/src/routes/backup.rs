@@ -9,6 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::stream::unfold;
 use roster_storage::disk::write_backup;
+use roster_wire::query::ReadParams;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc;
 use utoipa_axum::routes;
@@ -16,7 +17,7 @@ use utoipa_axum::routes;
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Params, Reading};
+use crate::http::query::Query;
 use crate::openapi::refusals::{READ, Refused};
 use crate::state::{Api, ApiRouter};
 
@@ -54,7 +55,7 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/backup",
     operation_id = "readBackup",
     tag = "cluster",
-    params(Reading),
+    params(ReadParams),
     responses(
         (
             status = 200,
@@ -65,9 +66,7 @@ pub(super) fn router() -> ApiRouter {
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
+async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Backup, reading).await?;
     let slot = api.backup_slot.clone().try_acquire_owned();
     let slot = slot.map_err(|_| ApiError::backup_is_running())?;

@@ -14,7 +14,8 @@ use crate::convert::batch::{item_view, items};
 use crate::error::{ApiError, decided};
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::conventions::record_denial;
-use crate::http::extract::{Content, Params};
+use crate::http::extract::Content;
+use crate::http::query::Query;
 use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{BODY, ONCE, Refused, WRITE};
 use crate::state::{Api, ApiRouter};
@@ -47,8 +48,7 @@ pub(super) fn router() -> ApiRouter {
         Refused::<{ WRITE | BODY | ONCE }>,
     ),
 )]
-pub(super) async fn batch(api: Api, params: Params, content: Content) -> HandlerResult {
-    params.end()?;
+async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let (mut request, session_ids) =
         (content.idempotency_key(api.registry.caller_name())?, api.registry.session_ids());
     let read = items(&content, session_ids)?;

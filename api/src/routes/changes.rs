@@ -7,16 +7,18 @@ use std::time::{Duration, Instant};
 use roster_registry::events::{Change, EventFilter};
 use roster_registry::names::Revision;
 use roster_wire::event::{Changed, ChangesView};
+use roster_wire::query::{ChangesParams, EventFilterParams, ReadParams};
 use utoipa_axum::routes;
 
 use crate::convert::event::{changed, changed_bytes};
+use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::budget::Resource;
-use crate::http::extract::{Params, Reading};
-use crate::openapi::parameters::{EventFilterParams, SinceIndex};
+use crate::http::query::Query;
 use crate::openapi::refusals::{LIST, Refused};
+use crate::reads::event_filter::event_filter;
 use crate::registry::FeedItem;
 use crate::state::{Api, ApiRouter};
 
@@ -42,20 +44,21 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/changes",
     operation_id = "listChanges",
     tag = "events",
-    params(Reading, EventFilterParams, SinceIndex),
+    params(ReadParams, EventFilterParams, ChangesParams),
     responses(
         (status = 200, description = "The changed objects.", body = ChangesView),
         Refused::<{ LIST }>,
     ),
 )]
-pub(super) async fn changes(api: Api, mut params: Params) -> HandlerResult {
-    let (mut reading, interest) = (params.reading()?, params.interest()?);
-    let index = params.number("index")?.map(Revision);
-    let index = index.ok_or_else(|| {
+async fn changes(
+    api: Api,
+    Query((mut reading, events, params)): Query<(ReadParams, EventFilterParams, ChangesParams)>,
+) -> HandlerResult {
+    let interest = event_filter(events)?;
+    let index = params.index.ok_or_else(|| {
         Invalid::new("index", "is missing: give the revision after which the changes are wanted")
     })?;
-    let wait = params.wait()?.unwrap_or_default();
-    params.end()?;
+    let wait = params.wait.map(scalar::wait).transpose()?.unwrap_or_default();
     // `upto` is the revision of a read, and `collect` returns at least all changes up to it. So a
     // linearizable request sees every write that was acknowledged before it.
     reading.min_revision = reading.min_revision.max(Some(index));

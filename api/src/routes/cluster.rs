@@ -11,6 +11,7 @@ use roster_registry::names::Revision;
 use roster_wire::cluster::{
     ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
 };
+use roster_wire::query::{ReadParams, ReadinessParams};
 use roster_wire::scalar::Moment;
 use utoipa_axum::routes;
 
@@ -19,9 +20,8 @@ use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, ProblemDocument, decided};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Params, Reading};
+use crate::http::query::Query;
 use crate::http::token_expiry;
-use crate::openapi::parameters::Readiness;
 use crate::openapi::refusals::{
     ANY, INVALID, NEEDS_UPGRADE, OVERLOADED, Refused, UNKNOWN_FIELD, WRITE,
 };
@@ -55,10 +55,9 @@ pub(super) fn router() -> ApiRouter {
         Refused::<{ ANY }>,
     ),
 )]
-pub(super) async fn cluster(api: Api, params: Params) -> HandlerResult {
-    params.end()?;
+async fn cluster(api: Api, _: Query<()>) -> HandlerResult {
     let mut status = api.registry.cluster().await;
-    let reading = Reading { consistency: Consistency::Stale, min_revision: None };
+    let reading = ReadParams { consistency: Consistency::Stale, min_revision: None };
     let version = api.read(Subject::Node, reading).await.ok();
     let catalog = version.as_ref().map(|version| &version.catalog);
     if let Some(catalog) = catalog {
@@ -89,8 +88,7 @@ pub(super) async fn cluster(api: Api, params: Params) -> HandlerResult {
         Refused::<{ ANY }>,
     ),
 )]
-pub(super) async fn samples(api: Api, params: Params) -> HandlerResult {
-    params.end()?;
+async fn samples(api: Api, _: Query<()>) -> HandlerResult {
     let samples = api.registry.samples().into_iter().map(SampleView::from).collect();
     Ok(Answer::json(&SamplesView { samples }).read(Consistency::Stale))
 }
@@ -107,8 +105,7 @@ pub(super) async fn samples(api: Api, params: Params) -> HandlerResult {
         Refused::<{ WRITE | NEEDS_UPGRADE }>,
     ),
 )]
-pub(super) async fn upgrade(api: Api, params: Params) -> HandlerResult {
-    params.end()?;
+async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let status = api.registry.cluster().await;
     let outdated: Vec<_> = status.nodes.iter().filter_map(outdated).collect();
@@ -155,8 +152,7 @@ fn outdated(node: &ClusterNode) -> Option<String> {
         Refused::<{ ANY }>,
     ),
 )]
-pub(super) async fn node(api: Api, params: Params) -> HandlerResult {
-    params.end()?;
+async fn node(api: Api, _: Query<()>) -> HandlerResult {
     let status = api.registry.node();
     let applied = Revision(status.applied);
     Ok(Answer::json(&NodeView::from(status)).at(applied).read(Consistency::Stale))
@@ -174,8 +170,7 @@ pub(super) async fn node(api: Api, params: Params) -> HandlerResult {
         Refused::<{ ANY }>,
     ),
 )]
-pub(super) async fn diagnostics(api: Api, params: Params) -> HandlerResult {
-    params.end()?;
+async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let (settings, log) = (api.options.settings.clone(), (api.options.log)());
     Ok(Answer::json(&DiagnosticsView { time: Moment(unix_ms()), settings, log }))
@@ -197,7 +192,7 @@ pub(super) async fn diagnostics(api: Api, params: Params) -> HandlerResult {
         Refused::<{ OVERLOADED }>,
     ),
 )]
-pub(super) async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answer {
+async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answer {
     Answer::text("ok\n")
 }
 
@@ -207,7 +202,7 @@ pub(super) async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answe
     path = "/readyz",
     operation_id = "readyz",
     tag = "health",
-    params(Readiness),
+    params(ReadinessParams),
     responses(
         (status = 200, description = "The node is ready.", body = String, content_type = "text/plain"),
         (
@@ -218,13 +213,12 @@ pub(super) async fn livez(_counted_as_unsecured: Result<Api, ApiError>) -> Answe
         Refused::<{ UNKNOWN_FIELD | INVALID }>,
     ),
 )]
-pub(super) async fn readyz(
+async fn readyz(
     State(state): State<Arc<ApiState>>,
     caller: Result<Api, ApiError>,
-    mut params: Params,
+    Query(params): Query<ReadinessParams>,
 ) -> Result<Response, ApiError> {
-    let (verbose, stale) = (params.text("verbose").is_some(), params.text("stale").is_some());
-    params.end()?;
+    let (verbose, stale) = (params.verbose.is_some(), params.stale.is_some());
     let mut status = state.node().node();
     if stale {
         status.checks.retain(|check| check.name == "in_service");

@@ -3,16 +3,19 @@
 use roster_registry::catalog::Document;
 use roster_registry::command::{Command, DeleteDocument, PutDocument, Refusal, Reply};
 use roster_registry::events::{Event, Kind};
-use roster_registry::names::DocumentName;
+use roster_registry::names::{DocumentName, TokenName};
 use roster_storage::version::Version;
 use roster_wire::document::{DocumentChanged, DocumentView};
 use roster_wire::list::DocumentList;
+use roster_wire::query::{AuthorParams, CreateAppParams, PageParams, PollParams, ReadParams};
+use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 use utoipa_axum::routes;
 
-use crate::error::ApiError;
+use crate::convert::scalar::short_text;
+use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, Content, DocumentKey, Origin, Params, Reading, When};
-use crate::openapi::parameters::{ChangedBy, CreatingApp};
+use crate::http::extract::{App, Content, DocumentKey, Origin, When};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, DOCUMENT_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, UNKNOWN_APP, UNKNOWN_DOCUMENT,
     WRITE,
@@ -34,15 +37,18 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/apps/{app}/documents",
     operation_id = "listDocuments",
     tag = "documents",
-    params(App, Reading, Poll, Paging),
+    params(App, ReadParams, PollParams, PageParams),
     responses(
         (status = 200, description = "A page of documents.", body = DocumentList),
         Refused::<{ LIST | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> HandlerResult {
-    let (reading, paging, poll) = (params.reading()?, params.paging()?, params.poll()?);
-    params.end()?;
+async fn list(
+    api: Api,
+    App(name): App,
+    Query((reading, poll, paging)): Query<(ReadParams, PollParams, PageParams)>,
+) -> HandlerResult {
+    let (paging, poll) = (Paging::new(paging)?, Poll::asked(poll)?);
     if let Some(poll) = poll {
         paging.require_first_page()?;
         let known = |version: &Version, _| Some(version.catalog.app(&name)?.documents_changed());
@@ -65,7 +71,7 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "readDocument",
     tag = "documents",
-    params(DocumentKey, Reading, Poll),
+    params(DocumentKey, ReadParams, PollParams),
     responses(
         (
             status = 200,
@@ -76,10 +82,12 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
         Refused::<{ READ | UNKNOWN_APP | UNKNOWN_DOCUMENT }>,
     ),
 )]
-pub(super) async fn read(api: Api, key: DocumentKey, mut params: Params) -> HandlerResult {
-    let (reading, poll) = (params.reading()?, params.poll()?);
-    params.end()?;
-    if let Some(poll) = poll {
+async fn read(
+    api: Api,
+    key: DocumentKey,
+    Query((reading, poll)): Query<(ReadParams, PollParams)>,
+) -> HandlerResult {
+    if let Some(poll) = Poll::asked(poll)? {
         let DocumentKey { app, name } = &key;
         let known = |version: &Version, index| document_changed(version, app, name, index);
         let interest = in_app(app, [Kind::Document], Some(name.as_str()));
@@ -106,7 +114,7 @@ fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Re
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "putDocument",
     tag = "documents",
-    params(DocumentKey, When, CreatingApp, ChangedBy),
+    params(DocumentKey, When, CreateAppParams, AuthorParams),
     request_body = AnyDocument,
     responses(
         (
@@ -124,17 +132,16 @@ fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Re
         Refused::<{ WRITE | BODY | UNKNOWN_APP | DOCUMENT_EXISTS | PRECONDITION_FAILED }>,
     ),
 )]
-pub(super) async fn put(
+async fn put(
     api: Api,
     key: DocumentKey,
     When(condition): When,
     origin: Origin,
-    mut params: Params,
+    Query((creation, params)): Query<(CreateAppParams, AuthorParams)>,
     content: Content,
 ) -> HandlerResult {
-    let create_app = params.flag("create_app")?.unwrap_or(true);
-    let by = params.by(api.registry.caller_name(), origin)?;
-    params.end()?;
+    let create_app = creation.create_app.unwrap_or(true);
+    let by = author(params, api.registry.caller_name(), origin)?;
     let value = content.document()?.into_text().into();
     let DocumentKey { app, name } = key.clone();
     let command = PutDocument { app, name, value, by, create_app, condition };
@@ -150,7 +157,7 @@ pub(super) async fn put(
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "deleteDocument",
     tag = "documents",
-    params(DocumentKey, When, ChangedBy),
+    params(DocumentKey, When, AuthorParams),
     responses(
         (status = 200, description = "The document was deleted.", body = DocumentChanged),
         Refused::<{
@@ -158,19 +165,37 @@ pub(super) async fn put(
         }>,
     ),
 )]
-pub(super) async fn delete(
+async fn delete(
     api: Api,
     key: DocumentKey,
     When(condition): When,
     origin: Origin,
-    mut params: Params,
+    Query(params): Query<AuthorParams>,
 ) -> HandlerResult {
-    let by = params.by(api.registry.caller_name(), origin)?;
-    params.end()?;
+    let by = author(params, api.registry.caller_name(), origin)?;
     let DocumentKey { app, name } = key.clone();
     let command = DeleteDocument { app, name, by, condition };
     let (revision, reply) = api.propose(Command::DeleteDocument(command)).await?;
     let Reply::DocumentDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
     let view = DocumentChanged::new(&key.app, &key.name, revision);
     Ok(Answer::json(&view).at(revision))
+}
+
+/// Returns the author of a change for the history: the name of the caller's token, followed by the
+/// value of `?by=`. Without a token, the author is the value of `?by=` or, if that is missing too,
+/// the caller's address.
+fn author(
+    params: AuthorParams,
+    token: Option<TokenName>,
+    origin: Origin,
+) -> Result<SmolStr, Invalid> {
+    let by = match params.by {
+        Some(by) if by.is_empty() => return Err(Invalid::new("by", "must not be empty")),
+        by => by.map(|by| short_text("by", by)).transpose()?,
+    };
+    Ok(match (token, by) {
+        (Some(token), Some(by)) => format_smolstr!("{token}: {by}"),
+        (Some(token), None) => token.to_smolstr(),
+        (None, by) => by.unwrap_or(origin.0),
+    })
 }

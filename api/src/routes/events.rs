@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use roster_registry::events::{Change, EventFilter, Kind, Kinds, Reason};
 use roster_registry::names::{InstanceId, Revision, TokenName};
 use roster_wire::event::EventList;
+use roster_wire::query::{EventFilterParams, HistoryParams, Order, PageParams, ReadParams};
 use roster_wire::scalar::Moment;
 use utoipa_axum::routes;
 
@@ -16,9 +17,9 @@ use crate::convert::event::{HistoryView, reason_code};
 use crate::convert::scalar::parse_time;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Params, Reading};
-use crate::openapi::parameters::{EventFilterParams, WhichEvents};
+use crate::http::query::Query;
 use crate::openapi::refusals::{READ, Refused};
+use crate::reads::event_filter::event_filter;
 use crate::reads::lists::Paging;
 use crate::registry::{HistoryPage, HistoryQuery};
 use crate::state::{Api, ApiRouter};
@@ -44,21 +45,27 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/events",
     operation_id = "listEvents",
     tag = "events",
-    params(Reading, Paging, EventFilterParams, WhichEvents),
+    params(ReadParams, PageParams, EventFilterParams, HistoryParams),
     responses(
         (status = 200, description = "A page of events.", body = EventList),
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn events(api: Api, mut params: Params) -> HandlerResult {
-    let (reading, paging) = (params.reading()?, params.paging()?);
-    let interest = interest(&mut params)?;
-    let newest_first = newest_first(&mut params)?;
-    let by = params.name("by", TokenName::new)?;
-    let reasons = reasons(&mut params)?;
-    let since = params.text("since").map(|text| bound("since", &text)).transpose()?;
-    let until = params.text("until").map(|text| bound("until", &text)).transpose()?;
-    params.end()?;
+async fn events(
+    api: Api,
+    Query((reading, paging, events, params)): Query<(
+        ReadParams,
+        PageParams,
+        EventFilterParams,
+        HistoryParams,
+    )>,
+) -> HandlerResult {
+    let HistoryParams { instance, since, until, by, reason, order } = params;
+    let paging = Paging::new(paging)?;
+    let interest = interest(events, instance)?;
+    let (reasons, newest_first) = (reasons(&reason)?, order == Order::Desc);
+    let since = since.map(|text| bound("since", &text)).transpose()?;
+    let until = until.map(|text| bound("until", &text)).transpose()?;
     let version = api.read(&interest, reading).await?;
     let (newest, began_after) = (version.revision(), version.catalog.clock().began_after);
     let here = api.clone();
@@ -256,15 +263,17 @@ fn bound(field: &'static str, text: &str) -> Result<Bound, Invalid> {
     time.map(|Moment(ms)| Bound::WallMs(ms)).ok_or_else(wrong)
 }
 
-fn interest(params: &mut Params) -> Result<EventFilter, Invalid> {
-    let mut interest = params.interest()?;
+fn interest(
+    events: EventFilterParams,
+    instance: Option<InstanceId>,
+) -> Result<EventFilter, Invalid> {
+    let mut interest = event_filter(events)?;
     let is_alone = [Kind::Token, Kind::Audit].map(Kinds::from).contains(&interest.kinds);
     if interest.kinds.intersects(Kinds::administrative()) && !is_alone {
         let why = "must be token alone or audit alone, since each has a history of its own";
         return Err(Invalid::new("kind", why));
     }
-    let Some(instance) = params.text("instance") else { return Ok(interest) };
-    let id = InstanceId::new(instance).map_err(Invalid::name("instance"))?;
+    let Some(id) = instance else { return Ok(interest) };
     interest.id = Some(id.into());
     let of_instances = [Kind::Instance, Kind::Shard].into_iter();
     interest.kinds = of_instances.filter(|kind| interest.kinds.has(*kind)).collect::<Kinds>();
@@ -276,8 +285,7 @@ fn interest(params: &mut Params) -> Result<EventFilter, Invalid> {
     Ok(interest)
 }
 
-fn reasons(params: &mut Params) -> Result<Vec<&'static str>, Invalid> {
-    let given = params.all("reason")?;
+fn reasons(given: &[String]) -> Result<Vec<&'static str>, Invalid> {
     let known = |word: &str| {
         Reason::CODES.into_iter().find(|known| *known == word).ok_or_else(|| {
             let known = Reason::CODES.join(", ");
@@ -285,12 +293,4 @@ fn reasons(params: &mut Params) -> Result<Vec<&'static str>, Invalid> {
         })
     };
     given.iter().flat_map(|words| words.split(',')).map(known).collect()
-}
-
-fn newest_first(params: &mut Params) -> Result<bool, Invalid> {
-    match params.text("order").as_deref() {
-        None | Some("desc") => Ok(true),
-        Some("asc") => Ok(false),
-        Some(_) => Err(Invalid::new("order", "must be asc or desc")),
-    }
 }

@@ -7,6 +7,7 @@ use roster_registry::limits::{ACKED_EPOCHS_MAX, HEARTBEATS_MAX};
 use roster_registry::names::{Incarnation, InstanceKey, Revision};
 use roster_wire::heartbeat::{HeartbeatsBody, HeartbeatsView, RenewedView};
 use roster_wire::instance::{InstanceBody, RegisteredView};
+use roster_wire::query::HeartbeatParams;
 use roster_wire::session::SessionHeartbeatBody;
 use utoipa_axum::routes;
 
@@ -17,8 +18,8 @@ use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::conventions::record_denial;
-use crate::http::extract::{Content, Key, Params, Session};
-use crate::openapi::parameters::{Acked, CreatingApp, IncarnationGuard, ObservedBy};
+use crate::http::extract::{Content, Key, Session};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     ADDRESS_REUSED, BODY, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE,
     UNKNOWN_SESSION, WRITE,
@@ -51,7 +52,7 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/apps/{app}/instances/{id}/heartbeat",
     operation_id = "heartbeatInstance",
     tag = "heartbeats",
-    params(Key, IncarnationGuard, CreatingApp, Acked, ObservedBy),
+    params(Key, HeartbeatParams),
     request_body = Option<InstanceBody>,
     responses(
         (
@@ -71,18 +72,15 @@ pub(super) fn router() -> ApiRouter {
         }>,
     ),
 )]
-pub(super) async fn one(
+async fn one(
     api: Api,
     Key(key): Key,
-    mut params: Params,
+    Query(params): Query<HeartbeatParams>,
     content: Content,
 ) -> HandlerResult {
-    let incarnation = params.number("incarnation")?.map(Incarnation);
-    let create_app = params.flag("create_app")?.unwrap_or(true);
-    let acked_epochs =
-        params.number("acked_epoch")?.map(|epoch| (key.app.clone(), Revision(epoch)));
-    let is_observed = params.flag("observed")?.unwrap_or(false);
-    params.end()?;
+    let HeartbeatParams { incarnation, create_app, acked_epoch, observed: is_observed } = params;
+    let create_app = create_app.unwrap_or(true);
+    let acked_epochs = acked_epoch.map(|epoch| (key.app.clone(), epoch));
     if is_observed {
         if !content.is_empty() || acked_epochs.is_some() {
             let why = "cannot be combined with an instance record or acked_epoch, which only the \
@@ -138,13 +136,12 @@ async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) 
         Refused::<{ WRITE | BODY | UNKNOWN_SESSION }>,
     ),
 )]
-pub(super) async fn session(
+async fn session(
     api: Api,
     Session(session): Session,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     let session = api.registry.session_ids().read(&session)?;
     let body: SessionHeartbeatBody = content.json_or_default()?;
     let acks_epochs = body.acked_epochs.is_some();
@@ -231,8 +228,7 @@ fn answered(
         Refused::<{ WRITE | BODY }>,
     ),
 )]
-pub(super) async fn many(api: Api, params: Params, content: Content) -> HandlerResult {
-    params.end()?;
+async fn many(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let encoding = content.encoding()?;
     content.limit_to(HEARTBEATS_BYTES_MAX, "split it into several requests")?;
     let place = api.registry.budget.queue_place(content.bytes.len()).await?;

@@ -5,18 +5,22 @@ use std::sync::Arc;
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{Command, Deregister, Refusal, Reply};
 use roster_registry::events::Kind;
-use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey};
+use roster_registry::names::{AppName, InstanceKey};
 use roster_storage::version::Version;
 use roster_wire::instance::{ChangedView, InstanceBody, InstanceView, PatchBody, RegisteredView};
 use roster_wire::list::InstanceList;
+use roster_wire::query::{
+    AfterParams, DeregisterParams, IncarnationParams, PageParams, PollParams, ReadParams,
+    RegisterParams, SearchParams,
+};
 use utoipa_axum::routes;
 
 use crate::convert::instance::{self, RegisterHow, registered_view, with_last_heartbeat};
 use crate::convert::scalar::reason;
 use crate::error::{ApiError, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, Content, Key, Params, Reading, When};
-use crate::openapi::parameters::{After, BecauseOf, IncarnationGuard, Registering, WhichInstances};
+use crate::http::extract::{App, Content, Key, When};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, INSTANCE_EXISTS, LIST, PRECONDITION_FAILED, READ, Refused, STALE_INCARNATION,
     UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_SESSION, WRITE,
@@ -51,7 +55,7 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "registerInstance",
     tag = "instances",
-    params(Key, When, Registering),
+    params(Key, When, RegisterParams),
     request_body = InstanceBody,
     responses(
         (
@@ -72,17 +76,14 @@ pub(super) fn router() -> ApiRouter {
         }>,
     ),
 )]
-pub(super) async fn register(
+async fn register(
     api: Api,
     Key(key): Key,
     When(condition): When,
-    mut params: Params,
+    Query(RegisterParams { create_app, takeover }): Query<RegisterParams>,
     content: Content,
 ) -> HandlerResult {
-    let create_app = params.flag("create_app")?.unwrap_or(true);
-    let takeover = params.flag("takeover")?.unwrap_or(false);
-    params.end()?;
-    let how = RegisterHow { create_app, takeover, condition };
+    let how = RegisterHow { create_app: create_app.unwrap_or(true), takeover, condition };
     propose(&api, key, content.json()?, how).await
 }
 
@@ -115,7 +116,7 @@ pub(super) async fn propose(
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "readInstance",
     tag = "instances",
-    params(Key, Reading, Poll),
+    params(Key, ReadParams, PollParams),
     responses(
         (
             status = 200,
@@ -126,10 +127,12 @@ pub(super) async fn propose(
         Refused::<{ READ | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(super) async fn read(api: Api, Key(key): Key, mut params: Params) -> HandlerResult {
-    let (reading, poll) = (params.reading()?, params.poll()?);
-    params.end()?;
-    if let Some(poll) = poll {
+async fn read(
+    api: Api,
+    Key(key): Key,
+    Query((reading, poll)): Query<(ReadParams, PollParams)>,
+) -> HandlerResult {
+    if let Some(poll) = Poll::asked(poll)? {
         let known = |version: &Version, index| instance_changed(version, &key, index);
         let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
         api.await_change(poll, interest, |_| true, known).await?;
@@ -170,7 +173,7 @@ async fn fetch_last_heartbeats(
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "patchInstance",
     tag = "instances",
-    params(Key, When, IncarnationGuard),
+    params(Key, When, IncarnationParams),
     request_body = PatchBody,
     responses(
         (
@@ -185,15 +188,13 @@ async fn fetch_last_heartbeats(
         }>,
     ),
 )]
-pub(super) async fn patch(
+async fn patch(
     api: Api,
     Key(key): Key,
     When(condition): When,
-    mut params: Params,
+    Query(IncarnationParams { incarnation }): Query<IncarnationParams>,
     content: Content,
 ) -> HandlerResult {
-    let incarnation = params.number("incarnation")?.map(Incarnation);
-    params.end()?;
     let body: PatchBody = content.json()?;
     let command = Command::Patch(instance::patch(body, key.clone(), incarnation, condition)?);
     let (revision, reply) = api.propose(command).await?;
@@ -208,7 +209,7 @@ pub(super) async fn patch(
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "deregisterInstance",
     tag = "instances",
-    params(Key, When, IncarnationGuard, BecauseOf),
+    params(Key, When, DeregisterParams),
     responses(
         (status = 200, description = "The instance was deregistered.", body = ChangedView),
         Refused::<{
@@ -217,16 +218,15 @@ pub(super) async fn patch(
         }>,
     ),
 )]
-pub(super) async fn deregister(
+async fn deregister(
     api: Api,
     Key(key): Key,
     When(condition): When,
-    mut params: Params,
+    Query(params): Query<DeregisterParams>,
 ) -> HandlerResult {
-    let incarnation = params.number("incarnation")?.map(Incarnation);
+    let incarnation = params.incarnation;
     // A `reason` marks this as a removal by an operator, not by the instance itself.
-    let given_reason = params.text("reason").map(reason).transpose()?;
-    params.end()?;
+    let given_reason = params.reason.map(reason).transpose()?;
     let (by_operator, reason) = (given_reason.is_some(), given_reason.unwrap_or_default());
     let command = Deregister { key: key.clone(), incarnation, by_operator, reason, condition };
     let (revision, reply) = api.propose(Command::Deregister(command)).await?;
@@ -238,22 +238,24 @@ pub(super) async fn deregister(
 
 /// The parameters of a list of instances.
 struct ListQuery {
-    reading: Reading,
     paging: Paging,
     heartbeats: bool,
     listed: ListId,
     wanted: Arc<Wanted>,
 }
 
-async fn query(api: &Api, mut params: Params, app: Option<AppName>) -> Result<ListQuery, ApiError> {
-    let (reading, paging) = (params.reading()?, params.paging()?);
-    let heartbeats = params.flag("heartbeats")?.unwrap_or(false);
-    let (filter, search, state) = (params.text("filter"), params.text("q"), params.text("state"));
-    params.end()?;
+async fn query(
+    api: &Api,
+    paging: PageParams,
+    params: SearchParams,
+    app: Option<AppName>,
+) -> Result<ListQuery, ApiError> {
+    let paging = Paging::new(paging)?;
+    let SearchParams { filter, q: search, state, heartbeats } = params;
     let wanted = Wanted::parse(api, filter.as_deref(), search.as_deref()).await?;
     let wanted = Arc::new(wanted.in_states(state.as_deref())?);
     let listed = ListId { filter, search, state, ..ListId::new("instances", app) };
-    Ok(ListQuery { reading, paging, heartbeats, listed, wanted })
+    Ok(ListQuery { paging, heartbeats, listed, wanted })
 }
 
 /// Lists the instances of an app in the order of their ids.
@@ -262,17 +264,26 @@ async fn query(api: &Api, mut params: Params, app: Option<AppName>) -> Result<Li
     path = "/v1/apps/{app}/instances",
     operation_id = "listInstances",
     tag = "instances",
-    params(App, Reading, Poll, Paging, After, WhichInstances),
+    params(App, ReadParams, PollParams, PageParams, AfterParams, SearchParams),
     responses(
         (status = 200, description = "A page of instances.", body = InstanceList),
         Refused::<{ LIST | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> HandlerResult {
-    let poll = params.poll()?;
-    let after = params.name("after", InstanceId::new)?;
-    let mut query = query(&api, params, Some(name.clone())).await?;
-    let after = after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
+async fn list(
+    api: Api,
+    App(name): App,
+    Query((reading, poll, paging, start, params)): Query<(
+        ReadParams,
+        PollParams,
+        PageParams,
+        AfterParams,
+        SearchParams,
+    )>,
+) -> HandlerResult {
+    let poll = Poll::asked(poll)?;
+    let mut query = query(&api, paging, params, Some(name.clone())).await?;
+    let after = start.after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
     query.paging.start_after(after)?;
     if let Some(poll) = poll {
         query.paging.require_first_page()?;
@@ -281,7 +292,7 @@ pub(super) async fn list(api: Api, App(name): App, mut params: Params) -> Handle
         let interest = in_app(&name, [Kind::App, Kind::Instance], None);
         api.await_wanted(poll, interest, wanted, known).await?;
     }
-    let ListQuery { reading, paging, heartbeats, listed, wanted } = query;
+    let ListQuery { paging, heartbeats, listed, wanted } = query;
     let page = api.page(listed, reading, paging).await?;
     let app = page.catalog().app(&name).ok_or_else(|| Refusal::UnknownApp(name.clone()))?;
     let (count, all) = (app.instances.len(), wanted.is_all());
@@ -334,15 +345,18 @@ async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     path = "/v1/instances",
     operation_id = "searchInstances",
     tag = "instances",
-    params(Reading, Paging, WhichInstances),
+    params(ReadParams, PageParams, SearchParams),
     responses(
         (status = 200, description = "A page of instances.", body = InstanceList),
         Refused::<{ LIST }>,
     ),
 )]
-pub(super) async fn search(api: Api, params: Params) -> HandlerResult {
-    let ListQuery { reading, paging, heartbeats, listed, wanted } =
-        query(&api, params, None).await?;
+async fn search(
+    api: Api,
+    Query((reading, paging, params)): Query<(ReadParams, PageParams, SearchParams)>,
+) -> HandlerResult {
+    let ListQuery { paging, heartbeats, listed, wanted } =
+        query(&api, paging, params, None).await?;
     let page = api.page(listed, reading, paging).await?;
     render_in_background(&api, page, wanted, heartbeats).await
 }

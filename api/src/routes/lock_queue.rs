@@ -13,15 +13,16 @@ use roster_registry::lock::{LockOwner, LockQueue, LockRequest};
 use roster_registry::names::{LockKey, Revision};
 use roster_storage::version::Version;
 use roster_wire::lock::{BrokenView, CheckView, LockChanged, LockRequestView};
+use roster_wire::query::{BreakParams, CheckParams, PollParams, ReadParams};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use crate::convert::lock::{AcquireRequest, lock_owner_if_named};
 use crate::convert::scalar::reason;
-use crate::error::{ApiError, Invalid, decided, decided_with_session};
+use crate::error::{ApiError, decided, decided_with_session};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{LINEARIZABLE_READ, Params, Reading};
-use crate::reads::long_poll::{of_lock, of_lock_request};
+use crate::http::extract::LINEARIZABLE_READ;
+use crate::reads::long_poll::{Poll, of_lock, of_lock_request};
 use crate::registry::{Consistency, FeedItem, SubscribeError};
 use crate::state::Api;
 
@@ -107,10 +108,9 @@ impl Api {
 
     /// Takes a lock away from its holders (`DELETE`). With `?fencing_token=`, only from the holder
     /// that has this token.
-    pub(super) async fn break_lock(&self, lock: &LockKey, mut params: Params) -> HandlerResult {
-        let fencing_token = params.number("fencing_token")?.map(Revision);
-        let reason = params.text("reason").map(reason).transpose()?.unwrap_or_default();
-        params.end()?;
+    pub(super) async fn break_lock(&self, lock: &LockKey, params: BreakParams) -> HandlerResult {
+        let fencing_token = params.fencing_token;
+        let reason = params.reason.map(reason).transpose()?.unwrap_or_default();
         let command = Command::BreakLock(BreakLock { lock: lock.clone(), fencing_token, reason });
         match self.propose(command).await? {
             (revision, Reply::LockBroken(lock_requests)) => {
@@ -127,18 +127,14 @@ impl Api {
 
     /// Checks whether `?fencing_token=` is current. Several holders of a lock in shared mode can
     /// have the same fencing token; `?session=` and `?owner=` select one of them.
-    pub(super) async fn check(&self, lock: &LockKey, mut params: Params) -> HandlerResult {
-        let reading = params.reading()?;
-        let fencing_token = params.number("fencing_token")?.map(Revision);
-        let fencing_token =
-            fencing_token.ok_or_else(|| Invalid::new("fencing_token", "is missing"))?;
-        let (session, owner) = (params.text("session"), params.text("owner"));
-        let by = lock_owner_if_named(
-            self.registry.session_ids(),
-            session.map(Into::into),
-            owner.map(Into::into),
-        );
-        params.end()?;
+    pub(super) async fn check(
+        &self,
+        lock: &LockKey,
+        reading: ReadParams,
+        params: CheckParams,
+    ) -> HandlerResult {
+        let CheckParams { fencing_token, session, owner } = params;
+        let by = lock_owner_if_named(self.registry.session_ids(), session, owner);
         // A session that does not exist holds no lock, so answer `holds: false` instead of an
         // error.
         let is_unknown = by.as_ref().is_err_and(|why| why.status() == StatusCode::NOT_FOUND);
@@ -156,11 +152,10 @@ impl Api {
     pub(super) async fn read_lock(
         &self,
         lock: &LockKey,
-        mut params: Params,
+        reading: ReadParams,
+        poll: PollParams,
     ) -> Result<Arc<LockQueue>, ApiError> {
-        let (reading, poll) = (params.reading()?, params.poll()?);
-        params.end()?;
-        if let Some(poll) = poll {
+        if let Some(poll) = Poll::asked(poll)? {
             let known = |version: &Version, _| Some(version.catalog.lock(lock)?.revision);
             self.await_change(poll, of_lock(lock), |_| true, known).await?;
         }
@@ -425,7 +420,7 @@ impl QueueEntry {
     /// Creates the error `lock-held` for a waiter that gave up and left the queue at revision
     /// `ended`. The error reports the newest fencing token that this node knows.
     async fn still_held(&self, ended: Revision) -> ApiError {
-        let reading = Reading { consistency: Consistency::Stale, min_revision: Some(ended) };
+        let reading = ReadParams { consistency: Consistency::Stale, min_revision: Some(ended) };
         let version = self.api.registry.read(&self.lock, reading).await;
         let version = version.unwrap_or_else(|_| self.api.registry.newest());
         let at = version.revision().max(ended);

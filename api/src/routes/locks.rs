@@ -6,21 +6,22 @@ use roster_wire::lock::{
     AcquireBody, AcquiredView, BrokenView, CampaignBody, CampaignView, CheckView, ElectionView,
     LockChanged, LockView, ReleaseBody, ResignBody,
 };
+use roster_wire::query::{BreakParams, CheckParams, PageParams, PollParams, ReadParams};
 use utoipa_axum::routes;
 
 use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
 use crate::convert::lock::{self, acquire_request, campaign_request};
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, Lock, Params, Reading, Unconditional};
-use crate::openapi::parameters::{Checking, Idempotent, UnderToken};
+use crate::http::extract::{Content, Lock, Unconditional};
+use crate::http::query::Query;
+use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{
     BODY, LIST, LOCK_HELD, ONCE, READ, Refused, STALE_TOKEN, UNKNOWN_ELECTION, UNKNOWN_LOCK,
     UNKNOWN_SESSION, WRITE,
 };
 use crate::openapi::schemas::Tag;
 use crate::reads::lists::{ListId, Paging};
-use crate::reads::long_poll::Poll;
 use crate::state::{Api, ApiRouter};
 
 /// Number of holders and waiters up to which a lock is rendered on the request's own thread.
@@ -58,15 +59,17 @@ macro_rules! common_routes {
             path = concat!("/v1/", $tag),
             operation_id = $list_id,
             tag = $tag,
-            params(Reading, Paging),
+            params(ReadParams, PageParams),
             responses(
                 (status = 200, description = concat!("A page of ", $tag, "."), body = $page),
                 Refused::<{ LIST }>,
             ),
         )]
-        pub(super) async fn $list(api: Api, mut params: Params) -> HandlerResult {
-            let (reading, paging) = (params.reading()?, params.paging()?);
-            params.end()?;
+        async fn $list(
+            api: Api,
+            Query((reading, paging)): Query<(ReadParams, PageParams)>,
+        ) -> HandlerResult {
+            let paging = Paging::new(paging)?;
             let page = api.page(ListId::new($tag, None), reading, paging).await?;
             let after = page.after(LockName::new)?;
             let locks = page.catalog().locks_after(LockKind::$kind, after.as_ref());
@@ -81,19 +84,19 @@ macro_rules! common_routes {
             path = concat!("/v1/", $tag, "/{name}"),
             operation_id = $read_id,
             tag = $tag,
-            params(Lock, Reading, Poll),
+            params(Lock, ReadParams, PollParams),
             responses(
                 (status = 200, description = "The state of the lock or election.", body = $view, headers(("ETag" = Tag))),
                 Refused::<{ READ | $unknown }>,
             ),
         )]
-        pub(super) async fn $read(
+        async fn $read(
             api: Api,
             Lock(name): Lock,
-            params: Params,
+            Query((reading, poll)): Query<(ReadParams, PollParams)>,
         ) -> HandlerResult {
             let key = LockKey::new(LockKind::$kind, name);
-            let lock = api.read_lock(&key, params).await?;
+            let lock = api.read_lock(&key, reading, poll).await?;
             let is_short = lock.len() <= INLINE_REQUESTS_MAX;
             let answer = async move { Answer::json(&$view::new(&key.name, &lock)).etag(lock.revision) };
             if is_short { Ok(answer.await) } else { api.run_when_free(answer).await }
@@ -116,13 +119,12 @@ macro_rules! common_routes {
                 Refused::<{ WRITE | BODY | ONCE | UNKNOWN_SESSION | STALE_TOKEN }>,
             ),
         )]
-        pub(super) async fn $release(
+        async fn $release(
             api: Api,
             Lock(name): Lock,
-            params: Params,
+            _: Query<()>,
             content: Content,
         ) -> HandlerResult {
-            params.end()?;
             let request = content.idempotency_key(api.registry.caller_name())?;
             let lock = LockKey::new(LockKind::$kind, name);
             let body = content.json::<$body>()?;
@@ -136,18 +138,18 @@ macro_rules! common_routes {
             path = concat!("/v1/", $tag, "/{name}/check"),
             operation_id = $check_id,
             tag = $tag,
-            params(Lock, Reading, Checking),
+            params(Lock, ReadParams, CheckParams),
             responses(
                 (status = 200, description = "The result of the check.", body = CheckView),
                 Refused::<{ READ }>,
             ),
         )]
-        pub(super) async fn $check(
+        async fn $check(
             api: Api,
             Lock(name): Lock,
-            params: Params,
+            Query((reading, params)): Query<(ReadParams, CheckParams)>,
         ) -> HandlerResult {
-            api.check(&LockKey::new(LockKind::$kind, name), params).await
+            api.check(&LockKey::new(LockKind::$kind, name), reading, params).await
         }
 
         $(#[$break_doc])+
@@ -156,17 +158,17 @@ macro_rules! common_routes {
             path = concat!("/v1/", $tag, "/{name}"),
             operation_id = $break_id,
             tag = $tag,
-            params(Lock, UnderToken),
+            params(Lock, BreakParams),
             responses(
                 (status = 200, description = "The former holders.", body = BrokenView),
                 Refused::<{ WRITE | $unknown | STALE_TOKEN }>,
             ),
         )]
-        pub(super) async fn $break(
+        async fn $break(
             api: Api,
             Lock(name): Lock,
             _: Unconditional,
-            params: Params,
+            Query(params): Query<BreakParams>,
         ) -> HandlerResult {
             api.break_lock(&LockKey::new(LockKind::$kind, name), params).await
         }
@@ -216,13 +218,7 @@ common_routes! {
         Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
 )]
-pub(super) async fn acquire(
-    api: Api,
-    Lock(name): Lock,
-    params: Params,
-    content: Content,
-) -> HandlerResult {
-    params.end()?;
+async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
     content.reject_idempotency_key(REPEATABLE)?;
     let lock = LockKey::new(LockKind::Lock, name.clone());
     let acquire_request =
@@ -257,13 +253,7 @@ pub(super) async fn acquire(
         Refused::<{ WRITE | BODY | UNKNOWN_SESSION | LOCK_HELD }>,
     ),
 )]
-pub(super) async fn campaign(
-    api: Api,
-    Lock(name): Lock,
-    params: Params,
-    content: Content,
-) -> HandlerResult {
-    params.end()?;
+async fn campaign(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
     content.reject_idempotency_key(REPEATABLE)?;
     let lock = LockKey::new(LockKind::Election, name.clone());
     let acquire_request =

@@ -6,7 +6,7 @@ use http::header::{ACCEPT, CONTENT_TYPE};
 use utoipa_axum::routes;
 
 use crate::error::ApiError;
-use crate::http::extract::Params;
+use crate::http::query::Query;
 use crate::openapi::refusals::{ANY, NOT_READY, Refused, TIMEOUT};
 use crate::registry::Exposition;
 use crate::state::{Api, ApiRouter};
@@ -35,12 +35,7 @@ pub(super) fn router() -> ApiRouter {
     ),
 )]
 // Renders the metrics on a background thread, since that is expensive.
-pub(super) async fn metrics(
-    api: Api,
-    headers: HeaderMap,
-    params: Params,
-) -> Result<Response, ApiError> {
-    params.end()?;
+async fn metrics(api: Api, headers: HeaderMap, _: Query<()>) -> Result<Response, ApiError> {
     let form = wanted(&headers);
     let registry = api.registry.clone();
     let render = async move { registry.metrics(form) };
@@ -54,8 +49,9 @@ fn wanted(headers: &HeaderMap) -> Exposition {
         let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
         accepted.into_iter().any(|value| value.contains(word))
     };
-    match accepts("text/plain") && !accepts("application/openmetrics-text") {
-        true => Exposition::Text,
-        false => Exposition::OpenMetrics,
+    if accepts("text/plain") && !accepts("application/openmetrics-text") {
+        Exposition::Text
+    } else {
+        Exposition::OpenMetrics
     }
 }

@@ -4,13 +4,14 @@
 use roster_registry::command::{Command, Reply, SetVoters};
 use roster_registry::names::NodeId;
 use roster_wire::cluster::{NodeChanged, VotersBody, VotersChanged};
+use roster_wire::query::{DrainParams, ShrinkParams};
 use roster_wire::scalar::Integer;
 use utoipa_axum::routes;
 
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, NodeNumber, Params};
-use crate::openapi::parameters::{Force, Shrink};
+use crate::http::extract::{Content, NodeNumber};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, CANNOT_LEAD, NEEDS_UPGRADE, QUORUM_AT_RISK, Refused, UNKNOWN_NODE, WRITE,
 };
@@ -33,23 +34,25 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/cluster/voters",
     operation_id = "setVoters",
     tag = "cluster",
-    params(Shrink),
+    params(ShrinkParams),
     request_body = VotersBody,
     responses(
         (status = 200, description = "The number of nodes that will vote.", body = VotersChanged),
         Refused::<{ WRITE | BODY | QUORUM_AT_RISK | NEEDS_UPGRADE }>,
     ),
 )]
-pub(super) async fn set_voters(api: Api, mut params: Params, content: Content) -> HandlerResult {
-    let may_shrink = params.flag("shrink")?.unwrap_or(false);
-    params.end()?;
+async fn set_voters(
+    api: Api,
+    Query(ShrinkParams { shrink }): Query<ShrinkParams>,
+    content: Content,
+) -> HandlerResult {
     let VotersBody { count: Integer(count) } = content.json()?;
     if ![1, 3, 5, 7].contains(&count) {
         let why =
             "must be 1, 3, 5 or 7: with an even number, no more nodes may fail than with one less";
         return Err(Invalid::new("count", why).into());
     }
-    if count == 1 && !may_shrink && api.registry.cluster().await.voters > 1 {
+    if count == 1 && !shrink && api.registry.cluster().await.voters > 1 {
         let why = "with one voter, the cluster stops when that node fails; allow this with \
                    --shrink (shrink=true in the API)";
         return Err(NodeRefusal::QuorumAtRisk(why.into()).into());
@@ -71,8 +74,7 @@ pub(super) async fn set_voters(api: Api, mut params: Params, content: Content) -
         Refused::<{ WRITE | UNKNOWN_NODE | CANNOT_LEAD }>,
     ),
 )]
-pub(super) async fn lead(api: Api, NodeNumber(node): NodeNumber, params: Params) -> HandlerResult {
-    params.end()?;
+async fn lead(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerResult {
     api.registry.change_node(node, NodeChange::Lead).await?;
     changed(&api, node, "chosen as leader")
 }
@@ -85,20 +87,18 @@ pub(super) async fn lead(api: Api, NodeNumber(node): NodeNumber, params: Params)
     path = "/v1/cluster/nodes/{node}/drain",
     operation_id = "drainNode",
     tag = "cluster",
-    params(NodeNumber, Force),
+    params(NodeNumber, DrainParams),
     responses(
         (status = 200, description = "The node is drained.", body = NodeChanged),
         Refused::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
     ),
 )]
-pub(super) async fn drain(
+async fn drain(
     api: Api,
     NodeNumber(node): NodeNumber,
-    mut params: Params,
+    Query(DrainParams { force }): Query<DrainParams>,
 ) -> HandlerResult {
-    let is_forced = params.flag("force")?.unwrap_or(false);
-    params.end()?;
-    if !is_forced && !api.registry.cluster().await.may_stop(node) {
+    if !force && !api.registry.cluster().await.may_stop(node) {
         return Err(NodeRefusal::QuorumAtRisk(format!(
             "without node {node}, no majority of the nodes that vote is available; start or resume the \
              others first, or use --force (force=true in the API)"
@@ -121,12 +121,7 @@ pub(super) async fn drain(
         Refused::<{ WRITE | UNKNOWN_NODE }>,
     ),
 )]
-pub(super) async fn resume(
-    api: Api,
-    NodeNumber(node): NodeNumber,
-    params: Params,
-) -> HandlerResult {
-    params.end()?;
+async fn resume(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerResult {
     api.registry.drain(node, false).await?;
     changed(&api, node, "maintenance ended")
 }
@@ -138,19 +133,17 @@ pub(super) async fn resume(
     path = "/v1/cluster/nodes/{node}",
     operation_id = "removeNode",
     tag = "cluster",
-    params(NodeNumber, Shrink),
+    params(NodeNumber, ShrinkParams),
     responses(
         (status = 200, description = "The node is removed.", body = NodeChanged),
         Refused::<{ WRITE | UNKNOWN_NODE | QUORUM_AT_RISK }>,
     ),
 )]
-pub(super) async fn remove(
+async fn remove(
     api: Api,
     NodeNumber(node): NodeNumber,
-    mut params: Params,
+    Query(ShrinkParams { shrink }): Query<ShrinkParams>,
 ) -> HandlerResult {
-    let shrink = params.flag("shrink")?.unwrap_or(false);
-    params.end()?;
     api.registry.change_node(node, NodeChange::Remove { shrink }).await?;
     changed(&api, node, "removed")
 }

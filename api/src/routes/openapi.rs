@@ -37,7 +37,7 @@ pub(super) fn router() -> ApiRouter {
         Refused::<{ OVERLOADED }>,
     ),
 )]
-pub(super) async fn document(headers: HeaderMap) -> Response {
+async fn document(headers: HeaderMap) -> Response {
     let (json, tag) = &*DOCUMENT;
     cacheable(&headers, tag, "application/json", json.clone())
 }

@@ -2,15 +2,17 @@
 
 use roster_registry::command::{ClearOverride, Command, Refusal, Reply};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
+use roster_wire::query::{ClearOverrideParams, ReadParams};
 use utoipa_axum::routes;
 
 use crate::convert::instance::put_override;
 use crate::convert::scalar::reason;
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, Key, Params, Reading, Unconditional};
+use crate::http::extract::{Content, Key, Unconditional};
+use crate::http::query::Query;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, UNKNOWN_OVERRIDE, WRITE};
-use crate::openapi::schemas::{ReasonText, Tag};
+use crate::openapi::schemas::Tag;
 use crate::state::{Api, ApiRouter};
 
 pub(super) fn router() -> ApiRouter {
@@ -23,15 +25,13 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/apps/{app}/instances/{id}/override",
     operation_id = "readOverride",
     tag = "instances",
-    params(Key, Reading),
+    params(Key, ReadParams),
     responses(
         (status = 200, description = "The override.", body = OverrideView, headers(("ETag" = Tag))),
         Refused::<{ READ | UNKNOWN_APP | UNKNOWN_OVERRIDE }>,
     ),
 )]
-pub(super) async fn read(api: Api, Key(key): Key, mut params: Params) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
+async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&key, reading).await?;
     if version.catalog.app(&key.app).is_none() {
         return Err(Refusal::UnknownApp(key.app).into());
@@ -58,14 +58,13 @@ pub(super) async fn read(api: Api, Key(key): Key, mut params: Params) -> Handler
         Refused::<{ WRITE | BODY | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn put(
+async fn put(
     api: Api,
     Key(key): Key,
     _: Unconditional,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     let command = put_override(content.json::<OverrideBody>()?, key.clone())?;
     let state = command.state.into();
     let (revision, reply) = api.propose(Command::PutOverride(command)).await?;
@@ -81,23 +80,19 @@ pub(super) async fn put(
     path = "/v1/apps/{app}/instances/{id}/override",
     operation_id = "clearOverride",
     tag = "instances",
-    params(
-        Key,
-        ("reason" = inline(Option<ReasonText>), Query, description = "The reason, for the history."),
-    ),
+    params(Key, ClearOverrideParams),
     responses(
         (status = 200, description = "The override was removed.", body = OverrideChanged),
         Refused::<{ WRITE | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn clear(
+async fn clear(
     api: Api,
     Key(key): Key,
     _: Unconditional,
-    mut params: Params,
+    Query(params): Query<ClearOverrideParams>,
 ) -> HandlerResult {
-    let given_reason = params.text("reason").map(reason).transpose()?;
-    params.end()?;
+    let given_reason = params.reason.map(reason).transpose()?;
     let reason = given_reason.unwrap_or_default();
     let command = Command::ClearOverride(ClearOverride { key: key.clone(), reason });
     let (revision, reply) = api.propose(command).await?;

@@ -9,6 +9,7 @@ use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::ring::Ring;
 use roster_storage::version::Version;
 use roster_wire::keys::Keys;
+use roster_wire::query::{OwnersParams, PollParams, ReadParams};
 use roster_wire::ring::{
     OwnerView, OwnersBody, OwnersList, OwnersOfKey, OwnersView, RingBody, RingChanged, RingView,
     SimulateBody, SimulatedView,
@@ -21,8 +22,8 @@ use crate::convert::ring::{
 };
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, Content, Params, Reading, When};
-use crate::openapi::parameters::OneKey;
+use crate::http::extract::{App, Content, When};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, NO_RING, PRECONDITION_FAILED, READ, RING_EXISTS, Refused, STALE_EPOCH, UNKNOWN_APP, WRITE,
 };
@@ -81,14 +82,13 @@ pub(super) fn router() -> ApiRouter {
         Refused::<{ WRITE | BODY | UNKNOWN_APP | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 )]
-pub(super) async fn put(
+async fn put(
     api: Api,
     App(app): App,
     When(condition): When,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     let body: RingBody = content.json_or_default()?;
     let command = Command::PutRing(put_ring(body, app.clone(), condition)?);
     let (revision, reply) = api.propose(command).await?;
@@ -108,13 +108,7 @@ pub(super) async fn put(
         Refused::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 )]
-pub(super) async fn delete(
-    api: Api,
-    App(app): App,
-    When(condition): When,
-    params: Params,
-) -> HandlerResult {
-    params.end()?;
+async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
     let command = Command::DeleteRing(DeleteRing { app: app.clone(), condition });
     let (revision, reply) = api.propose(command).await?;
     let Reply::RingDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
@@ -139,13 +133,7 @@ pub(super) async fn delete(
         Refused::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 )]
-pub(super) async fn compact(
-    api: Api,
-    App(app): App,
-    When(condition): When,
-    params: Params,
-) -> HandlerResult {
-    params.end()?;
+async fn compact(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
     let command = Command::CompactRing(CompactRing { app: app.clone(), condition });
     let (revision, reply) = api.propose(command).await?;
     let Reply::RingCompacted { epoch } = reply else { return Err(ApiError::unexpected(&reply)) };
@@ -170,7 +158,7 @@ fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer
     path = "/v1/apps/{app}/ring",
     operation_id = "readRing",
     tag = "rings",
-    params(App, Reading, Poll),
+    params(App, ReadParams, PollParams),
     responses(
         (
             status = 200,
@@ -181,15 +169,13 @@ fn changed(app: &AppName, epoch: Option<Revision>, revision: Revision) -> Answer
         Refused::<{ READ | UNKNOWN_APP | NO_RING }>,
     ),
 )]
-pub(super) async fn read(
+async fn read(
     api: Api,
     App(app): App,
     encoding: Encoding,
-    mut params: Params,
+    Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    let (reading, poll) = (params.reading()?, params.poll()?);
-    params.end()?;
-    if let Some(poll) = poll {
+    if let Some(poll) = Poll::asked(poll)? {
         let known = |version: &Version, _| version.catalog.ring(&app).map(|ring| ring.epoch());
         api.await_change(poll, in_app(&app, [Kind::Ring], None), |_| true, known).await?;
     }
@@ -240,7 +226,7 @@ fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
     path = "/v1/apps/{app}/ring/owners",
     operation_id = "ownersOfKey",
     tag = "rings",
-    params(App, Reading, OneKey),
+    params(App, ReadParams, OwnersParams),
     responses(
         (
             status = 200,
@@ -250,16 +236,13 @@ fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
         Refused::<{ READ | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
     ),
 )]
-pub(super) async fn owners(
+async fn owners(
     api: Api,
     App(app): App,
     encoding: Encoding,
-    mut params: Params,
+    Query((reading, params)): Query<(ReadParams, OwnersParams)>,
 ) -> HandlerResult {
-    let reading = params.reading()?;
-    let (named, epoch) = (params.number("replicas")?, params.number("epoch")?);
-    let key = params.bytes("key");
-    params.end()?;
+    let OwnersParams { key, replicas: named, epoch } = params;
     let key =
         key.ok_or_else(|| Invalid::new("key", "is missing: give the key, percent-encoded"))?;
     key_within_limit(&key)?;
@@ -280,7 +263,7 @@ pub(super) async fn owners(
     path = "/v1/apps/{app}/ring/owners",
     operation_id = "ownersOfKeys",
     tag = "rings",
-    params(App, Reading),
+    params(App, ReadParams),
     request_body(content((OwnersBody = "application/json"), (OwnersBody = "application/msgpack"))),
     responses(
         (
@@ -291,15 +274,13 @@ pub(super) async fn owners(
         Refused::<{ READ | BODY | UNKNOWN_APP | NO_RING | STALE_EPOCH }>,
     ),
 )]
-pub(super) async fn owners_of_many(
+async fn owners_of_many(
     api: Api,
     App(app): App,
     encoding: Encoding,
-    mut params: Params,
+    Query(reading): Query<ReadParams>,
     content: Content,
 ) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
     let body: OwnersBody = content.json_or_msgpack()?;
     keys_within_limits(&body.keys)?;
     let named = body.replicas.map(|Integer(number)| replicas(number)).transpose()?;
@@ -355,7 +336,7 @@ async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<Owners
     path = "/v1/apps/{app}/ring/simulate",
     operation_id = "simulateRing",
     tag = "rings",
-    params(App, Reading),
+    params(App, ReadParams),
     request_body(content((Option<SimulateBody> = "application/json"), (Option<SimulateBody> = "application/msgpack"))),
     responses(
         (
@@ -366,15 +347,13 @@ async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<Owners
         Refused::<{ READ | BODY | UNKNOWN_APP | NO_RING }>,
     ),
 )]
-pub(super) async fn simulate(
+async fn simulate(
     api: Api,
     App(app): App,
     encoding: Encoding,
-    mut params: Params,
+    Query(reading): Query<ReadParams>,
     content: Content,
 ) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
     let mut body: SimulateBody = content.json_or_msgpack_or_default()?;
     let named = body.keys.take();
     let listed = named.is_some();

@@ -2,6 +2,7 @@
 //! instances expire together, and operators' overrides of it.
 
 use roster_registry::command::{ClearEvictionOverride, Command, Reply};
+use roster_wire::query::{ReadParams, ScopeParams};
 use roster_wire::self_preservation::{
     EvictionOverrideBody, EvictionOverrideChanged, SelfPreservationStatus,
 };
@@ -11,8 +12,8 @@ use crate::convert::self_preservation::{put_eviction_override, scope_named, stat
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, Params, Reading, Unconditional};
-use crate::openapi::parameters::WhichScope;
+use crate::http::extract::{Content, Unconditional};
+use crate::http::query::Query;
 use crate::openapi::refusals::{BODY, READ, Refused, UNKNOWN_APP, WRITE};
 use crate::state::{Api, ApiRouter};
 
@@ -26,15 +27,13 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/cluster/evictions",
     operation_id = "readSelfPreservation",
     tag = "cluster",
-    params(Reading),
+    params(ReadParams),
     responses(
         (status = 200, description = "The state and its thresholds.", body = SelfPreservationStatus),
         Refused::<{ READ }>,
     ),
 )]
-pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
+async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Everything, reading).await?;
     let settings = api.registry.self_preservation_settings();
     let status = status(&version.catalog, settings, version.revision());
@@ -55,13 +54,7 @@ pub(super) async fn read(api: Api, mut params: Params) -> HandlerResult {
         Refused::<{ WRITE | BODY | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn put(
-    api: Api,
-    _: Unconditional,
-    params: Params,
-    content: Content,
-) -> HandlerResult {
-    params.end()?;
+async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> HandlerResult {
     let command = put_eviction_override(content.json::<EvictionOverrideBody>()?)?;
     let (scope, mode) = (command.scope.clone(), command.mode);
     let (revision, reply) = api.propose(Command::PutEvictionOverride(command)).await?;
@@ -76,15 +69,14 @@ pub(super) async fn put(
     path = "/v1/cluster/evictions",
     operation_id = "clearEvictionOverride",
     tag = "cluster",
-    params(WhichScope),
+    params(ScopeParams),
     responses(
         (status = 200, description = "There is no override any more.", body = EvictionOverrideChanged),
         Refused::<{ WRITE | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn clear(api: Api, _: Unconditional, mut params: Params) -> HandlerResult {
-    let scope = scope_named(params.text("scope").as_deref(), params.text("app"))?;
-    params.end()?;
+async fn clear(api: Api, _: Unconditional, Query(params): Query<ScopeParams>) -> HandlerResult {
+    let scope = scope_named(params)?;
     let command = Command::ClearEvictionOverride(ClearEvictionOverride { scope: scope.clone() });
     let (revision, reply) = api.propose(command).await?;
     let (Reply::EvictionOverrideCleared | Reply::Done) = reply else {

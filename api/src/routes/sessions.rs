@@ -8,6 +8,7 @@ use roster_registry::command::{CloseSession, Command, Refusal, Reply};
 use roster_registry::names::{Revision, SessionId};
 use roster_storage::version::Version;
 use roster_wire::list::SessionList;
+use roster_wire::query::{PageParams, PollParams, ReadParams};
 use roster_wire::scalar::Text;
 use roster_wire::session::{SessionBody, SessionClosed, SessionOpened, SessionView, instances};
 use utoipa_axum::routes;
@@ -15,7 +16,8 @@ use utoipa_axum::routes;
 use crate::convert::session::open_session;
 use crate::error::{ApiError, Invalid};
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, Params, Reading, Session};
+use crate::http::extract::{Content, Session};
+use crate::http::query::Query;
 use crate::openapi::parameters::Idempotent;
 use crate::openapi::refusals::{BODY, LIST, ONCE, READ, Refused, UNKNOWN_SESSION, WRITE};
 use crate::openapi::schemas::Tag;
@@ -44,8 +46,7 @@ pub(super) fn router() -> ApiRouter {
         Refused::<{ WRITE | BODY | ONCE }>,
     ),
 )]
-pub(super) async fn open(api: Api, params: Params, content: Content) -> HandlerResult {
-    params.end()?;
+async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let request = content.idempotency_key(api.registry.caller_name())?;
     let command = open_session(content.json_or_default::<SessionBody>()?, request)?;
     let (revision, reply) = api.propose(Command::OpenSession(command)).await?;
@@ -65,15 +66,17 @@ pub(super) async fn open(api: Api, params: Params, content: Content) -> HandlerR
     path = "/v1/sessions",
     operation_id = "listSessions",
     tag = "sessions",
-    params(Reading, Paging),
+    params(ReadParams, PageParams),
     responses(
         (status = 200, description = "A page of sessions.", body = SessionList),
         Refused::<{ LIST }>,
     ),
 )]
-pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
-    let (reading, paging) = (params.reading()?, params.paging()?);
-    params.end()?;
+async fn list(
+    api: Api,
+    Query((reading, paging)): Query<(ReadParams, PageParams)>,
+) -> HandlerResult {
+    let paging = Paging::new(paging)?;
     let page = api.page(ListId::new("sessions", None), reading, paging).await?;
     // Even a short page can be slow: it may have to skip a million private sessions (those of a
     // single instance), which are not listed. So decide by the total number of sessions whether to
@@ -111,7 +114,7 @@ async fn list_page(page: &Page) -> HandlerResult {
     path = "/v1/sessions/{session}",
     operation_id = "readSession",
     tag = "sessions",
-    params(Session, Reading, Poll),
+    params(Session, ReadParams, PollParams),
     responses(
         (
             status = 200,
@@ -122,9 +125,12 @@ async fn list_page(page: &Page) -> HandlerResult {
         Refused::<{ READ | UNKNOWN_SESSION }>,
     ),
 )]
-pub(super) async fn read(api: Api, Session(session): Session, mut params: Params) -> HandlerResult {
-    let (reading, poll) = (params.reading()?, params.poll()?);
-    params.end()?;
+async fn read(
+    api: Api,
+    Session(session): Session,
+    Query((reading, poll)): Query<(ReadParams, PollParams)>,
+) -> HandlerResult {
+    let poll = Poll::asked(poll)?;
     let id = api.registry.session_ids_from(Level::Read).read(&session)?;
     let interest = of_session(id);
     if let Some(poll) = poll {
@@ -162,8 +168,7 @@ fn show(catalog: &Catalog, id: SessionId) -> HandlerResult {
         Refused::<{ WRITE | UNKNOWN_SESSION }>,
     ),
 )]
-pub(super) async fn close(api: Api, Session(session): Session, params: Params) -> HandlerResult {
-    params.end()?;
+async fn close(api: Api, Session(session): Session, _: Query<()>) -> HandlerResult {
     let session = api.registry.session_ids().read(&session)?;
     let command = Command::CloseSession(CloseSession { session });
     let (revision, reply) = api.propose(command).await?;

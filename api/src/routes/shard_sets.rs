@@ -8,6 +8,7 @@ use roster_registry::names::{Revision, ShardSetName};
 use roster_registry::shards::scaling;
 use roster_storage::version::Version;
 use roster_wire::list::ShardSetList;
+use roster_wire::query::{PageParams, ReadParams};
 use roster_wire::shard_set::{
     PlanBody, PlanView, ScalingView, ShardSetBody, ShardSetChanged, ShardSetView,
 };
@@ -16,7 +17,8 @@ use utoipa_axum::routes;
 use crate::convert::shard_set::{put_shard_set, scaling_view, simulate};
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, Params, Reading, Set, When};
+use crate::http::extract::{Content, Set, When};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     BODY, LIST, NO_SCALING, PRECONDITION_FAILED, READ, Refused, SHARD_SET_EXISTS, UNKNOWN_APP,
     UNKNOWN_SHARD_SET, WRITE,
@@ -39,15 +41,17 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/shard-sets",
     operation_id = "listShardSets",
     tag = "shard sets",
-    params(Reading, Paging),
+    params(ReadParams, PageParams),
     responses(
         (status = 200, description = "A page of shard sets.", body = ShardSetList),
         Refused::<{ LIST }>,
     ),
 )]
-pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
-    let (reading, paging) = (params.reading()?, params.paging()?);
-    params.end()?;
+async fn list(
+    api: Api,
+    Query((reading, paging)): Query<(ReadParams, PageParams)>,
+) -> HandlerResult {
+    let paging = Paging::new(paging)?;
     let page = api.page(ListId::new("shard-sets", None), reading, paging).await?;
     let after = page.after(ShardSetName::new)?;
     let sets = page.catalog().shard_sets();
@@ -63,7 +67,7 @@ pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
     path = "/v1/shard-sets/{set}",
     operation_id = "readShardSet",
     tag = "shard sets",
-    params(Set, Reading),
+    params(Set, ReadParams),
     responses(
         (
             status = 200,
@@ -74,9 +78,7 @@ pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
         Refused::<{ READ | UNKNOWN_SHARD_SET }>,
     ),
 )]
-pub(super) async fn read(api: Api, Set(name): Set, mut params: Params) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
+async fn read(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&name, reading).await?;
     let set = known(&version, &name)?;
     Ok(Answer::json(&ShardSetView::new(&name, set)).etag(set.record.revision))
@@ -116,14 +118,13 @@ pub(super) fn known<'a>(
         }>,
     ),
 )]
-pub(super) async fn put(
+async fn put(
     api: Api,
     Set(set): Set,
     When(condition): When,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     let body: ShardSetBody = content.json()?;
     let command = Command::PutShardSet(put_shard_set(body, set.clone(), condition)?);
     let (revision, reply) = api.propose(command).await?;
@@ -143,13 +144,7 @@ pub(super) async fn put(
         Refused::<{ WRITE | UNKNOWN_SHARD_SET | SHARD_SET_EXISTS | PRECONDITION_FAILED }>,
     ),
 )]
-pub(super) async fn delete(
-    api: Api,
-    Set(set): Set,
-    When(condition): When,
-    params: Params,
-) -> HandlerResult {
-    params.end()?;
+async fn delete(api: Api, Set(set): Set, When(condition): When, _: Query<()>) -> HandlerResult {
     let command = Command::DeleteShardSet(DeleteShardSet { set: set.clone(), condition });
     let (revision, reply) = api.propose(command).await?;
     let Reply::ShardSetDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
@@ -166,15 +161,13 @@ fn changed(set: &ShardSetName, revision: Revision) -> Answer {
     path = "/v1/shard-sets/{set}/scaling",
     operation_id = "readScaling",
     tag = "shard sets",
-    params(Set, Reading),
+    params(Set, ReadParams),
     responses(
         (status = 200, description = "The desired number and its reason.", body = ScalingView),
         Refused::<{ READ | UNKNOWN_SHARD_SET | NO_SCALING }>,
     ),
 )]
-pub(super) async fn scaling(api: Api, Set(name): Set, mut params: Params) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
+async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&name, reading).await?;
     let ShardSet { record, table } = &**known(&version, &name)?;
     let policy = record.config.scaling.as_ref().ok_or_else(|| ApiError::no_scaling(&name))?;
@@ -191,21 +184,19 @@ pub(super) async fn scaling(api: Api, Set(name): Set, mut params: Params) -> Han
     path = "/v1/shard-sets/{set}/plan",
     operation_id = "planShards",
     tag = "shard sets",
-    params(Set, Reading),
+    params(Set, ReadParams),
     request_body = Option<PlanBody>,
     responses(
         (status = 200, description = "The shards that would move.", body = PlanView),
         Refused::<{ READ | BODY | UNKNOWN_SHARD_SET }>,
     ),
 )]
-pub(super) async fn plan(
+async fn plan(
     api: Api,
     Set(name): Set,
-    mut params: Params,
+    Query(reading): Query<ReadParams>,
     content: Content,
 ) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
     let body: PlanBody = content.json_or_default()?;
     let version = api.read(&name, reading).await?;
     let answer = async move {

@@ -1,14 +1,13 @@
 //! `GET /v1/shards`: the shards of all live instances, even those that belong to no shard set.
 
 use roster_registry::command::Refusal;
-use roster_registry::names::AppName;
 use roster_wire::list::ShardList;
+use roster_wire::query::{ListShardsParams, PageParams, ReadParams};
 use roster_wire::shard::ShardView;
 use utoipa_axum::routes;
 
 use crate::http::answer::HandlerResult;
-use crate::http::extract::{Params, Reading};
-use crate::openapi::parameters::OfApp;
+use crate::http::query::Query;
 use crate::openapi::refusals::{LIST, Refused, UNKNOWN_APP};
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Page, Paging};
@@ -25,17 +24,17 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/shards",
     operation_id = "listShards",
     tag = "shard sets",
-    params(Reading, Paging, OfApp),
+    params(ReadParams, PageParams, ListShardsParams),
     responses(
         (status = 200, description = "A page of shards.", body = ShardList),
         Refused::<{ LIST | UNKNOWN_APP }>,
     ),
 )]
-pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
-    let (reading, paging) = (params.reading()?, params.paging()?);
-    let app = params.name("app", AppName::new)?;
-    params.end()?;
-    let page = api.page(ListId::new("shards", app), reading, paging).await?;
+async fn list(
+    api: Api,
+    Query((reading, paging, params)): Query<(ReadParams, PageParams, ListShardsParams)>,
+) -> HandlerResult {
+    let page = api.page(ListId::new("shards", params.app), reading, Paging::new(paging)?).await?;
     api.run_in_background(async move { render(&page).await }).await?
 }
 

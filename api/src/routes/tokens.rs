@@ -6,6 +6,7 @@ use roster_registry::access;
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, DeleteToken, Refusal, Reply};
 use roster_registry::names::TokenName;
+use roster_wire::query::ReadParams;
 use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 use utoipa_axum::routes;
 
@@ -13,7 +14,8 @@ use crate::convert::token::{put_token, usage};
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{Content, Params, Reading, Token, When};
+use crate::http::extract::{Content, Token, When};
+use crate::http::query::Query;
 use crate::openapi::refusals::{
     ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Refused, TOKEN_EXISTS, UNKNOWN_TOKEN,
     WRITE,
@@ -34,12 +36,10 @@ pub(super) fn router() -> ApiRouter {
     path = "/v1/tokens",
     operation_id = "listTokens",
     tag = "tokens",
-    params(Reading),
+    params(ReadParams),
     responses((status = 200, description = "The tokens.", body = TokenList), Refused::<{ READ }>),
 )]
-pub(super) async fn list(api: Api, mut params: Params) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
+async fn list(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Tokens, reading).await?;
     let tokens = version.catalog.access().tokens.iter();
     let tokens = tokens.map(|(name, token)| view(&api, &version.catalog, name, token)).collect();
@@ -57,15 +57,13 @@ fn view(api: &Api, catalog: &Catalog, name: &TokenName, token: &Arc<access::Toke
     path = "/v1/tokens/{name}",
     operation_id = "readToken",
     tag = "tokens",
-    params(Token, Reading),
+    params(Token, ReadParams),
     responses(
         (status = 200, description = "The token.", body = TokenView, headers(("ETag" = Tag))),
         Refused::<{ READ | UNKNOWN_TOKEN }>,
     ),
 )]
-pub(super) async fn read(api: Api, Token(name): Token, mut params: Params) -> HandlerResult {
-    let reading = params.reading()?;
-    params.end()?;
+async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Tokens, reading).await?;
     let token = version.catalog.access().tokens.get(&name);
     let token = token.ok_or_else(|| Refusal::UnknownToken(name.clone()))?;
@@ -89,14 +87,13 @@ pub(super) async fn read(api: Api, Token(name): Token, mut params: Params) -> Ha
         }>,
     ),
 )]
-pub(super) async fn put(
+async fn put(
     api: Api,
     Token(name): Token,
     When(condition): When,
-    params: Params,
+    _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    params.end()?;
     let command = put_token(content.json::<TokenBody>()?, name.clone(), condition)?;
     let (revision, reply) = api.propose(Command::PutToken(command)).await?;
     let Reply::TokenPut { created } = reply else { return Err(ApiError::unexpected(&reply)) };
@@ -117,13 +114,12 @@ pub(super) async fn put(
         Refused::<{ WRITE | UNKNOWN_TOKEN | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE }>,
     ),
 )]
-pub(super) async fn delete(
+async fn delete(
     api: Api,
     Token(name): Token,
     When(condition): When,
-    params: Params,
+    _: Query<()>,
 ) -> HandlerResult {
-    params.end()?;
     let command = DeleteToken { name: name.clone(), condition };
     let (revision, reply) = api.propose(Command::DeleteToken(command)).await?;
     let Reply::TokenDeleted = reply else { return Err(ApiError::unexpected(&reply)) };
@@ -138,8 +134,7 @@ pub(super) async fn delete(
     tag = "tokens",
     responses((status = 200, description = "The caller.", body = WhoamiView), Refused::<{ ANY }>),
 )]
-pub(super) async fn whoami(api: Api, params: Params) -> HandlerResult {
-    params.end()?;
+async fn whoami(api: Api, _: Query<()>) -> HandlerResult {
     let name = api.registry.caller_name();
     let catalog = &api.registry.newest().catalog;
     let of_token = name.as_ref().filter(|name| catalog.access().tokens.contains_key(*name));

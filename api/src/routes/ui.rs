@@ -100,7 +100,7 @@ pub(super) fn router() -> ApiRouter {
         Refused::<{ UNKNOWN_ROUTE | OVERLOADED }>,
     ),
 )]
-pub(super) async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
+async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
     let html = |accept: &HeaderValue| accept.to_str().is_ok_and(|text| text.contains("text/html"));
     if headers.get_all(ACCEPT).iter().any(html) {
         Ok(redirect().await)
@@ -120,7 +120,7 @@ pub(super) async fn root(headers: HeaderMap) -> Result<Response, ApiError> {
         Refused::<{ OVERLOADED }>,
     ),
 )]
-pub(super) async fn redirect() -> Response {
+async fn redirect() -> Response {
     let to = [(LOCATION, HeaderValue::from_static("ui/"))];
     (StatusCode::TEMPORARY_REDIRECT, to).into_response()
 }
@@ -144,7 +144,7 @@ pub(super) async fn redirect() -> Response {
         Refused::<{ OVERLOADED }>,
     ),
 )]
-pub(super) async fn index(headers: HeaderMap) -> Result<Response, ApiError> {
+async fn index(headers: HeaderMap) -> Result<Response, ApiError> {
     serve("index.html", &headers)
 }
 
@@ -166,10 +166,7 @@ pub(super) async fn index(headers: HeaderMap) -> Result<Response, ApiError> {
         Refused::<{ INVALID | UNKNOWN_ROUTE | OVERLOADED }>,
     ),
 )]
-pub(super) async fn file(
-    Path(name): Path<String>,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
+async fn file(Path(name): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
     serve(&name, &headers)
 }
 

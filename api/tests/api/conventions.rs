@@ -780,6 +780,31 @@ async fn events_contain_the_reason_given_for_a_removal() {
 }
 
 #[tokio::test]
+async fn an_invalid_parameter_is_named_with_what_is_wrong() {
+    let server = Server::new();
+    let many = format!("GET /v1/events?{}", "app=a&".repeat(1_001));
+    for (line, detail) in [
+        ("GET /v1/apps?limit=many", "limit is not a number"),
+        ("GET /v1/apps?limit=", "limit is not a number"),
+        ("GET /v1/apps?limit=1&limit=1", "limit is given more than once"),
+        ("GET /v1/apps?after=", "after must not be empty"),
+        ("GET /v1/apps?q=%FF", "q is not UTF-8"),
+        ("GET /v1/apps?%FF=1", "query is not UTF-8"),
+        ("GET /v1/apps?consistency=maybe", "consistency must be linearizable or stale"),
+        ("GET /v1/watch?restart=never", "restart can only be initial-state"),
+        ("GET /v1/events?app=a&app=", "app must not be empty"),
+        (&many, "app is given 1001 times; the limit is 1000"),
+        ("GET /v1/locks/a/check", "fencing_token is missing"),
+        ("DELETE /v1/apps/a?cascade=yes", "cascade must be true or false"),
+    ] {
+        let reply = server.call(line, "").await;
+        let (field, _) = detail.split_once(' ').expect("a sentence");
+        assert_eq!(reply.problem(), (400, format!("invalid-{field}")), "{line}");
+        assert_eq!(reply.json()["detail"], detail, "{line}");
+    }
+}
+
+#[tokio::test]
 async fn error_codes_never_contain_unknown_parameter_names() {
     let server = Server::new();
     for query in ["=1&=2", "%C3%97%20x=1&%C3%97%20x=2", "nothing=1&nothing=2"] {

@@ -242,8 +242,9 @@ async fn small_requests_count_with_the_memory_that_they_will_take() {
     let mut items = vec![json!(0); 999];
     items.push(json!({"op": "register", "app": "a-pay", "id": "one"}));
     let batch = Body::from(json!({"items": items}).to_string());
-    let long_query = format!("POST /v1/sessions?{}", "a&".repeat(1_000));
-    for (line, body) in [("POST /v1/instances:batch", batch), (&long_query, pending_body())] {
+    let long_query = format!("GET /v1/events?{}", "app=a-pay&".repeat(1_000));
+    let _held = server.registry.background_gate.lock().await;
+    for (line, body) in [("POST /v1/instances:batch", batch), (&long_query, Body::empty())] {
         let mut running = server.send(request(&a, line, body)).boxed_local();
         assert!((&mut running).now_or_never().is_none());
         assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");

@@ -38,7 +38,8 @@ use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::{App, LINEARIZABLE_READ, STALE_READ, counted_query, form_pairs};
+use crate::http::extract::{App, LINEARIZABLE_READ, STALE_READ};
+use crate::http::query::{counted_query, form_pairs};
 use crate::openapi::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices};
 use crate::openapi::refusals::{
     FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Refused, UNAUTHENTICATED,
@@ -139,8 +140,9 @@ fn encode_tags(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     list.into()
 }
 
-/// The parameters of a query.
-pub(crate) struct Query {
+/// The parameters of a query, read by Consul's rules: most unknown and empty ones are ignored, and
+/// the last of several values counts.
+pub(crate) struct ConsulQuery {
     /// The index of the answer that the client has, or 0 if the query does not block.
     index: u64,
     wait: Duration,
@@ -175,7 +177,7 @@ fn flag(name: &'static str, value: &str) -> Result<bool, Invalid> {
     }
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Query {
+impl<S: Send + Sync> FromRequestParts<S> for ConsulQuery {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
@@ -184,7 +186,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Query {
     }
 }
 
-impl Query {
+impl ConsulQuery {
     fn of(query: &str, compression: Compression) -> Result<Self, Invalid> {
         let (mut index, mut wait, mut selection) = (0, WAIT, Selection::default());
         let (mut is_stale, mut is_consistent) = (false, false);
@@ -347,7 +349,7 @@ enum Form {
 
 /// Answers with a list of a service's instances. The `X-Consul-Index` is that of the last change to
 /// these instances, so changes to other apps do not wake a blocking query.
-async fn of_service(api: Api, name: AppName, query: Query, form: Form) -> HandlerResult {
+async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> HandlerResult {
     api.registry.budget.take_turn().await;
     let names = apps_of_service(&api, &name);
     let readable = names.first().unwrap_or(&name).clone();
@@ -393,12 +395,11 @@ async fn encode_service(
             continue;
         }
         let mut list = Vec::new();
-        for (id, instance) in &app.instances {
+        for service in services_of(catalog, name, app) {
             // No cache has this list, so a client can ask for it again and again.
             let _ = timer.maybe_yield().await;
-            let Some(member) = Member::of(catalog, name, id, instance) else { continue };
-            if selection.matches(&member) && (is_whole || !is_machine(instance)) {
-                let service = Service::new(member, Indexes::of(catalog));
+            let member = &service.member;
+            if selection.matches(member) && (is_whole || !is_machine(member.instance)) {
                 match form {
                     Form::Health => push_item(&mut list, &ServiceEntry::from(service)),
                     Form::Catalog => push_item(&mut list, &CatalogEntry::from(service)),
@@ -425,7 +426,7 @@ async fn encode_service(
         Refused::<{ READ }>,
     ),
 )]
-pub(crate) async fn health_service(api: Api, App(name): App, query: Query) -> HandlerResult {
+async fn health_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
     of_service(api, name, query, Form::Health).await
 }
 
@@ -441,7 +442,7 @@ pub(crate) async fn health_service(api: Api, App(name): App, query: Query) -> Ha
         Refused::<{ READ }>,
     ),
 )]
-pub(crate) async fn catalog_service(api: Api, App(name): App, mut query: Query) -> HandlerResult {
+async fn catalog_service(api: Api, App(name): App, mut query: ConsulQuery) -> HandlerResult {
     // Consul's catalogue knows nothing of health.
     query.selection.passing = false;
     of_service(api, name, query, Form::Catalog).await
@@ -459,8 +460,9 @@ pub(crate) async fn catalog_service(api: Api, App(name): App, mut query: Query) 
         Refused::<{ READ }>,
     ),
 )]
-pub(crate) async fn checks_of_service(api: Api, App(name): App, query: Query) -> HandlerResult {
-    of_service(api, name, Query { selection: Selection::default(), ..query }, Form::Checks).await
+async fn checks_of_service(api: Api, App(name): App, query: ConsulQuery) -> HandlerResult {
+    of_service(api, name, ConsulQuery { selection: Selection::default(), ..query }, Form::Checks)
+        .await
 }
 
 /// The lists that cover all apps.
@@ -476,7 +478,7 @@ enum Whole {
 /// Answers a query over all apps. `changes` selects the events that end a blocking query.
 async fn of_all(
     api: Api,
-    query: Query,
+    query: ConsulQuery,
     changes: fn(&Event) -> bool,
     whole: Whole,
 ) -> HandlerResult {
@@ -537,7 +539,7 @@ async fn encode_nodes(catalog: &Catalog) -> Vec<Bytes> {
         Refused::<{ READ }>,
     ),
 )]
-pub(crate) async fn services(api: Api, query: Query) -> HandlerResult {
+async fn services(api: Api, query: ConsulQuery) -> HandlerResult {
     of_all(api, query, changes_tags, Whole::Services).await
 }
 
@@ -567,7 +569,7 @@ fn changes_tags(event: &Event) -> bool {
         Refused::<{ READ }>,
     ),
 )]
-pub(crate) async fn checks(api: Api, uri: Uri, query: Query) -> HandlerResult {
+async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
     let whole = match uri.path().rsplit('/').next().unwrap_or_default() {
         "any" => Whole::AllChecks,
         status => Whole::Checks(status.to_lowercase()),
@@ -587,7 +589,7 @@ pub(crate) async fn checks(api: Api, uri: Uri, query: Query) -> HandlerResult {
         Refused::<{ READ }>,
     ),
 )]
-pub(crate) async fn nodes(api: Api, query: Query) -> HandlerResult {
+async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
     of_all(api, query, changes_instances, Whole::Nodes).await
 }
 
@@ -602,7 +604,7 @@ pub(crate) async fn nodes(api: Api, query: Query) -> HandlerResult {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
 )]
-pub(crate) async fn agent(_: Api) -> Answer {
+async fn agent(_: Api) -> Answer {
     Answer::json(&AgentSelf::new())
 }
 
@@ -617,7 +619,7 @@ pub(crate) async fn agent(_: Api) -> Answer {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
 )]
-pub(crate) async fn datacenters(_: Api) -> Answer {
+async fn datacenters(_: Api) -> Answer {
     Answer::json(&[DATACENTER])
 }
 
@@ -632,7 +634,7 @@ pub(crate) async fn datacenters(_: Api) -> Answer {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
     ),
 )]
-pub(crate) async fn leader(api: Api, _: Query) -> Answer {
+async fn leader(api: Api, _: ConsulQuery) -> Answer {
     let status = api.registry.cluster().await;
     let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
     Answer::json(&leader.map_or("", |node| &node.peer))
@@ -649,7 +651,7 @@ pub(crate) async fn leader(api: Api, _: Query) -> Answer {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NOT_READY | OVERLOADED }>,
     ),
 )]
-pub(crate) async fn peers(api: Api, _: Query) -> Answer {
+async fn peers(api: Api, _: ConsulQuery) -> Answer {
     let status = api.registry.cluster().await;
     let voters = status.nodes.iter().filter(|node| node.votes);
     Answer::json(&voters.map(|node| &node.peer).collect::<Vec<_>>())

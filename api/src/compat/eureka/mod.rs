@@ -1,4 +1,5 @@
 //! Eureka's REST API.
 
 pub(crate) mod messages;
+mod query;
 pub(crate) mod routes;

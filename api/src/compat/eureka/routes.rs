@@ -22,6 +22,9 @@ use roster_registry::events::{Event, EventFilter, InstanceState, Kind};
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::vips::{FIELDS, is_shown};
 use roster_storage::version::Version;
+use roster_wire::query::ReadParams;
+use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use smol_str::SmolStr;
 use tokio::sync::Mutex;
@@ -32,15 +35,17 @@ use crate::compat::eureka::messages::{
     Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
     status, status_named, vips, write_xml,
 };
+use crate::compat::eureka::query::{
+    DirtyParams, EndOverrideParams, IgnoredParams, OverrideParams, RegionsParams,
+};
 use crate::compat::sentinel::messages::is_machine;
 use crate::convert::scalar::unix_ms;
 use crate::error::{ApiError, Invalid, decided};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
-use crate::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ, Params, Reading, form_pairs};
-use crate::openapi::parameters::{
-    EurekaDirty, EurekaHeartbeat, EurekaRegions, EurekaStatus, EurekaStatusAfter, EurekaVip,
-};
+use crate::http::extract::{App, Content, Id, Key, LINEARIZABLE_READ};
+use crate::http::query::{Query, form_pairs};
+use crate::openapi::parameters::EurekaVip;
 use crate::openapi::refusals::{
     BODY, READ, Refused, STALE_INCARNATION, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_ROUTE,
     UNKNOWN_SESSION, WRITE,
@@ -107,10 +112,7 @@ impl FromRequestParts<Arc<ApiState>> for Eureka {
         state: &Arc<ApiState>,
     ) -> Result<Self, ApiError> {
         let api = Api::from_request_parts(parts, state).await?;
-        match api.options.eureka {
-            true => Ok(Self(api)),
-            false => Err(ApiError::eureka_is_off()),
-        }
+        if api.options.eureka { Ok(Self(api)) } else { Err(ApiError::eureka_is_off()) }
     }
 }
 
@@ -171,20 +173,21 @@ impl Format {
     /// out.
     fn application(self, name: &AppName, instances: impl IntoIterator<Item = Value>) -> Bytes {
         // A `Value` takes many times the memory of its text, so only one exists at a time.
-        let (mut instances, name) = (instances.into_iter(), Value::from(name.as_str()));
-        let Some(first) = instances.next() else { return Bytes::new() };
+        let mut instances = instances.into_iter().peekable();
+        if instances.peek().is_none() {
+            return Bytes::new();
+        }
         match self {
             Self::Json => {
-                let mut json = format!(r#",{{"instance":[{first}"#).into_bytes();
-                instances.for_each(|instance| push_item(&mut json, &instance));
-                json.extend(format!(r#"],"name":{name}}}"#).bytes());
+                let texts = instances.filter_map(|instance| to_raw_value(&instance).ok());
+                let mut json = Vec::new();
+                push_item(&mut json, &Application { instance: texts.collect(), name });
                 json.into()
             }
             Self::Xml => {
                 let mut xml = String::from("\n<application>");
-                write_xml(&mut xml, "instance", &first);
                 instances.for_each(|instance| write_xml(&mut xml, "instance", &instance));
-                write_xml(&mut xml, "name", &name);
+                write_xml(&mut xml, "name", &name.as_str().into());
                 (xml + "</application>").into()
             }
         }
@@ -197,6 +200,13 @@ impl Format {
             Self::Xml => Answer::xml(app.slice(1..).into()),
         }
     }
+}
+
+/// An app in Eureka's JSON.
+#[derive(Serialize)]
+struct Application<'a> {
+    instance: Vec<Box<RawValue>>,
+    name: &'a AppName,
 }
 
 /// The caches for Eureka's answers, in JSON and in XML.
@@ -327,15 +337,15 @@ fn upper_key(key: InstanceKey) -> Result<InstanceKey, Invalid> {
     Ok(InstanceKey::new(upper(key.app)?, key.id))
 }
 
-/// Ends the parameters of a list. A client that asks for other regions must not take the instances
-/// of this cluster for all that there are.
-fn refuse_regions(mut params: Params) -> Result<(), ApiError> {
-    if params.text("regions").is_some_and(|regions| !regions.is_empty()) {
+/// A client that asks for other regions must not take the instances of this cluster for all that
+/// there are.
+fn refuse_regions(params: RegionsParams) -> Result<(), Invalid> {
+    if !params.regions.is_empty() {
         let why =
             "is not supported; remove fetch-remote-regions-registry from the client's settings";
-        return Err(Invalid::new("regions", why).into());
+        return Err(Invalid::new("regions", why));
     }
-    params.end()
+    Ok(())
 }
 
 fn unknown_instance(key: &InstanceKey) -> ApiError {
@@ -348,17 +358,17 @@ fn unknown_instance(key: &InstanceKey) -> ApiError {
     path = "/eureka/apps",
     operation_id = "eurekaApps",
     tag = "eureka",
-    params(EurekaRegions),
+    params(RegionsParams),
     responses(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
 )]
-pub(crate) async fn list(
+async fn list(
     Eureka(api): Eureka,
     format: Format,
     compression: Compression,
-    params: Params,
+    Query(params): Query<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     let version = api.read_even_without_leader(Subject::Everything).await?;
@@ -380,18 +390,18 @@ pub(crate) async fn list(
     path = "/eureka/vips/{vip}",
     operation_id = "eurekaVip",
     tag = "eureka",
-    params(EurekaVip, EurekaRegions),
+    params(EurekaVip, RegionsParams),
     responses(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
 )]
-pub(crate) async fn vip(
+async fn vip(
     Eureka(api): Eureka,
     App(name): App,
     format: Format,
     compression: Compression,
-    params: Params,
+    Query(params): Query<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     with_vip(api, format, compression, "vipAddress", name).await
@@ -405,18 +415,18 @@ pub(crate) async fn vip(
     path = "/eureka/svips/{vip}",
     operation_id = "eurekaSecureVip",
     tag = "eureka",
-    params(EurekaVip, EurekaRegions),
+    params(EurekaVip, RegionsParams),
     responses(
         (status = 200, description = "The apps.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
 )]
-pub(crate) async fn secure_vip(
+async fn secure_vip(
     Eureka(api): Eureka,
     App(name): App,
     format: Format,
     compression: Compression,
-    params: Params,
+    Query(params): Query<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     with_vip(api, format, compression, "secureVipAddress", name).await
@@ -462,16 +472,16 @@ async fn with_vip(
     path = "/eureka/apps/delta",
     operation_id = "eurekaDelta",
     tag = "eureka",
-    params(EurekaRegions),
+    params(RegionsParams),
     responses(
         (status = 200, description = "The changes.", content((Value = "application/json"), (String = "application/xml"))),
         Refused::<{ READ | UNKNOWN_ROUTE }>,
     ),
 )]
-pub(crate) async fn delta(
+async fn delta(
     Eureka(api): Eureka,
     format: Format,
-    params: Params,
+    Query(params): Query<RegionsParams>,
 ) -> Result<Answer, ApiError> {
     refuse_regions(params)?;
     api.registry.authorize(Subject::Everything)?;
@@ -592,14 +602,13 @@ fn encode_changes(format: Format, catalog: &Catalog, changed: &Changed) -> Vec<B
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP }>,
     ),
 )]
-pub(crate) async fn app(
+async fn app(
     Eureka(api): Eureka,
     App(name): App,
     format: Format,
     compression: Compression,
-    params: Params,
+    _: Query<()>,
 ) -> Result<Answer, ApiError> {
-    params.end()?;
     let name = upper(name)?;
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
     let text = format!("eureka {format:?} app {name:?}");
@@ -626,13 +635,12 @@ pub(crate) async fn app(
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(crate) async fn read(
+async fn read(
     Eureka(api): Eureka,
     Key(key): Key,
     format: Format,
-    params: Params,
+    _: Query<()>,
 ) -> Result<Answer, ApiError> {
-    params.end()?;
     let key = upper_key(key)?;
     let version = api.read_even_without_leader(Subject::from(&key)).await?;
     let live = version.catalog.instance(&key);
@@ -653,13 +661,12 @@ pub(crate) async fn read(
         Refused::<{ READ | UNKNOWN_ROUTE | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(crate) async fn find(
+async fn find(
     Eureka(api): Eureka,
     Id(id): Id,
     format: Format,
-    params: Params,
+    _: Query<()>,
 ) -> Result<Answer, ApiError> {
-    params.end()?;
     let version = api.read_even_without_leader(Subject::Everything).await?;
     let catalog = &version.catalog;
     let found = apps(catalog, None)
@@ -707,14 +714,13 @@ async fn change(
         Refused::<{ WRITE | BODY | UNKNOWN_ROUTE }>,
     ),
 )]
-pub(crate) async fn register(
+async fn register(
     Eureka(api): Eureka,
     App(name): App,
-    params: Params,
+    _: Query<()>,
     headers: HeaderMap,
     content: Content,
 ) -> Result<Answer, ApiError> {
-    params.end()?;
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let is_xml = media_type.is_some_and(|media_type| media_type.contains("/xml"));
     content.limit_to(REGISTRATION_BYTES_MAX, "send less metadata")?;
@@ -749,21 +755,18 @@ pub(crate) async fn register(
     path = "/eureka/apps/{app}/{id}",
     operation_id = "eurekaHeartbeat",
     tag = "eureka",
-    params(Key, EurekaDirty, EurekaHeartbeat),
+    params(Key, DirtyParams, IgnoredParams),
     responses(
         (status = 200, description = "The instance was renewed."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE | UNKNOWN_SESSION | STALE_INCARNATION }>,
     ),
 )]
-pub(crate) async fn heartbeat(
+async fn heartbeat(
     Eureka(api): Eureka,
     Key(key): Key,
-    mut params: Params,
+    Query((dirty, _)): Query<(DirtyParams, IgnoredParams)>,
 ) -> Result<Answer, ApiError> {
-    let (key, sent_ms) = (upper_key(key)?, params.number("lastDirtyTimestamp")?);
-    // Clients send these two, but Eureka heeds them only in requests from its other servers.
-    let _ = (params.text("status"), params.text("overriddenstatus"));
-    params.end()?;
+    let (key, sent_ms) = (upper_key(key)?, dirty.last_dirty_timestamp);
     let target = HeartbeatTarget::Instance { key: key.clone(), incarnation: None };
     let (revision, renewed) = api.registry.heartbeat(Heartbeat::of(target)).await?;
     renewed.map_err(|why| ApiError::from(why).at(revision))?;
@@ -774,7 +777,7 @@ pub(crate) async fn heartbeat(
         })
     };
     // This node may lag behind the leader, so it catches up before it asks for a registration.
-    let caught_up = Reading { consistency: Consistency::Stale, min_revision: Some(revision) };
+    let caught_up = ReadParams { consistency: Consistency::Stale, min_revision: Some(revision) };
     if is_outdated(api.registry.newest()) && is_outdated(api.registry.read(&key, caught_up).await?)
     {
         return Err(ApiError::outdated_record(&key).at(revision));
@@ -794,12 +797,7 @@ pub(crate) async fn heartbeat(
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(crate) async fn deregister(
-    Eureka(api): Eureka,
-    Key(key): Key,
-    params: Params,
-) -> Result<Answer, ApiError> {
-    params.end()?;
+async fn deregister(Eureka(api): Eureka, Key(key): Key, _: Query<()>) -> Result<Answer, ApiError> {
     let command = Deregister {
         key: upper_key(key)?,
         incarnation: None,
@@ -819,20 +817,19 @@ pub(crate) async fn deregister(
     path = "/eureka/apps/{app}/{id}/status",
     operation_id = "eurekaOverride",
     tag = "eureka",
-    params(Key, EurekaStatus, EurekaDirty),
+    params(Key, OverrideParams, DirtyParams),
     responses(
         (status = 200, description = "The instance has this status."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(crate) async fn override_status(
+async fn override_status(
     Eureka(api): Eureka,
     Key(key): Key,
-    mut params: Params,
+    Query((params, dirty)): Query<(OverrideParams, DirtyParams)>,
 ) -> Result<Answer, ApiError> {
-    let (value, sent_ms) = (params.text("value"), params.number("lastDirtyTimestamp")?);
-    params.end()?;
-    let status = status_value(&value.unwrap_or_default())?;
+    let sent_ms = dirty.last_dirty_timestamp;
+    let status = status_value(&params.value)?;
     // As in Eureka, confirming the present status sets no override.
     let after = Standing { status, overridden: Some(status) };
     set_standing(&api, key, sent_ms, |before| (before.status != status).then_some(after)).await
@@ -846,20 +843,19 @@ pub(crate) async fn override_status(
     path = "/eureka/apps/{app}/{id}/status",
     operation_id = "eurekaClearOverride",
     tag = "eureka",
-    params(Key, EurekaStatusAfter, EurekaDirty),
+    params(Key, EndOverrideParams, DirtyParams),
     responses(
         (status = 200, description = "The status is not overridden."),
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(crate) async fn clear_override(
+async fn clear_override(
     Eureka(api): Eureka,
     Key(key): Key,
-    mut params: Params,
+    Query((params, dirty)): Query<(EndOverrideParams, DirtyParams)>,
 ) -> Result<Answer, ApiError> {
-    let (value, sent_ms) = (params.text("value"), params.number("lastDirtyTimestamp")?);
-    params.end()?;
-    let status = status_value(value.as_deref().unwrap_or("UNKNOWN"))?;
+    let sent_ms = dirty.last_dirty_timestamp;
+    let status = status_value(params.value.as_deref().unwrap_or("UNKNOWN"))?;
     let after = Standing { status, overridden: None };
     set_standing(&api, key, sent_ms, |before| before.overridden.map(|_| after)).await
 }
@@ -906,11 +902,7 @@ async fn set_standing(
         Refused::<{ WRITE | UNKNOWN_ROUTE | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
     ),
 )]
-pub(crate) async fn put_metadata(
-    Eureka(api): Eureka,
-    Key(key): Key,
-    uri: Uri,
-) -> Result<Answer, ApiError> {
+async fn put_metadata(Eureka(api): Eureka, Key(key): Key, uri: Uri) -> Result<Answer, ApiError> {
     let mut metadata = MetadataPatch::default();
     for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
         if !is_plain_key(&name) {

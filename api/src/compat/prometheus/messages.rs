@@ -65,8 +65,9 @@ impl Serialize for Labels<'_> {
 /// character would make Prometheus refuse the whole list.
 fn label_part(key: &str) -> Cow<'_, str> {
     let is_known = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    match key.chars().all(is_known) {
-        true => key.into(),
-        false => key.chars().map(|c| if is_known(c) { c } else { '_' }).collect(),
+    if key.chars().all(is_known) {
+        key.into()
+    } else {
+        key.chars().map(|c| if is_known(c) { c } else { '_' }).collect()
     }
 }

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::names::AppName;
 use roster_storage::version::Version;
+use roster_wire::schemas::Name;
+use serde::Deserialize;
 use utoipa_axum::routes;
 
 use crate::compat::discovery::{Member, apps, array, cached_lists, instance_count, push_item};
@@ -13,8 +15,7 @@ use crate::compat::prometheus::messages::TargetGroup;
 use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
-use crate::http::extract::Params;
-use crate::openapi::parameters::WhichTargets;
+use crate::http::query::Query;
 use crate::openapi::refusals::{READ, Refused};
 use crate::reads::background::{TimeLimitExceeded, YieldTimer};
 use crate::reads::filter::Wanted;
@@ -26,6 +27,18 @@ pub(crate) fn router() -> ApiRouter {
     ApiRouter::new().routes(routes!(targets))
 }
 
+/// Selects the targets.
+#[derive(Default, Deserialize, utoipa::IntoParams)]
+#[serde(default)]
+#[into_params(parameter_in = Query)]
+struct TargetsParams {
+    /// Only instances of this app [default: all apps].
+    #[param(value_type = Name)]
+    app: Option<AppName>,
+    /// Only instances that match this CEL expression, as in lists.
+    filter: Option<String>,
+}
+
 /// Lists the instances of an app, or of all apps, as targets for Prometheus (`http_sd_configs`).
 ///
 /// The list is complete, without pages. An app that does not exist has no targets. Without a
@@ -35,20 +48,17 @@ pub(crate) fn router() -> ApiRouter {
     path = "/v1/prometheus/targets",
     operation_id = "listPrometheusTargets",
     tag = "prometheus",
-    params(WhichTargets),
+    params(TargetsParams),
     responses(
         (status = 200, description = "The targets.", body = Vec<TargetGroup>),
         Refused::<{ READ }>,
     ),
 )]
-pub(crate) async fn targets(
+async fn targets(
     api: Api,
     compression: Compression,
-    mut params: Params,
+    Query(TargetsParams { app, filter }): Query<TargetsParams>,
 ) -> HandlerResult {
-    let app = params.name("app", AppName::new)?;
-    let filter = params.text("filter");
-    params.end()?;
     let wanted = Wanted::parse(&api, filter.as_deref(), None).await?;
     let subject = app.as_ref().map_or(Subject::Everything, Subject::from);
     let version = api.read_even_without_leader(subject).await?;

@@ -1,5 +1,6 @@
 //! The machine registry of Sentinel's dashboard.
 
+mod forms;
 pub(crate) mod machine_refusals;
 pub(crate) mod messages;
 pub(crate) mod rare_heartbeats;

@@ -31,6 +31,7 @@ use smol_str::{SmolStr, format_smolstr};
 use utoipa_axum::router::UtoipaMethodRouterExt;
 use utoipa_axum::routes;
 
+use crate::compat::sentinel::forms::{MachineForm, RemovedForm, read_form};
 use crate::compat::sentinel::machine_refusals::MachineRefusal;
 use crate::compat::sentinel::messages::{
     APP_TYPE, AppInfo, BadRequest, Envelope, MachineInfo, PROCESS_KEYS, is_machine,
@@ -40,13 +41,12 @@ use crate::convert::scalar::{is_wildcard, unix_ms};
 use crate::error::{ApiError, ProblemDocument, decided};
 use crate::http::access::Subject;
 use crate::http::answer::Answer;
-use crate::http::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ, form_pairs};
-use crate::openapi::parameters::{MachineFields, RemovedFields};
+use crate::http::extract::{App, Content, LINEARIZABLE_READ, Origin, STALE_READ};
 use crate::openapi::refusals::{
     FORBIDDEN, INVALID, NO_LEADER, NOT_READY, OVERLOADED, READ_ONLY, Refused, STALE_INCARNATION,
     TIMEOUT, TOO_LARGE, UNAUTHENTICATED, UNKNOWN_SESSION,
 };
-use crate::openapi::shapes::{MachineForm, Machines, RemovedForm, SentinelAnswer, SentinelVersion};
+use crate::openapi::shapes::{Machines, SentinelAnswer, SentinelVersion};
 use crate::reads::long_poll::in_app;
 use crate::registry::{
     Heartbeat, HeartbeatError, HeartbeatTarget, HistoryQuery, LastHeartbeat, Renewed, Sender,
@@ -110,27 +110,11 @@ fn success() -> Answer {
     Answer::json(&Envelope::<()>::success(None))
 }
 
-/// Number of a request's parameters that are read. A servlet container ignores further ones, too.
-const FIELDS_MAX: usize = 64;
-
-/// The parameters of a request, from its query and its form. The query takes precedence.
-struct Fields(Vec<(String, String)>);
-
-impl Fields {
-    fn of(uri: &Uri, content: &Content) -> Self {
-        let query = uri.query().unwrap_or_default().as_bytes();
-        Self(form_pairs(query).chain(form_pairs(content.form())).take(FIELDS_MAX).collect())
-    }
-
-    fn text(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
-    }
-
-    fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Declined> {
-        match self.text(name).map(str::trim) {
-            None | Some("") => Ok(None),
-            Some(text) => text.parse().map(Some).map_err(|_| Declined::NotANumber),
-        }
+/// Parses a field that is a number. An empty one counts as missing.
+fn number<T: std::str::FromStr>(field: Option<&str>) -> Result<Option<T>, Declined> {
+    match field.map(str::trim) {
+        None | Some("") => Ok(None),
+        Some(text) => text.parse().map(Some).map_err(|_| Declined::NotANumber),
     }
 }
 
@@ -150,20 +134,20 @@ struct MachineHeartbeat {
 
 /// Validates a heartbeat as Sentinel's dashboard does, in the same order and with the same
 /// messages.
-fn checked(fields: &Fields, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
-    let app_type: i32 = fields.number("app_type")?.unwrap_or(0);
-    let heartbeat_version: Option<i64> = fields.number("version")?;
-    let start_time: Option<u64> = fields.number("start_time")?;
+fn checked(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
+    let app_type: i32 = number(fields.app_type.as_deref())?.unwrap_or(0);
+    let heartbeat_version: Option<i64> = number(fields.version.as_deref())?;
+    let start_time: Option<u64> = number(fields.start_time.as_deref())?;
     // Sentinel's dashboard does not validate `pid`, so an invalid value is ignored, not refused.
-    let pid: Option<i64> = fields.number("pid").ok().flatten();
-    let port: Option<i32> = fields.number("port")?;
+    let pid: Option<i64> = number(fields.pid.as_deref()).ok().flatten();
+    let port: Option<i32> = number(fields.port.as_deref())?;
 
-    let app = fields.text("app").unwrap_or_default();
+    let app = fields.app.as_deref().unwrap_or_default();
     let name = AppName::new(app).ok().filter(|_| !app.trim().is_empty());
     let name = name.filter(|_| units(app) <= APP_UNITS_MAX);
     let name = name.ok_or_else(|| refused(MachineRefusal::InvalidApp, "invalid appName"))?;
 
-    let ip = fields.text("ip");
+    let ip = fields.ip.as_deref();
     let invalid_ip =
         || refused(MachineRefusal::InvalidIp, format!("invalid ip: {}", ip.unwrap_or("null")));
     let ip =
@@ -172,14 +156,14 @@ fn checked(fields: &Fields, Origin(origin): &Origin) -> Result<MachineHeartbeat,
 
     let invalid_port = || refused(MachineRefusal::InvalidPort, "invalid port");
     let port = port.filter(|port| *port >= -1).ok_or_else(invalid_port)?;
-    let hostname = fields.text("hostname").unwrap_or_default();
+    let hostname = fields.hostname.as_deref().unwrap_or_default();
     if units(hostname) > HOSTNAME_UNITS_MAX {
         return Err(refused(MachineRefusal::TooLong, "hostname too long"));
     }
     let port = u32::try_from(port)
         .map_err(|_| refused(MachineRefusal::PortNotSet, "your port not set yet"))?;
 
-    let version = fields.text("v").filter(|v| !v.trim().is_empty()).unwrap_or("unknown");
+    let version = fields.v.as_deref().filter(|v| !v.trim().is_empty()).unwrap_or("unknown");
     if version.len() > TEXT_BYTES_MAX {
         return Err(refused(MachineRefusal::TooLong, "version too long"));
     }
@@ -223,7 +207,7 @@ fn units(text: &str) -> usize {
     path = "/registry/machine",
     operation_id = "sentinelHeartbeat",
     tag = "sentinel",
-    params(MachineFields),
+    params(MachineForm),
     request_body(content = MachineForm, content_type = "application/x-www-form-urlencoded"),
     responses(
         (
@@ -237,8 +221,8 @@ fn units(text: &str) -> usize {
         }>,
     ),
 )]
-pub(crate) async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Response {
-    let fields = Fields::of(&uri, &content);
+async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Response {
+    let fields = read_form(&uri, &content);
     let result = take_heartbeat(&api, &fields, &origin).await;
     let why = match &result {
         Err(Declined::SentinelAnswer(why, msg)) => Some((*why, msg.as_str())),
@@ -253,17 +237,21 @@ pub(crate) async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Conte
 }
 
 /// Describes the sender of a refused heartbeat for the log, with the values that it sent.
-fn sender_of(fields: &Fields, Origin(origin): &Origin) -> SmolStr {
+fn sender_of(fields: &MachineForm, Origin(origin): &Origin) -> SmolStr {
     /// Maximum number of characters that are shown of each value.
     const SHOWN: usize = 64;
-    let [app, ip, port] = ["app", "ip", "port"].map(|name| {
-        let value = fields.text(name).unwrap_or_default();
+    let [app, ip, port] = [&fields.app, &fields.ip, &fields.port].map(|field| {
+        let value = field.as_deref().unwrap_or_default();
         value.chars().take(SHOWN).collect::<String>()
     });
     format_smolstr!("app {app:?} at {ip:?} port {port:?}, sent from {origin}")
 }
 
-async fn take_heartbeat(api: &Api, fields: &Fields, origin: &Origin) -> Result<Answer, Declined> {
+async fn take_heartbeat(
+    api: &Api,
+    fields: &MachineForm,
+    origin: &Origin,
+) -> Result<Answer, Declined> {
     let mut machine = checked(fields, origin)?;
     // A stale read is good enough to detect whether the heartbeat's fields differ from the
     // registered instance.
@@ -546,7 +534,7 @@ fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instan
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
 )]
-pub(crate) async fn names(api: Api) -> Result<Answer, ApiError> {
+async fn names(api: Api) -> Result<Answer, ApiError> {
     let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
     let render = async move {
         let names: Vec<_> = apps(&version).map(|(name, _)| name.as_str()).collect();
@@ -567,7 +555,7 @@ pub(crate) async fn names(api: Api) -> Result<Answer, ApiError> {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
 )]
-pub(crate) async fn briefs(api: Api) -> Result<Answer, ApiError> {
+async fn briefs(api: Api) -> Result<Answer, ApiError> {
     let version = api.read(Subject::Everything, LINEARIZABLE_READ).await?;
     let there = version.clone();
     let sessions = api.run_in_background(async move { sessions_of_all(&there) }).await?;
@@ -625,7 +613,7 @@ async fn fetch_last_heartbeats(
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | INVALID | NO_LEADER | NOT_READY | OVERLOADED | TIMEOUT }>,
     ),
 )]
-pub(crate) async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
+async fn machines(api: Api, App(name): App) -> Result<Answer, ApiError> {
     let version = api.read(&name, LINEARIZABLE_READ).await?;
     if version.catalog.app(&name).is_none() {
         return Ok(success());
@@ -664,7 +652,7 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
     path = "/app/{app}/machine/remove.json",
     operation_id = "sentinelRemove",
     tag = "sentinel",
-    params(App, RemovedFields),
+    params(App, RemovedForm),
     request_body(content = RemovedForm, content_type = "application/x-www-form-urlencoded"),
     responses(
         (
@@ -680,13 +668,13 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
         Refused::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE }>,
     ),
 )]
-pub(crate) async fn remove(api: Api, App(name): App, uri: Uri, content: Content) -> Response {
-    answer(&uri, take_removal(&api, name, &Fields::of(&uri, &content)).await)
+async fn remove(api: Api, App(name): App, uri: Uri, content: Content) -> Response {
+    answer(&uri, take_removal(&api, name, &read_form(&uri, &content)).await)
 }
 
-async fn take_removal(api: &Api, name: AppName, fields: &Fields) -> Result<Answer, Declined> {
-    let ip = fields.text("ip").ok_or(Declined::NotANumber)?;
-    let port: i64 = fields.number("port")?.ok_or(Declined::NotANumber)?;
+async fn take_removal(api: &Api, name: AppName, fields: &RemovedForm) -> Result<Answer, Declined> {
+    let ip = fields.ip.as_deref().ok_or(Declined::NotANumber)?;
+    let port: i64 = number(fields.port.as_deref())?.ok_or(Declined::NotANumber)?;
     let version: Arc<Version> = api.read(&name, LINEARIZABLE_READ).await?;
     let failed = || Answer::json(&Envelope::fail(1, "remove failed"));
     let Some(app) = version.catalog.app(&name) else { return Ok(success()) };
@@ -732,7 +720,7 @@ fn machine_at<'a>(
         Refused::<{ UNAUTHENTICATED | OVERLOADED }>,
     ),
 )]
-pub(crate) async fn version(api: Api) -> Answer {
+async fn version(api: Api) -> Answer {
     match api.options.version.split('-').next() {
         Some(version) if !version.is_empty() => Answer::json(&Envelope::success(Some(version))),
         Some(_) | None => Answer::json(&Envelope::fail(1, "version is empty")),

@@ -1,0 +1,59 @@
+//! The parameters that select events, for watches, lists of changes and the history.
+
+use std::collections::BTreeSet;
+
+use roster_registry::events::{EventFilter, Kind, Kinds};
+use roster_registry::names::{AppName, LockKey, LockKind, LockName};
+use roster_wire::query::EventFilterParams;
+use smol_str::SmolStr;
+
+use crate::error::Invalid;
+
+/// Returns the filter for `app=`, `lock=`, `election=` and `kind=`. Each may be repeated, and
+/// `kind=` also accepts a comma-separated list.
+///
+/// With `lock=` or `election=` alone, the filter selects only the events of those locks and
+/// elections. With `app=x` alone, it selects the events of the app `x`, and also those of the lock
+/// `x` and the election `x`.
+pub(crate) fn event_filter(params: EventFilterParams) -> Result<EventFilter, Invalid> {
+    let apps = BTreeSet::from_iter(params.app);
+    let mut locks = BTreeSet::new();
+    for (named, kind) in [(params.lock, LockKind::Lock), (params.election, LockKind::Election)] {
+        locks.extend(named.into_iter().map(|name| LockKey::new(kind, name)));
+    }
+    let words = params.kind.iter().flat_map(|words| words.split(','));
+    let kinds = words.map(kind).collect::<Result<Kinds, _>>()?;
+    let only_locks = apps.is_empty() && !locks.is_empty();
+    let kinds = match (kinds.is_empty(), only_locks) {
+        (false, _) => kinds,
+        (true, true) => locks.iter().map(|lock| Kind::from(lock.kind)).collect(),
+        (true, false) => Kinds::by_default(),
+    };
+    if let Some(lock) = locks.iter().find(|lock| !kinds.has(lock.kind.into())) {
+        let word = lock.kind.as_str();
+        let why = format!("must include {word} with {word}=, which selects nothing else");
+        return Err(Invalid::new("kind", why));
+    }
+    if locks.is_empty() && kinds.intersects(Kinds::locks()) {
+        locks.extend(apps.iter().flat_map(locks_of));
+    }
+    Ok(EventFilter {
+        apps: (!apps.is_empty()).then_some(apps),
+        kinds,
+        locks: (!locks.is_empty()).then_some(locks),
+        ..EventFilter::default()
+    })
+}
+
+/// Returns the lock and the election with the same name as an app.
+fn locks_of(app: &AppName) -> [LockKey; 2] {
+    let name = LockName::new(SmolStr::from(app.clone())).expect("an app's name is a lock's name");
+    [LockKind::Lock, LockKind::Election].map(|kind| LockKey::new(kind, name.clone()))
+}
+
+fn kind(word: &str) -> Result<Kind, Invalid> {
+    Kind::VISIBLE.into_iter().find(|kind| kind.as_str() == word).ok_or_else(|| {
+        let known = Kind::VISIBLE.map(Kind::as_str).join(", ");
+        Invalid::new("kind", format!("{word:?} is not known; there are {known}"))
+    })
+}
