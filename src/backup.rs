@@ -246,7 +246,7 @@ fn described(summary: Summary) -> String {
 
 #[cfg(test)]
 mod tests {
-    use roster_storage::version::Version;
+    use roster_registry::version::Version;
 
     use super::*;
 

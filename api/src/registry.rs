@@ -1,5 +1,6 @@
 //! The interface between handlers and the node.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::{
     AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName,
 };
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 pub use roster_wire::cluster::Role;
 pub use roster_wire::query::Consistency;
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,9 @@ pub trait Registry: Node {
     /// Returns this node's newest version of the state without waiting. The version may lag behind
     /// the leader.
     fn newest(&self) -> Arc<Version>;
+
+    /// Writes a version of the state as a backup file. Blocks until the whole file is written.
+    fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()>;
 
     /// Renews the sessions of some heartbeats. Before renewing, the leader confirms that it still
     /// leads, so that each session gets its full TTL from its heartbeat (invariant S4 in

@@ -12,7 +12,7 @@ use http::{Extensions, HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use roster_registry::command::{Command, Reply};
 use roster_registry::names::Revision;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;

@@ -23,4 +23,5 @@ pub mod quota;
 mod records;
 pub mod ring;
 pub mod shards;
+pub mod version;
 pub mod vips;

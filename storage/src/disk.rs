@@ -66,7 +66,7 @@ pub use snapshot::{Incoming, SnapshotFile};
 pub use snapshot_format::Summary;
 pub use state_machine::{SnapshotBuilder, SnapshotStore, StateMachine};
 
-use crate::version::{Observer, Version};
+use crate::version::{Observer, AppliedState};
 
 /// The subfolder of the Raft log and the vote.
 pub const LOG_DIR: &str = "log";
@@ -136,7 +136,7 @@ pub struct Disk {
 }
 
 /// The initial state of a new cluster, and its snapshot on disk.
-pub struct FirstState(SnapshotFile, Version);
+pub struct FirstState(SnapshotFile, AppliedState);
 
 impl Disk {
     /// Writes the initial state of a new cluster as a snapshot, and returns the state and the
@@ -145,7 +145,7 @@ impl Disk {
     /// of [`Backup::restore`].
     pub fn create(
         folder: &Path,
-        version: Version,
+        state: AppliedState,
         source: Option<(&Backup, Restore)>,
     ) -> Result<FirstState, DiskError> {
         let snapshots = folder.join(SNAPSHOTS_DIR);
@@ -157,10 +157,10 @@ impl Disk {
         }
         ensure_dir(&snapshots)?;
         let snapshot = match source {
-            Some(source) => SnapshotFile::write_restored(&snapshots, &version, source)?,
-            None => SnapshotFile::write_into(&snapshots, &version, None)?,
+            Some(source) => SnapshotFile::write_restored(&snapshots, &state, source)?,
+            None => SnapshotFile::write_into(&snapshots, &state, None)?,
         };
-        Ok(FirstState(snapshot, version))
+        Ok(FirstState(snapshot, state))
     }
 
     /// Opens the log and the snapshots, creating their folders if necessary. For a new cluster,
@@ -175,8 +175,8 @@ impl Disk {
         let (log, repairs) = LogStore::open(&folder.join(LOG_DIR), options)?;
         let snapshots = folder.join(SNAPSHOTS_DIR);
         let state_machine = match first {
-            Some(FirstState(snapshot, version)) => {
-                StateMachine::begin(&snapshots, observer, Some((snapshot, version)))
+            Some(FirstState(snapshot, state)) => {
+                StateMachine::begin(&snapshots, observer, Some((snapshot, state)))
             }
             None => StateMachine::open(&snapshots, observer)?,
         };
@@ -193,7 +193,7 @@ fn ensure_no_gap(
     state_machine: &StateMachine,
     snapshots: &Path,
 ) -> Result<(), DiskError> {
-    let applied = state_machine.published().load().applied;
+    let applied = state_machine.published().state().applied;
     match log.purged() {
         Some(purged) if applied.is_none_or(|applied| applied.index < purged.index) => {
             let path = snapshots.join(snapshot::file_name(purged.index));

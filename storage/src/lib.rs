@@ -1,6 +1,6 @@
 //! A node's data on disk: the Raft log, the vote and the snapshots in [`disk`], and the event
-//! history in [`history`]. Also defines the [`version`]s of the state that the state machine
-//! publishes for readers.
+//! history in [`history`]. The state machine publishes each new [`version`] of the state for
+//! readers.
 //!
 //! The state itself and everything that changes it live in `roster-registry`.
 

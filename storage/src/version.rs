@@ -1,5 +1,5 @@
-//! Immutable versions of the state. The state machine publishes one for readers after each batch of
-//! entries.
+//! The state as the state machine holds it, and the way in which readers get it: the state machine
+//! publishes a [`Version`] after each batch of entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,33 +10,37 @@ use crate::raft_types::{LogId, PeerNode, SnapshotMeta, StoredMembership};
 use roster_registry::catalog::Catalog;
 use roster_registry::events::Change;
 use roster_registry::names::{NodeId, Revision};
+use roster_registry::version::Version;
 
-/// An immutable version of the state, together with the id of the last log entry applied to it.
-/// Keeping both in one value ensures that they always match (invariant S8).
+/// A version of the state, with what Raft must know about it. This is the content of a snapshot.
 #[derive(Clone, Debug, Default)]
-pub struct Version {
-    pub catalog: Catalog,
+pub struct AppliedState {
+    pub version: Arc<Version>,
     /// The last applied log entry, which may be a command, a membership change or a blank entry.
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
 }
 
-impl Version {
+impl AppliedState {
+    pub(crate) fn new(
+        catalog: Catalog,
+        applied: Option<LogId>,
+        membership: StoredMembership,
+    ) -> Self {
+        let revision = Revision(applied.map_or(0, |id| id.index));
+        Self { version: Arc::new(Version::new(catalog, revision)), applied, membership }
+    }
+
     /// Returns the initial state of a new cluster, in which all `members` vote. The cluster's Raft
     /// log does not start at index 0, but after the catalog's revision `began_after`. So that
     /// revision becomes the applied index.
     pub fn of_new_cluster(mut catalog: Catalog, members: BTreeMap<NodeId, PeerNode>) -> Self {
         catalog.set_voters(members.len() as u32);
         let applied = Some(LogId::new_term_index(0, catalog.clock().began_after.0));
-        Self { catalog, applied, membership: StoredMembership::new(applied, members.into()) }
+        Self::new(catalog, applied, StoredMembership::new(applied, members.into()))
     }
 
-    /// Returns the index of the last applied entry, 0 before the first.
-    pub fn revision(&self) -> Revision {
-        Revision(self.applied.as_ref().map_or(0, |id| id.index))
-    }
-
-    /// Returns the metadata of a snapshot of this version.
+    /// Returns the metadata of a snapshot of this state.
     pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
@@ -44,28 +48,33 @@ impl Version {
 
 /// A shared handle to the latest [`Version`] of the state. All clones see each new version.
 #[derive(Clone, Debug, Default)]
-pub struct Published(Arc<ArcSwap<Version>>);
+pub struct Published(Arc<ArcSwap<AppliedState>>);
 
 impl Published {
     /// Returns the latest version. Holding it does not block writers.
     pub fn load(&self) -> Arc<Version> {
-        self.0.load_full()
+        self.0.load().version.clone()
     }
 
     /// Reads from the latest version. Cheaper than [`Self::load`], since it does not update the
     /// reference count.
     pub fn peek<T>(&self, read: impl FnOnce(&Version) -> T) -> T {
-        read(&self.0.load())
+        read(&self.0.load().version)
     }
 
-    pub(crate) fn store(&self, version: Arc<Version>) {
-        self.0.store(version);
+    /// Returns the latest version together with its log id and membership.
+    pub fn state(&self) -> Arc<AppliedState> {
+        self.0.load_full()
     }
 
-    /// Replaces the version and returns the previous one. Dropping the result may take a while,
+    pub(crate) fn store(&self, state: AppliedState) {
+        self.0.store(Arc::new(state));
+    }
+
+    /// Replaces the state and returns the previous one. Dropping the result may take a while,
     /// since it may be the last reference to a million records.
-    pub(crate) fn swap(&self, version: Arc<Version>) -> Arc<Version> {
-        self.0.swap(version)
+    pub(crate) fn swap(&self, state: AppliedState) -> Arc<AppliedState> {
+        self.0.swap(Arc::new(state))
     }
 }
 

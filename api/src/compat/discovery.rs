@@ -13,7 +13,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use roster_registry::catalog::{App, Catalog, Instance, State};
 use roster_registry::names::{AppName, InstanceId, InstanceKey};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use tokio::time::timeout;
 
 use crate::error::ApiError;

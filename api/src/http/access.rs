@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::io;
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::str::FromStr;
@@ -24,7 +25,7 @@ use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
 };
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
 use sha2::{Digest as _, Sha256};
 use smol_str::{SmolStr, ToSmolStr};
@@ -610,6 +611,12 @@ impl GuardedRegistry {
     /// for which an earlier command or read has checked the caller's grants.
     pub fn newest(&self) -> Arc<Version> {
         self.registry.newest()
+    }
+
+    /// See [`Registry::write_backup`]. The caller must have got `version` by reading
+    /// [`Subject::Backup`].
+    pub fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
+        self.registry.write_backup(out, version)
     }
 
     /// See [`Registry::follow`].

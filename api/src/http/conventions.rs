@@ -16,7 +16,7 @@ use axum::response::Response;
 use http::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, StatusCode};
 use roster_registry::names::{NodeId, Revision};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 pub(crate) use roster_wire::headers::{CONSISTENCY, REVISION};
 use roster_wire::headers::{NODE, REQUEST_ID, TERM};
 use tracing::{Instrument, Span};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use roster_registry::names::Revision;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 
 /// The versions that somebody needs.
 pub(crate) struct KeptVersions {

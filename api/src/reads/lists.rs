@@ -20,7 +20,7 @@ use roster_registry::names::{
     AppName, InstanceId, InstanceKey, InvalidName, NodeId, Revision, ShardId, ShardSetName,
     TokenName,
 };
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::instance::InstanceView;
 use roster_wire::query::{LIMIT_DEFAULT, LIMIT_MAX, LongPageParams, PageParams};
 use serde::{Serialize, Serializer};

@@ -9,7 +9,7 @@ use roster_registry::lock::LockOwner;
 use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, SessionId, ShardSetName,
 };
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::query::PollParams;
 
 use crate::convert::event::matching;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use roster_registry::events::Address;
 use roster_registry::names::{InstanceKey, Revision};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use tokio::sync::Mutex;
 
 use crate::error::ApiError;

@@ -19,7 +19,7 @@ use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, VARY};
 use http::request::Parts;
 use http::{HeaderValue, Response};
 use roster_registry::names::Revision;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 
 use crate::error::ApiError;
 use crate::http::answer::{Answer, HandlerResult};

@@ -4,7 +4,7 @@ use roster_registry::catalog::{Catalog, Counts, State};
 use roster_registry::command::{Command, DeleteApp, PutApp, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use roster_wire::list::AppList;
 use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams};

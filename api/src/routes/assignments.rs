@@ -9,7 +9,7 @@ use roster_registry::names::{
     AppName, Incarnation, InstanceId, InstanceKey, Revision, ShardId, ShardSetName,
 };
 use roster_registry::shards::ShardTable;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::assignment::{ReleaseBody, ReleaseView, SetShardView, WorkerLine, WorkerView};
 use roster_wire::list::{SetShardList, WorkerList};
 use roster_wire::query::{

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use bytes::Bytes;
 use futures::stream::unfold;
-use roster_storage::disk::write_backup;
 use roster_wire::query::ReadParams;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc;
@@ -71,14 +70,15 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let slot = api.backup_slot.clone().try_acquire_owned();
     let slot = slot.map_err(|_| ApiError::backup_is_running())?;
     let (revision, traffic) = (version.revision(), api.options.traffic.clone());
+    let registry = api.registry.clone();
     let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
     // The backup thread ends early if the client closes the connection, since its writes fail.
     let write = move || {
         // On Linux, `nice` affects only the calling thread. If the call fails, the backup runs at
         // normal priority.
         let _ = rustix::process::nice(NICE);
-        let out = BufWriter::with_capacity(PIECE_BYTES, Pieces::new(sender));
-        if write_backup(out, &version).is_ok() {
+        let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces::new(sender));
+        if registry.write_backup(&mut out, &version).is_ok() {
             traffic.served_backup();
         }
         drop(slot);

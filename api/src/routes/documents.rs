@@ -4,7 +4,7 @@ use roster_registry::catalog::Document;
 use roster_registry::command::{Command, DeleteDocument, PutDocument, Refusal, Reply};
 use roster_registry::events::{Event, Kind};
 use roster_registry::names::{DocumentName, TokenName};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::document::{DocumentChanged, DocumentView};
 use roster_wire::list::DocumentList;
 use roster_wire::query::{AuthorParams, CreateAppParams, PageParams, PollParams, ReadParams};

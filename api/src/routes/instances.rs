@@ -6,7 +6,7 @@ use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::command::{Command, Deregister, Refusal, Reply};
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, InstanceKey};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::instance::{ChangedView, InstanceBody, InstanceView, PatchBody, RegisteredView};
 use roster_wire::list::InstanceList;
 use roster_wire::query::{

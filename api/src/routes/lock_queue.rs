@@ -11,7 +11,7 @@ use roster_registry::command::{
 use roster_registry::events::{Change, Event, Reason};
 use roster_registry::lock::{LockOwner, LockQueue, LockRequest};
 use roster_registry::names::{LockKey, Revision};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::lock::{BrokenView, CheckView, LockChanged, LockRequestView};
 use roster_wire::query::{BreakParams, CheckParams, PollParams, ReadParams};
 use tokio::runtime::Handle;

@@ -7,7 +7,7 @@ use roster_registry::command::{Command, CompactRing, DeleteRing, Refusal, Reply}
 use roster_registry::events::Kind;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
 use roster_registry::ring::Ring;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::keys::Keys;
 use roster_wire::query::{OwnersParams, PollParams, ReadParams};
 use roster_wire::ring::{

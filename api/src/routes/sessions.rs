@@ -6,7 +6,7 @@ use roster_registry::access::Level;
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{CloseSession, Command, Refusal, Reply};
 use roster_registry::names::{Revision, SessionId};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::list::SessionList;
 use roster_wire::query::{PageParams, PollParams, ReadParams};
 use roster_wire::scalar::Text;

@@ -6,7 +6,7 @@ use roster_registry::catalog::ShardSet;
 use roster_registry::command::{Command, DeleteShardSet, Refusal, Reply};
 use roster_registry::names::{Revision, ShardSetName};
 use roster_registry::shards::scaling;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::list::ShardSetList;
 use roster_wire::query::{PageParams, ReadParams};
 use roster_wire::shard_set::{

@@ -22,7 +22,7 @@ use roster_registry::events::Reason;
 use roster_registry::eviction::Scope;
 use roster_registry::limits::{EVICTION_INSTANCES_MAX, EVICTION_SESSIONS_MAX, SUSPECT_CHANGES_MAX};
 use roster_registry::names::{AppName, NodeId, Revision, SessionId};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::Instant;
 

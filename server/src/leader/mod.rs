@@ -35,7 +35,8 @@ use roster_api::registry::{Heartbeat, LastHeartbeat, Renewals, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, TypeConfig, Vote, alias};
-use roster_storage::version::{Published, Version};
+use roster_registry::version::Version;
+use roster_storage::version::{Published};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio_util::task::TaskTracker;
@@ -685,7 +686,8 @@ mod tests {
     use roster_registry::limits::{COMMAND_BYTES_MAX, TTL_MS_MAX};
     use roster_storage::disk::{Disk, LogOptions};
     use roster_storage::raft_types::PeerNode;
-    use roster_storage::version::{Observer, Version};
+    use roster_registry::version::Version;
+    use roster_storage::version::{Observer};
 
     use super::*;
     use crate::raft::leader_becomes;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use roster_api::machine_process;
 use roster_api::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewed};
 use roster_registry::names::{Incarnation, InstanceKey, NodeId, SessionId};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 
 use crate::leases::{LeaseTable, Leases, NotRenewed};
 use crate::wall_ms;
@@ -128,7 +128,6 @@ mod tests {
     };
     use roster_registry::events::Change;
     use roster_registry::names::Revision;
-    use roster_storage::raft_types::LogId;
     use roster_storage::version::{Observer, Published};
 
     use super::*;
@@ -145,7 +144,7 @@ mod tests {
         let table = Arc::new(LeaseTable::new(1));
         let heartbeat = |session| Heartbeat::of(HeartbeatTarget::Session(session));
         let (published, none) = (SessionId(1), SessionId(2));
-        let version = Arc::new(Version { catalog, ..Version::default() });
+        let version = Arc::new(Version::new(catalog, Revision(0)));
         let leases = Leases::new();
         let renewer = Renewer { leases: &leases, table: table.clone(), version, via: 1, now: 0 };
         let renewed = |session| renewer.renew(&heartbeat(session));
@@ -204,8 +203,7 @@ mod tests {
         }
 
         fn version(&self) -> Arc<Version> {
-            let applied = Some(LogId::new_term_index(1, self.revision));
-            Arc::new(Version { catalog: self.catalog.clone(), applied, ..Version::default() })
+            Arc::new(Version::new(self.catalog.clone(), Revision(self.revision)))
         }
 
         fn register(&mut self, id: &str, session: Option<SessionId>) {

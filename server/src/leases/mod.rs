@@ -34,7 +34,8 @@ use roster_registry::events::{Change, Event};
 use roster_registry::eviction::scaled;
 use roster_registry::histogram::Histogram;
 use roster_registry::names::{AppName, Revision, SessionId};
-use roster_storage::version::{Observer, Published, Version};
+use roster_registry::version::Version;
+use roster_storage::version::{Observer, Published};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
@@ -397,7 +398,7 @@ mod tests {
         let mut set = |revision, percent| {
             let at = At { revision: Revision(revision), term: 1, stamp: Stamp::default() };
             catalog.apply(at, Command::SetTtlScale(SetTtlScale { term: 1, percent }));
-            let version = Version { catalog: catalog.clone(), ..Version::default() };
+            let version = Version::new(catalog.clone(), Revision(0));
             Observer::applied(&leases, &Arc::new(version), &[]);
         };
         assert_eq!(leases.advertised_ttl(ttl_ms), ttl_ms);

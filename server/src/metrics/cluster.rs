@@ -7,7 +7,7 @@ use std::fmt::Error;
 use openraft::async_runtime::WatchReceiver;
 use roster_registry::catalog::{Catalog, Counts};
 use roster_registry::shards;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 
 use super::encoder::{Families, NANOSECONDS, family};
 use super::flag;

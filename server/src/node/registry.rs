@@ -1,5 +1,6 @@
 //! Answers the API's requests: implements the API's trait [`Registry`] for a node.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +16,9 @@ use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::command::{Command, EncodedCommand, Outcome, RaiseLevel};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
+use roster_storage::disk::write_backup;
 use roster_storage::raft_types::PeerNode;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use tokio::task::yield_now;
 
 use super::identity::random_bytes;
@@ -172,6 +174,10 @@ impl Registry for Node {
 
     fn newest(&self) -> Arc<Version> {
         self.running.get().map_or_else(Arc::default, |running| running.published.load())
+    }
+
+    fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
+        write_backup(out, version)
     }
 
     async fn follow(

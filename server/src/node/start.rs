@@ -16,7 +16,8 @@ use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
 use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
-use roster_storage::version::{LoadProgress, Observer, Version};
+use roster_registry::version::Version;
+use roster_storage::version::{AppliedState, LoadProgress, Observer};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -369,9 +370,9 @@ async fn create_state_if_new(
                 backup::restore_catalog(backup, restore)?
             }
         };
-        let version = Version::of_new_cluster(catalog, members);
+        let state = AppliedState::of_new_cluster(catalog, members);
         let source = backup.as_ref().map(|backup| (backup, restore));
-        Ok::<_, StartError>(Disk::create(node.data.path(), version, source)?)
+        Ok::<_, StartError>(Disk::create(node.data.path(), state, source)?)
     };
     let created = tokio::task::spawn_blocking(create);
     created.await.map_err(|e| StartError::Raft(e.to_string()))?.map(Some)
@@ -531,7 +532,7 @@ async fn start_raft(
     let (log, snapshots) = (disk.log.clone(), disk.state_machine.snapshots());
     let apply_measures = disk.state_machine.applying();
     let peers = Arc::new(Peers::new(Arc::new(node.link_context()), runtimes.clients.clone()));
-    let members = published.load().membership.membership().nodes().count();
+    let members = published.state().membership.membership().nodes().count();
     let raft_config = raft_config(&config, members.max(node.cluster_list().0.len()))?;
     let reported_commit = ReportedCommit::default();
     let network = Network::new(peers.clone(), reported_commit.clone());

@@ -120,8 +120,8 @@ mod tests {
         Change, Event, EventFilter, Kind, Kinds, Reason, WatchCacheLimits,
     };
     use roster_storage::history::HistoryLimits;
-    use roster_storage::raft_types::LogId;
-    use roster_storage::version::{Observer, Version};
+    use roster_registry::version::Version;
+    use roster_storage::version::{Observer};
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 
@@ -201,8 +201,7 @@ mod tests {
         let flood = (3..=100).map(|revision| change(revision, 20));
         let batch: Vec<_> = std::iter::once(revoked.clone()).chain(flood).collect();
         let last = Revision(100);
-        let applied = Some(LogId::new_term_index(1, last.0));
-        watches.applied(&Arc::new(Version { applied, ..Version::default() }), &batch);
+        watches.applied(&Arc::new(Version::new(Default::default(), last)), &batch);
         let expected = [revoked];
         assert_eq!(administrative(&watches, last).await, expected);
 

@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::names::Revision;
+use roster_registry::version::Version;
 
 use super::snapshot_format::{self as format, FileChecksum};
 use super::{Disk, DiskError, LogOptions, Summary};
-use crate::version::Version;
+use crate::raft_types::{LogId, StoredMembership};
+use crate::version::AppliedState;
 
 /// The reason why a file cannot be used as a backup.
 #[derive(Debug, thiserror::Error)]
@@ -34,8 +36,11 @@ impl From<DiskError> for BackupError {
 /// Writes a compressed backup of the state in `version`. Leaves out the state's only secret, the
 /// key that signs session ids.
 pub fn write_backup(out: impl Write, version: &Version) -> io::Result<()> {
-    let catalog = version.catalog.for_backup();
-    format::write(out, &Version { catalog, ..version.clone() }, true).map(drop)
+    // A restore needs neither the term of the last entry nor the members.
+    let applied = Some(LogId::new_term_index(0, version.revision().0));
+    let state =
+        AppliedState::new(version.catalog.for_backup(), applied, StoredMembership::default());
+    format::write(out, &state, true).map(drop)
 }
 
 /// A backup file whose bytes all match their checksums.
@@ -61,7 +66,8 @@ impl Backup {
 
     /// Decodes the state, and verifies that its records are consistent with each other.
     pub fn read(&self) -> Result<Version, BackupError> {
-        let (version, _) = format::read(&self.path, &self.file, &|_| {})?;
+        let (state, _) = format::read(&self.path, &self.file, &|_| {})?;
+        let version = Arc::unwrap_or_clone(state.version);
         format::verify_clock(&self.path, &version.catalog)?;
         if Summary::of(&version) != self.summary {
             let what = "its header does not match its records";
@@ -76,15 +82,15 @@ impl Backup {
         Ok(format::restore(&self.path, &self.file, restore)?)
     }
 
-    /// Writes the first snapshot of a restored cluster. `version` must hold the state that
+    /// Writes the first snapshot of a restored cluster. `state` must hold the catalog that
     /// [`Self::restore`] returned for the same `restore` parameters.
     pub(super) fn write_snapshot(
         &self,
         out: impl Write,
-        version: &Version,
+        state: &AppliedState,
         restore: Restore,
     ) -> io::Result<FileChecksum> {
-        format::write_restored(out, version, (&self.path, &self.file), restore)
+        format::write_restored(out, state, (&self.path, &self.file), restore)
     }
 }
 
@@ -101,5 +107,6 @@ pub fn read_stopped_node(folder: &Path, before: Option<Revision>) -> Result<Vers
         ))),
     };
     let replayed = entries.and_then(|entries| disk.state_machine.replay(entries));
-    replayed.map_err(DiskError::io("apply the log in", folder))
+    let state = replayed.map_err(DiskError::io("apply the log in", folder))?;
+    Ok(Arc::unwrap_or_clone(state.version))
 }

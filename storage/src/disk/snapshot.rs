@@ -20,7 +20,7 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use super::snapshot_format::{self as format, Checksummed, FileChecksum};
 use super::{Backup, DiskError, fsync_dir};
 use crate::raft_types::SnapshotMeta;
-use crate::version::{LoadProgress, Version};
+use crate::version::{LoadProgress, AppliedState};
 
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".roster";
@@ -66,20 +66,20 @@ impl SnapshotFile {
     /// to the waiting nodes right away, so it should stay in the page cache.
     pub(super) fn write_restored(
         folder: &Path,
-        version: &Version,
+        state: &AppliedState,
         (backup, restore): (&Backup, Restore),
     ) -> Result<Self, DiskError> {
         let temp_file = TempFile::create(folder)?;
-        let written = backup.write_snapshot(BufWriter::new(&*temp_file.file), version, restore);
-        Self::finish(folder, version, temp_file, written)
+        let written = backup.write_snapshot(BufWriter::new(&*temp_file.file), state, restore);
+        Self::finish(folder, state, temp_file, written)
     }
 
-    /// Writes a snapshot of `version`. If `spare` (the file of an old snapshot) is given,
+    /// Writes a snapshot of `state`. If `spare` (the file of an old snapshot) is given,
     /// overwrites that file instead of allocating a new one. The snapshot being replaced becomes
     /// the next spare.
     pub(super) fn write_into(
         folder: &Path,
-        version: &Version,
+        state: &AppliedState,
         spare: Option<Spare>,
     ) -> Result<Self, DiskError> {
         let temp_file = match spare {
@@ -87,21 +87,21 @@ impl SnapshotFile {
             None => TempFile::create(folder)?,
         };
         let written =
-            format::write(SyncedPieces::direct_io(temp_file.file.clone()), version, false);
-        Self::finish(folder, version, temp_file, written)
+            format::write(SyncedPieces::direct_io(temp_file.file.clone()), state, false);
+        Self::finish(folder, state, temp_file, written)
     }
 
     /// Makes a written snapshot durable under its final name.
     fn finish(
         folder: &Path,
-        version: &Version,
+        state: &AppliedState,
         temp_file: TempFile,
         written: io::Result<FileChecksum>,
     ) -> Result<Self, DiskError> {
         let sum = written.map_err(temp_file.failed("write"))?;
         temp_file.file.set_len(sum.bytes).map_err(temp_file.failed("truncate"))?;
         temp_file.file.sync_all().map_err(temp_file.failed("sync"))?;
-        Self::of(version.snapshot_meta(), temp_file, sum).install(folder)
+        Self::of(state.snapshot_meta(), temp_file, sum).install(folder)
     }
 
     /// Loads and verifies the newest snapshot of the folder, and reports the progress to
@@ -109,7 +109,7 @@ impl SnapshotFile {
     pub fn open_newest(
         folder: &Path,
         on_progress: impl Fn(LoadProgress),
-    ) -> Result<Option<(Self, Version)>, DiskError> {
+    ) -> Result<Option<(Self, AppliedState)>, DiskError> {
         let names = list(folder)?;
         for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
             remove(&folder.join(name))?;
@@ -118,13 +118,13 @@ impl SnapshotFile {
         let Some(name) = newest else { return Ok(None) };
         let path = folder.join(name);
         let file = File::open(&path).map_err(DiskError::io("open", &path))?;
-        let (version, sum) = format::read(&path, &file, &on_progress)?;
-        if index_of(name) != Some(version.revision().0) {
+        let (state, sum) = format::read(&path, &file, &on_progress)?;
+        if index_of(name) != Some(state.version.revision().0) {
             return Err(DiskError::damaged(&path, 0, "its index does not match its file name"));
         }
         retire_older(folder, name)?;
         let snapshot = Self {
-            meta: version.snapshot_meta(),
+            meta: state.snapshot_meta(),
             path,
             bytes: sum.bytes,
             checksum: sum.checksum,
@@ -132,20 +132,20 @@ impl SnapshotFile {
             unfinished: None,
             is_damaged: Arc::default(),
         };
-        Ok(Some((snapshot, version)))
+        Ok(Some((snapshot, state)))
     }
 
     /// Reads and verifies the state in the file.
-    pub fn read(&self) -> Result<Version, DiskError> {
+    pub fn read(&self) -> Result<AppliedState, DiskError> {
         let read = format::read(&self.path, &self.file, &|_| {});
-        let (version, sum) = read.map_err(|e| self.mark_damaged(e))?;
+        let (state, sum) = read.map_err(|e| self.mark_damaged(e))?;
         if sum != (FileChecksum { bytes: self.bytes, checksum: self.checksum })
-            || version.snapshot_meta() != self.meta
+            || state.snapshot_meta() != self.meta
         {
             let changed = DiskError::damaged(&self.path, 0, "it has changed since it was opened");
             return Err(self.mark_damaged(changed));
         }
-        Ok(version)
+        Ok(state)
     }
 
     /// Reads up to `length` bytes from `offset`; fewer at the end of the file, none after it.

@@ -34,7 +34,7 @@ use zstd::zstd_safe::{CParameter, get_frame_content_size};
 
 use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
-use crate::version::{LoadProgress, Version};
+use crate::version::{LoadProgress, AppliedState};
 use roster_registry::catalog::{
     Catalog, CatalogBuilder, Clock, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
@@ -42,6 +42,7 @@ use roster_registry::command::LEVEL;
 use roster_registry::limits::SCALE_PERCENT_MAX;
 use roster_registry::msgpack;
 use roster_registry::names::Revision;
+use roster_registry::version::Version;
 
 const MAGIC: [u8; 8] = *b"ROSTSNAP";
 const FORMAT: u32 = 1;
@@ -110,16 +111,16 @@ struct Restored {
 }
 
 impl Header {
-    /// Returns the header for an uncompressed snapshot of the state in `version`.
-    fn of(version: &Version) -> Self {
+    /// Returns the header for an uncompressed snapshot of `state`.
+    fn of(state: &AppliedState) -> Self {
         Self {
-            applied: version.applied,
-            membership: version.membership.clone(),
-            state_hash: version.catalog.state_hash(),
+            applied: state.applied,
+            membership: state.membership.clone(),
+            state_hash: state.version.catalog.state_hash(),
             is_compressed: false,
-            summary: Some(Summary::of(version)),
+            summary: Some(Summary::of(&state.version)),
             restored: None,
-            level: version.catalog.clock().level,
+            level: state.version.catalog.clock().level,
         }
     }
 
@@ -224,15 +225,15 @@ impl<T: Read> Read for Checksummed<T> {
     }
 }
 
-/// Writes the state in `version` to `file` as a snapshot.
+/// Writes `state` to `file` as a snapshot.
 pub(super) fn write(
     file: impl Write,
-    version: &Version,
+    state: &AppliedState,
     is_compressed: bool,
 ) -> io::Result<FileChecksum> {
-    let mut out = write_header(file, &Header { is_compressed, ..Header::of(version) })?;
+    let mut out = write_header(file, &Header { is_compressed, ..Header::of(state) })?;
     let mut compressor = is_compressed.then(compressor).transpose()?;
-    let mut records = version.catalog.records();
+    let mut records = state.version.catalog.records();
     let mut count = 0;
     // Leaves room for the last record, which takes the block beyond `BLOCK_BYTES`.
     let mut block = Vec::with_capacity(2 * BLOCK_BYTES);
@@ -253,10 +254,10 @@ pub(super) fn write(
 }
 
 /// Writes the first snapshot of a restored cluster by copying the blocks of the backup at `path`.
-/// `version` must be the result of restoring that backup with the parameters `restore`.
+/// `state` must be the result of restoring that backup with the parameters `restore`.
 pub(super) fn write_restored(
     file: impl Write,
-    version: &Version,
+    state: &AppliedState,
     (path, backup): (&Path, &File),
     restore: Restore,
 ) -> io::Result<FileChecksum> {
@@ -268,7 +269,7 @@ pub(super) fn write_restored(
             restore: source.without_dropped_tokens(restore),
             backup_hash: source.records_hash(),
         }),
-        ..Header::of(version)
+        ..Header::of(state)
     };
     let mut out = write_header(file, &header)?;
     while let Some(block) = input.block()? {
@@ -365,7 +366,7 @@ pub(super) fn read(
     path: &Path,
     file: &File,
     on_progress: OnProgress<'_>,
-) -> Result<(Version, FileChecksum), DiskError> {
+) -> Result<(AppliedState, FileChecksum), DiskError> {
     let mut input = Checked::new(path, file);
     let header = input.header()?;
     let (catalog, sum) = match header.restored {
@@ -380,7 +381,7 @@ pub(super) fn read(
         return Err(DiskError::damaged(path, sum.bytes, WRONG_HASH));
     }
     catalog.verify_records().map_err(|e| DiskError::damaged(path, sum.bytes, e))?;
-    Ok((Version { catalog, applied: header.applied, membership: header.membership }, sum))
+    Ok((AppliedState::new(catalog, header.applied, header.membership), sum))
 }
 
 /// Reads and verifies a whole backup, and converts it into the state of a new cluster with the

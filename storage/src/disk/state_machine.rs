@@ -27,11 +27,12 @@ use super::{DiskError, ensure_dir};
 use crate::raft_types::{
     Entry, EntryPayload, LogId, SnapshotMeta, StoredMembership, TypeConfig, alias,
 };
-use crate::version::{Observer, Published, Version};
+use crate::version::{Observer, Published, AppliedState};
 use roster_registry::catalog::At;
 use roster_registry::command::{EncodedCommand, Outcome, Proposal, Reply};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
+use roster_registry::version::Version;
 
 /// The niceness of the thread that writes snapshots: it gets about a tenth of a contended core.
 const WRITING_NICE: i32 = 10;
@@ -72,15 +73,15 @@ impl SnapshotStore {
         &self.measures
     }
 
-    /// Writes a snapshot of the state in `version`, unless an intact snapshot of this or a later
+    /// Writes a snapshot of `state`, unless an intact snapshot of this or a later
     /// state exists. Does not hold the lock on `newest` while writing.
-    fn write(&self, version: &Version) -> Result<SnapshotFile, DiskError> {
+    fn write(&self, state: &AppliedState) -> Result<SnapshotFile, DiskError> {
         match self.newest().filter(|newest| !newest.is_damaged()) {
-            Some(newest) if newest.meta.last_log_id >= version.applied => Ok(newest),
+            Some(newest) if newest.meta.last_log_id >= state.applied => Ok(newest),
             Some(_) | None => {
                 let since = Stopwatch::start();
                 let spare = Spare::take(&self.folder, self.retired.lock().take())?;
-                let written = SnapshotFile::write_into(&self.folder, version, spare)?;
+                let written = SnapshotFile::write_into(&self.folder, state, spare)?;
                 self.measures.wrote(written.bytes, since);
                 Ok(self.keep_newer(written))
             }
@@ -140,11 +141,11 @@ impl StateMachine {
     pub(super) fn begin(
         folder: &Path,
         observer: Arc<dyn Observer>,
-        newest: Option<(SnapshotFile, Version)>,
+        newest: Option<(SnapshotFile, AppliedState)>,
     ) -> Self {
         let published = Published::default();
-        let newest = newest.map(|(snapshot, version)| {
-            published.store(Arc::new(version));
+        let newest = newest.map(|(snapshot, state)| {
+            published.store(state);
             snapshot
         });
         let snapshots = SnapshotStore {
@@ -179,12 +180,12 @@ impl StateMachine {
 
     /// Applies `entries` to a copy of the current state and returns the copy. The first entry must
     /// directly follow the last applied one.
-    pub(super) fn replay(&self, entries: Vec<Entry>) -> io::Result<Version> {
-        let mut version = Version::clone(&self.published.load());
+    pub(super) fn replay(&self, entries: Vec<Entry>) -> io::Result<AppliedState> {
+        let mut state = AppliedState::clone(&self.published.state());
         for entry in entries {
-            apply_entry(&mut version, entry, &Decoder::Inline, &mut Vec::new())?;
+            apply_entry(&mut state, entry, &Decoder::Inline, &mut Vec::new())?;
         }
-        Ok(version)
+        Ok(state)
     }
 
     /// Applies entries until there are none left or their changes reach [`APPLY_BYTES_MAX`], and
@@ -195,12 +196,12 @@ impl StateMachine {
         decoder: &Decoder,
     ) -> io::Result<()> {
         let (since, mut entries, mut bytes) = (Stopwatch::start(), 0, 0);
-        let mut version = Version::clone(&self.published.load());
+        let mut state = AppliedState::clone(&self.published.state());
         let mut changes = Vec::with_capacity(batch.size_hint().0);
         let mut answers: Vec<(ApplyResponder<TypeConfig>, Outcome)> = Vec::new();
         for item in batch {
             let ((entry, responder), known) = (item?, changes.len());
-            let outcome = apply_entry(&mut version, entry, decoder, &mut changes)?;
+            let outcome = apply_entry(&mut state, entry, decoder, &mut changes)?;
             answers.extend(responder.map(|responder| (responder, outcome)));
             entries += 1;
             bytes += changes.get(known).map_or(0, |change| change.bytes());
@@ -208,8 +209,8 @@ impl StateMachine {
                 break;
             }
         }
-        let version = Arc::new(version);
-        self.published.store(version.clone());
+        let version = state.version.clone();
+        self.published.store(state);
         self.observer.applied(&version, &changes);
         for (responder, outcome) in answers {
             responder.send(outcome);
@@ -231,22 +232,24 @@ fn commands(
 
 /// Applies an entry of any kind and advances the applied index.
 fn apply_entry(
-    version: &mut Version,
+    state: &mut AppliedState,
     entry: Entry,
     decoder: &Decoder,
     changes: &mut Vec<Arc<Change>>,
 ) -> io::Result<Outcome> {
     let id = entry.log_id;
+    // Readers share the published version, so the first entry of a batch copies it.
+    let version = Arc::make_mut(&mut state.version);
     let outcome = match entry.payload {
         EntryPayload::Blank => empty_outcome(id),
         EntryPayload::Normal(proposal) => apply_command(version, id, &proposal, decoder, changes)?,
         EntryPayload::Membership(membership) => {
-            version.membership = StoredMembership::new(Some(id), membership);
+            state.membership = StoredMembership::new(Some(id), membership);
             empty_outcome(id)
         }
     };
-    version.applied = Some(id);
-    version.catalog.mark_applied(id.index);
+    state.applied = Some(id);
+    version.mark_applied(Revision(id.index));
     Ok(outcome)
 }
 
@@ -290,8 +293,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         self.wait_until_loaded().await?;
-        let version = self.published.load();
-        Ok((version.applied, version.membership.clone()))
+        let state = self.published.state();
+        Ok((state.applied, state.membership.clone()))
     }
 
     async fn apply<S>(&mut self, entries: S) -> io::Result<()>
@@ -314,7 +317,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            version: Some(self.wait_until_loaded().await.map(|()| self.published.load())),
+            state: Some(self.wait_until_loaded().await.map(|()| self.published.state())),
             snapshots: self.snapshots(),
             observer: self.observer.clone(),
         }
@@ -340,8 +343,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (published, observer) = (self.published(), self.observer.clone());
         let runtime = Handle::current();
         self.loading = Some(in_background(INSTALLING_NICE, move || {
-            let version = Arc::new(installed.read()?);
-            let before = published.swap(version.clone());
+            let state = installed.read()?;
+            let version = state.version.clone();
+            let before = published.swap(state);
             observer.replaced(&version);
             // Freeing the old state, which may have a million records, takes a while. Do it on
             // another thread.
@@ -361,7 +365,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 pub struct SnapshotBuilder {
     /// The state to write. The writing thread takes it and also drops it, since dropping the last
     /// reference may free a million records.
-    version: Option<io::Result<Arc<Version>>>,
+    state: Option<io::Result<Arc<AppliedState>>>,
     snapshots: SnapshotStore,
     observer: Arc<dyn Observer>,
 }
@@ -370,13 +374,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
-        let version = self.version.take();
-        let version =
-            version.ok_or_else(|| io::Error::other("this snapshot was already written"))??;
+        let state = self.state.take();
+        let state =
+            state.ok_or_else(|| io::Error::other("this snapshot was already written"))??;
         let (snapshots, observer) = (self.snapshots.clone(), self.observer.clone());
         let writing = in_background(WRITING_NICE, move || {
-            observer.before_snapshot(version.revision());
-            snapshots.write(&version)
+            observer.before_snapshot(state.version.revision());
+            snapshots.write(&state)
         })?;
         Ok(snapshot(writing.await.map_err(io::Error::other)??))
     }

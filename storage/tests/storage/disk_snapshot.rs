@@ -25,7 +25,8 @@ use roster_storage::disk::{
     read_stopped_node, write_backup,
 };
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, PeerNode, TypeConfig};
-use roster_storage::version::{Observer, Published, Version};
+use roster_registry::version::Version;
+use roster_storage::version::{AppliedState, Observer, Published};
 use twox_hash::XxHash64;
 
 fn entry(index: u64, payload: EntryPayload) -> Entry {
@@ -150,8 +151,10 @@ fn files(folder: &Path) -> Vec<String> {
     names
 }
 
-fn assert_same(a: &Version, b: &Version) {
+fn assert_same(a: &AppliedState, b: &AppliedState) {
     assert_eq!((a.applied, &a.membership), (b.applied, &b.membership));
+    let (a, b) = (&a.version, &b.version);
+    assert_eq!(a.revision(), b.revision());
     assert_eq!(a.catalog, b.catalog);
     assert_eq!(a.catalog.state_hash(), b.catalog.state_hash());
     assert_eq!(a.catalog.state_hash(), recomputed_hash(b.catalog.records()));
@@ -167,11 +170,11 @@ async fn a_snapshot_restores_the_same_state_hash_and_log_position() {
     assert_eq!(written.index(), 3000);
     assert_eq!(written.bytes, fs::metadata(&written.path).expect("a file").len());
     assert!(written.bytes > 1_000_000, "several blocks");
-    let before = machine.published().load();
+    let before = machine.published().state();
     let marks: Vec<_> = before.catalog.hash_marks().map(|(index, _)| index).collect();
     assert_eq!(marks, [0, 1024, 2048], "every kind of entry passes");
     let again = StateMachine::open(folder.path(), Arc::new(())).expect("it opens");
-    assert_same(&before, &again.published().load());
+    assert_same(&before, &again.published().state());
     let newest = again.snapshots().newest().expect("one");
     assert_eq!(
         (newest.index(), newest.bytes, newest.checksum),
@@ -194,9 +197,9 @@ async fn rings_and_shard_sets_are_the_same_on_every_node_and_after_a_restart() {
     let mut restarted = StateMachine::open(folders[2].path(), Arc::new(())).expect("it opens");
     apply(&mut restarted, (218..400).map(work).collect()).await;
 
-    let version = at_once.published().load();
-    assert_same(&version, &one_by_one.published().load());
-    assert_same(&version, &restarted.published().load());
+    let version = at_once.published().state();
+    assert_same(&version, &one_by_one.published().state());
+    assert_same(&version, &restarted.published().state());
     let set = version.catalog.shard_set(&"metrics".parse().expect("a name")).expect("it is there");
     let counts = set.table.counts();
     assert!(counts.assigned > 0 && counts.unassigned > 0 && counts.deleted > 0, "{counts:?}");
@@ -288,12 +291,12 @@ fn restored(backup: &Path, folder: &Path, began_after: Revision) -> SnapshotFile
         grace_ms: None,
     };
     let members = [1, 2, 3].map(|id| (id, PeerNode::default())).into();
-    let version = Version::of_new_cluster(backup.restore(restore).expect("a state"), members);
-    Disk::create(folder, version.clone(), Some((&backup, restore))).expect("it is written");
+    let state = AppliedState::of_new_cluster(backup.restore(restore).expect("a state"), members);
+    Disk::create(folder, state.clone(), Some((&backup, restore))).expect("it is written");
     let opened = SnapshotFile::open_newest(&folder.join(SNAPSHOTS_DIR), |_| {});
     let (snapshot, loaded) = opened.expect("it is read").expect("a snapshot");
-    assert_same(&version, &loaded);
-    assert_eq!(loaded.revision(), began_after);
+    assert_same(&state, &loaded);
+    assert_eq!(loaded.version.revision(), began_after);
     snapshot
 }
 
@@ -310,7 +313,7 @@ async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_resto
 
     let snapshot = restored(&backup, first.path(), Revision(10_000));
     let snapshot = restored(&snapshot.path, second.path(), Revision(20_000));
-    let instances = snapshot.read().expect("it is read").catalog.instance_count();
+    let instances = snapshot.read().expect("it is read").version.catalog.instance_count();
     assert_eq!(instances, version.catalog.instance_count());
 }
 
@@ -335,8 +338,7 @@ fn a_backup_with_an_impossible_revision_is_refused_although_its_checksums_fit() 
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("backup");
     let open_at = |revision| {
-        let applied = Some(LogId::new_term_index(1, revision));
-        let version = Version { applied, ..Version::default() };
+        let version = Version::new(Default::default(), Revision(revision));
         write_backup(fs::File::create(&path).expect("a file"), &version).expect("it is written");
         Backup::open(&path)
     };
@@ -545,12 +547,12 @@ async fn a_received_snapshot_is_installed_published_and_survives_a_restart() {
     for machine in [&mut sender, &mut receiver] {
         apply(machine, vec![register(51)]).await;
     }
-    assert_same(&sender.published().load(), &receiver.published().load());
+    assert_same(&sender.published().state(), &receiver.published().state());
     assert_eq!(files(there.path()), ["snapshot-00000000000000000050.roster", SPARE]);
     let current = receiver.get_current_snapshot().await.expect("it can tell").expect("one");
     assert_eq!(current.snapshot.read().expect("it is whole").revision().0, 50);
     let again = StateMachine::open(there.path(), Arc::new(())).expect("it opens");
-    assert_same(&sent.read().expect("it is whole"), &again.published().load());
+    assert_same(&sent.read().expect("it is whole"), &again.published().state());
 }
 
 #[tokio::test]

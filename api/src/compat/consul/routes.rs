@@ -19,7 +19,7 @@ use roster_registry::access::{Grants, Level};
 use roster_registry::catalog::{App as AppEntry, Catalog};
 use roster_registry::events::{Event, EventFilter, Kind};
 use roster_registry::names::{AppName, Revision};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::scalar::{Millis, parse_millis};
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use roster_registry::catalog::{App, Catalog};
 use roster_registry::names::AppName;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use roster_wire::schemas::Name;
 use serde::Deserialize;
 use utoipa_axum::routes;

@@ -26,7 +26,7 @@ use roster_registry::command::{
 use roster_registry::events::{Event, Kind, Reason};
 use roster_registry::limits::TEXT_BYTES_MAX;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, SessionId};
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use smol_str::{SmolStr, format_smolstr};
 use utoipa_axum::router::UtoipaMethodRouterExt;
 use utoipa_axum::routes;

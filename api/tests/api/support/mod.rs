@@ -6,6 +6,7 @@ pub mod document;
 pub mod schema;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,9 +28,7 @@ use roster_registry::command::{
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
-use roster_storage::history::Since;
-use roster_storage::raft_types::LogId;
-use roster_storage::version::Version;
+use roster_registry::version::Version;
 use serde_json::Value;
 use tokio::sync::Notify;
 use tower::ServiceExt;
@@ -200,12 +199,6 @@ impl SingleNode {
     }
 }
 
-/// Builds a log id by deserializing it, because openraft's types are private to the storage crate.
-fn log_id(index: u64) -> LogId {
-    let text = serde_json::json!({"leader_id": 1, "index": index});
-    serde_json::from_value(text).expect("a log id")
-}
-
 impl SingleNode {
     fn append(&self, command: Command, author: Option<Author>) -> Result<Outcome, Unavailable> {
         if self.written() as u64 >= self.fail_after.load(Ordering::Relaxed) {
@@ -225,7 +218,7 @@ impl SingleNode {
         let stamp = Stamp { cluster_ms: index * 10, wall_ms };
         let at = At { revision: Revision(index), term: 1, stamp };
         let (outcome, events) = next.catalog.apply_by(at, command.clone(), author.as_ref());
-        next.applied = Some(log_id(index));
+        next.mark_applied(at.revision);
         *current = Arc::new(next);
         self.log
             .log
@@ -299,6 +292,11 @@ impl Registry for SingleNode {
         self.version()
     }
 
+    fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
+        write!(out, "the state at revision {}", version.revision())?;
+        out.flush()
+    }
+
     async fn follow(
         &self,
         interest: EventFilter,
@@ -362,9 +360,8 @@ impl Node for SingleNode {
     async fn start_revision_for_time(&self, _: Kinds, wall_ms: u64) -> Revision {
         let log = self.log.log.lock();
         let (changes, _) = log.after(log.floor(), usize::MAX).expect("they are kept");
-        let mut since = Since::new(wall_ms, u64::MAX);
-        changes.iter().for_each(|change| since.observe(change));
-        since.after()
+        let found = changes.iter().take_while(|change| change.at.stamp.wall_ms <= wall_ms).last();
+        found.map(|change| change.at.revision).unwrap_or_default()
     }
 
     async fn last_revision_before(&self, _: Kinds, wall_ms: u64) -> Revision {
