@@ -35,12 +35,12 @@ pub use http::{token_expiry, traffic};
 pub use options::{ApiOptions, Authentication, NodeLimits, SentinelSettings};
 
 use http::retry_after::RetryAfter;
-use registry::Registry;
+use registry::{Health, Registry};
 
 /// Returns a function that renders the raw HTTP/1 response, an `overloaded` error, for a connection
 /// that exceeds `limit`. The caller then closes the connection. `Retry-After` varies between
 /// responses, so that the clients do not all reconnect at the same time.
-pub fn too_many_connections(registry: Arc<dyn Registry>, limit: usize) -> impl Fn() -> Vec<u8> {
+pub fn too_many_connections(node: Arc<dyn Health>, limit: usize) -> impl Fn() -> Vec<u8> {
     let retry_after = RetryAfter::new();
-    move || http::conventions::too_many_connections(&*registry, limit, &retry_after)
+    move || http::conventions::too_many_connections(&*node, limit, &retry_after)
 }

@@ -1,4 +1,5 @@
-//! The interface between handlers and the node.
+//! The interface between handlers and the node: one trait for each of the node's jobs, and the
+//! types that they use.
 
 use std::io;
 use std::sync::Arc;
@@ -19,19 +20,22 @@ pub use roster_wire::query::Consistency;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// A running node, as the handlers see it. Every node serves every request, whether it leads or
-/// not.
-#[async_trait]
-pub trait Registry: Node {
-    /// Proposes a command to the Raft log, forwarding it to the leader if that is another node. The
-    /// command is never sent twice; an error says whether it may still take effect. `author` names
-    /// the caller's token, which the event history records with the change.
-    async fn propose(
-        &self,
-        command: Command,
-        author: Option<Author>,
-    ) -> Result<Outcome, Unavailable>;
+/// A running node, as the API sees it. Every node serves every request, whether it leads or not.
+/// What is not part of [`Node`] needs a grant, so handlers reach it only after a check of their
+/// caller.
+pub trait Registry: Node + Store + Heartbeats + Events + Administration {}
 
+impl<T: Node + Store + Heartbeats + Events + Administration> Registry for T {}
+
+/// The status and the background threads of a node. Nothing here reveals registered objects, so no
+/// method needs a grant.
+pub trait Node: Health + Monitoring + HistoryIndex + Background + 'static {}
+
+impl<T: Health + Monitoring + HistoryIndex + Background + 'static> Node for T {}
+
+/// The changes that operators make to the cluster itself.
+#[async_trait]
+pub trait Administration: Send + Sync {
     /// Raises the cluster's level, which is the version of the commands that it may write to its
     /// log. All members must have binaries that can read this version.
     async fn raise_level(&self, level: u32, author: Option<Author>)
@@ -51,6 +55,19 @@ pub trait Registry: Node {
         node: NodeId,
         is_drained: bool,
     ) -> Result<Result<(), NodeRefusal>, Unavailable>;
+}
+
+/// Writes and reads the replicated state.
+#[async_trait]
+pub trait Store: Send + Sync {
+    /// Proposes a command to the Raft log, forwarding it to the leader if that is another node. The
+    /// command is never sent twice; an error says whether it may still take effect. `author` names
+    /// the caller's token, which the event history records with the change.
+    async fn propose(
+        &self,
+        command: Command,
+        author: Option<Author>,
+    ) -> Result<Outcome, Unavailable>;
 
     /// Returns a version of the state at revision `min_revision` or later.
     async fn read(
@@ -66,11 +83,25 @@ pub trait Registry: Node {
     /// Writes a version of the state as a backup file. Blocks until the whole file is written.
     fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()>;
 
+    /// Returns the API tokens and their grants as this node last knew them, or `None` on a new node
+    /// without state. The call is cheap, and works without a leader and while the state is loading.
+    /// Every change to a token creates a new `Arc`, so callers can detect changes with
+    /// `Arc::ptr_eq`.
+    fn access(&self) -> Option<Arc<Access>>;
+}
+
+/// Renews sessions on the leader.
+#[async_trait]
+pub trait Heartbeats: Send + Sync {
     /// Renews the sessions of some heartbeats. Before renewing, the leader confirms that it still
     /// leads, so that each session gets its full TTL from its heartbeat (invariant S4 in
     /// ARCHITECTURE.md).
     async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable>;
+}
 
+/// Delivers changes, as they happen or from the event history.
+#[async_trait]
+pub trait Events: Send + Sync {
     /// Subscribes to the changes after revision `after` that have events matching `interest`. Waits
     /// up to `max_wait` for this node to reach `after`.
     async fn follow(
@@ -84,23 +115,9 @@ pub trait Registry: Node {
     async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable>;
 }
 
-/// The status and the background threads of a node. Nothing here reveals registered objects, so no
-/// method needs a grant.
+/// Tells which revisions this node's event history has, and when they were made.
 #[async_trait]
-pub trait Node: Send + Sync + 'static {
-    /// Returns the API tokens and their grants as this node last knew them, or `None` on a new node
-    /// without state. The call is cheap, and works without a leader and while the state is loading.
-    /// Every change to a token creates a new `Arc`, so callers can detect changes with
-    /// `Arc::ptr_eq`.
-    fn access(&self) -> Option<Arc<Access>>;
-
-    /// Asks the leader for the last heartbeat of each session. The answers are in the order of the
-    /// sessions, with `None` for those that the leader does not know.
-    async fn last_heard(
-        &self,
-        sessions: Vec<SessionId>,
-    ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable>;
-
+pub trait HistoryIndex: Send + Sync {
     /// Returns the revision ranges for which this node's event history is complete, as pairs of
     /// first and last revision in ascending order. Here and in the next two methods, `kinds` are those
     /// that the caller wants to read: administrative events have a history of their own.
@@ -117,7 +134,11 @@ pub trait Node: Send + Sync + 'static {
     /// Returns the last revision in the history whose time is before a wall-clock time, given in
     /// milliseconds since 1970; 0 if there is none.
     async fn last_revision_before(&self, kinds: Kinds, wall_ms: u64) -> Revision;
+}
 
+/// The threads for work that would delay heartbeats.
+#[async_trait]
+pub trait Background: Send + Sync {
     /// Runs long work on background threads of low priority and returns when it is done. Dropping
     /// the future stops the work at its next yield. If [`Unavailable::nothing_was_done`] is true
     /// for the error, the work was never started.
@@ -126,7 +147,10 @@ pub trait Node: Send + Sync + 'static {
         work: BoxFuture<'static, ()>,
         if_busy: IfBusy,
     ) -> Result<(), Unavailable>;
+}
 
+/// This node's own view of itself and of the leader, for health checks and the headers of answers.
+pub trait Health: Send + Sync {
     /// Returns the values of the headers that every answer carries. Cheap.
     fn response_header(&self) -> ResponseHeader;
 
@@ -140,6 +164,17 @@ pub trait Node: Send + Sync + 'static {
     fn is_ready(&self) -> bool {
         self.node().is_ready()
     }
+}
+
+/// What operators and dashboards observe beyond the replicated state.
+#[async_trait]
+pub trait Monitoring: Send + Sync {
+    /// Asks the leader for the last heartbeat of each session. The answers are in the order of the
+    /// sessions, with `None` for those that the leader does not know.
+    async fn last_heard(
+        &self,
+        sessions: Vec<SessionId>,
+    ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable>;
 
     /// Renders all metrics of this node. Works without a leader and while the state is loading.
     /// Expensive: never call it on a thread that serves heartbeats.

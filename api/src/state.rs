@@ -30,7 +30,7 @@ use crate::options::ApiOptions;
 use crate::reads::background;
 use crate::reads::kept_versions::KeptVersions;
 use crate::reads::lists::{self, ListCache, ListId, Page, Paging, Pins};
-use crate::registry::{Check, Consistency, IfBusy, Node, Registry};
+use crate::registry::{Check, Consistency, Health, IfBusy, Registry};
 
 /// Interval at which waiting work checks how much the state has changed.
 const CHANGE_CHECK_EVERY: Duration = Duration::from_millis(20);
@@ -84,8 +84,8 @@ impl ApiState {
         self.caches.lock().get_or_insert_default::<Arc<T>>().clone()
     }
 
-    /// Returns the methods of the node that need no grant. Health checks use them.
-    pub fn node(&self) -> &dyn Node {
+    /// Returns what health checks ask the node, for which they need no grant.
+    pub fn node(&self) -> &dyn Health {
         &*self.registry
     }
 

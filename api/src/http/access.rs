@@ -514,7 +514,7 @@ impl GuardedRegistry {
         tracing::info!(target: AUDIT, by = by.as_ref().map(TokenName::as_str), "{what}");
     }
 
-    /// See [`Registry::propose`].
+    /// See [`Store::propose`](crate::registry::Store::propose).
     pub async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
         let author = self.author(|grants| command.authorize(grants))?;
         self.budget.check_state(&self.registry.newest().catalog, &command)?;
@@ -548,13 +548,13 @@ impl GuardedRegistry {
         }))
     }
 
-    /// See [`Registry::raise_level`].
+    /// See [`Administration::raise_level`](crate::registry::Administration::raise_level).
     pub async fn raise_level(&self, level: u32) -> Result<Outcome, ApiError> {
         let author = self.author(|grants| grants.require_for_all(Level::Admin))?;
         Ok(self.registry.raise_level(level, author).await?)
     }
 
-    /// See [`Registry::change_node`]. The audit line comes first, because the change goes on if the
+    /// See [`Administration::change_node`](crate::registry::Administration::change_node). The audit line comes first, because the change goes on if the
     /// client closes its connection.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
@@ -565,7 +565,7 @@ impl GuardedRegistry {
         Ok(self.registry.change_node(node, change).await??)
     }
 
-    /// See [`Registry::drain`]. The audit line comes first, as in [`Self::change_node`].
+    /// See [`Administration::drain`](crate::registry::Administration::drain). The audit line comes first, as in [`Self::change_node`].
     pub async fn drain(&self, node: NodeId, is_drained: bool) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
         let verb = if is_drained { "drain" } else { "resume" };
@@ -584,7 +584,7 @@ impl GuardedRegistry {
         self.check_grants(|grants| subject.authorize(grants))
     }
 
-    /// See [`Registry::read`].
+    /// See [`Store::read`](crate::registry::Store::read).
     pub async fn read(
         &self,
         subject: impl Into<Subject<'_>>,
@@ -613,13 +613,13 @@ impl GuardedRegistry {
         self.registry.newest()
     }
 
-    /// See [`Registry::write_backup`]. The caller must have got `version` by reading
+    /// See [`Store::write_backup`](crate::registry::Store::write_backup). The caller must have got `version` by reading
     /// [`Subject::Backup`].
     pub fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
         self.registry.write_backup(out, version)
     }
 
-    /// See [`Registry::follow`].
+    /// See [`Events::follow`](crate::registry::Events::follow).
     pub async fn follow(
         &self,
         filter: EventFilter,
@@ -635,13 +635,13 @@ impl GuardedRegistry {
         Ok(feed.map(|feed| claims.attach(feed)))
     }
 
-    /// See [`Registry::query_history`].
+    /// See [`Events::query_history`](crate::registry::Events::query_history).
     pub async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, ApiError> {
         self.check_grants(|grants| authorize_events(&query.interest, grants))?;
         self.registry.query_history(query).await.map_err(ApiError::of_read)
     }
 
-    /// Sends one heartbeat with [`Registry::heartbeats`], and returns the revision and its result. A
+    /// Sends one heartbeat with [`Heartbeats::heartbeats`](crate::registry::Heartbeats::heartbeats), and returns the revision and its result. A
     /// session id in the heartbeat must have passed [`SessionIds::check`].
     pub async fn heartbeat(
         &self,

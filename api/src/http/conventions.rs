@@ -30,7 +30,7 @@ use crate::http::retry_after::RetryAfter;
 use crate::http::traffic::{AccessIssue, CountedRequest, RequestOutcome, Traffic};
 use crate::log_limiter::{LogLimiter, LogLimits};
 use crate::options::{ApiOptions, Authentication};
-use crate::registry::{Consistency, Registry, ResponseHeader, Unavailable};
+use crate::registry::{Consistency, Health, ResponseHeader, Unavailable};
 
 /// Maximum length of a client's own request id, which is echoed if it is printable.
 const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -93,7 +93,7 @@ fn number_header(last: &'static LocalKey<NumberHeader>, number: u64) -> HeaderVa
 /// The state of the middleware that adds common headers and error bodies, and counts and logs
 /// requests.
 pub(crate) struct Conventions {
-    registry: Arc<dyn Registry>,
+    registry: Arc<dyn Health>,
     traffic: Traffic,
     needs_tokens: bool,
     /// The value of the header [`NODE`].
@@ -105,7 +105,7 @@ pub(crate) struct Conventions {
 }
 
 impl Conventions {
-    pub fn new(registry: Arc<dyn Registry>, options: &ApiOptions) -> Self {
+    pub fn new(registry: Arc<dyn Health>, options: &ApiOptions) -> Self {
         let id = registry.response_header().node;
         Self {
             registry,
@@ -253,7 +253,7 @@ pub(crate) fn record_denial(
 /// Renders the raw HTTP/1 response for a connection that exceeds `--max-connections`. The caller
 /// sends the response and closes the connection.
 pub(crate) fn too_many_connections(
-    registry: &dyn Registry,
+    registry: &dyn Health,
     limit: usize,
     retry_after: &RetryAfter,
 ) -> Vec<u8> {

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use crate::error::ApiError;
-use crate::registry::{IfBusy, Node, Unavailable};
+use crate::registry::{Background, IfBusy, Unavailable};
 
 /// Maximum number of items in a response that is rendered on the request's own thread. Larger
 /// responses are rendered in the background. Small ones delay other requests only briefly, and so
@@ -28,7 +28,7 @@ const TOTAL_MAX: Duration = Duration::from_secs(5);
 /// Runs long work in the background and returns its result. It counts for no token's share, so use
 /// this only for work on whose result callers with different tokens wait.
 pub(crate) async fn run<T: Send + 'static>(
-    node: &dyn Node,
+    threads: &dyn Background,
     work: impl Future<Output = T> + Send + 'static,
     if_busy: IfBusy,
 ) -> Result<T, ApiError> {
@@ -37,7 +37,7 @@ pub(crate) async fn run<T: Send + 'static>(
         // The receiver is gone if the client closed the connection.
         drop(done.send(work.await));
     };
-    node.run_in_background(Box::pin(work), if_busy).await.map_err(ApiError::of_read)?;
+    threads.run_in_background(Box::pin(work), if_busy).await.map_err(ApiError::of_read)?;
     let failed = |_| Unavailable::Unknown("the background task failed".into());
     result.await.map_err(failed).map_err(ApiError::of_read)
 }

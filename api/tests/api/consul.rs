@@ -7,7 +7,7 @@ use futures::future::{join, select};
 use serde_json::{Value, json};
 
 use crate::support::{Reply, Server};
-use roster_api::registry::{Registry, Unavailable};
+use roster_api::registry::{Store, Unavailable};
 use roster_registry::command::{Command, Suspect, SuspectChange};
 
 const HEALTH: &str = "/v1/health/service/pay";

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::support::{Reply, Server, Stream};
 use futures::future::join;
 use futures::poll;
-use roster_api::registry::{Registry, Unavailable};
+use roster_api::registry::{Store, Unavailable};
 use roster_registry::command::{AcquireLock, Command};
 use roster_registry::limits::LOCK_REQUESTS_MAX;
 use roster_registry::lock::{LockOwner, Mode};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use http::{HeaderValue, Request, Response, Version};
-use roster_api::registry::{Heartbeat, HeartbeatTarget, IfBusy, Registry};
+use roster_api::registry::{Heartbeat, HeartbeatTarget, IfBusy, Administration};
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
 use roster_registry::command::LEVEL;
 use serde_json::{Value, json};

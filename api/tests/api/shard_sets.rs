@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use crate::support::Server;
 use futures::future::join;
 use futures::poll;
-use roster_api::registry::{Registry, Unavailable};
+use roster_api::registry::{Store, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Suspect, SuspectChange};
 use roster_registry::names::InstanceKey;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Answers the API's requests: implements the API's trait [`Registry`] for a node.
+//! Answers the API's requests: implements the traits of [`roster_api::registry`] for a node.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use roster_api::registry::{
     Alarm, Check, ClusterNode, ClusterStatus, Consistency, DesiredWorkers, Exposition, Feed,
     Heartbeat, HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, NodeChange, NodeRefusal,
-    NodeStatus, Registry, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings,
+    NodeStatus, Administration, Background, Events, Health, Heartbeats, HistoryIndex, Monitoring, Store, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings,
     SubscribeError, Unavailable,
 };
 use roster_registry::access::{Access, Author, SessionKey};
@@ -105,17 +105,7 @@ impl Node {
 }
 
 #[async_trait]
-impl Registry for Node {
-    async fn propose(
-        &self,
-        command: Command,
-        author: Option<Author>,
-    ) -> Result<Outcome, Unavailable> {
-        let outcome = self.take_proposal(&command, author).await;
-        self.counts.count_proposal(&outcome);
-        outcome
-    }
-
+impl Administration for Node {
     async fn raise_level(
         &self,
         level: u32,
@@ -142,6 +132,19 @@ impl Registry for Node {
         is_drained: bool,
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
         self.serving_write().await?.drain(node, is_drained).await
+    }
+}
+
+#[async_trait]
+impl Store for Node {
+    async fn propose(
+        &self,
+        command: Command,
+        author: Option<Author>,
+    ) -> Result<Outcome, Unavailable> {
+        let outcome = self.take_proposal(&command, author).await;
+        self.counts.count_proposal(&outcome);
+        outcome
     }
 
     async fn read(
@@ -180,6 +183,31 @@ impl Registry for Node {
         write_backup(out, version)
     }
 
+    fn access(&self) -> Option<Arc<Access>> {
+        let access = |version: &Version| {
+            (version.revision() > Revision(0)).then(|| version.catalog.access().clone())
+        };
+        let applied = self.running.get().and_then(|running| running.published.peek(access));
+        applied.or_else(|| self.stored_access.clone())
+    }
+}
+
+#[async_trait]
+impl Heartbeats for Node {
+    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
+        let Some(queue) = self.heartbeats.get() else {
+            // A node that belongs to no cluster yet does not know where to forward heartbeats.
+            return Err(Unavailable::NotReady(self.waiting.lock().clone()));
+        };
+        if self.running.get().is_none() {
+            self.counts.forwarded_at_startup();
+        }
+        queue.renew(heartbeats).await
+    }
+}
+
+#[async_trait]
+impl Events for Node {
     async fn follow(
         &self,
         interest: EventFilter,
@@ -209,29 +237,10 @@ impl Registry for Node {
     async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable> {
         Ok(self.serving()?.watches.trail(query.interest.kinds).query_history(query).await)
     }
-
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
-        let Some(queue) = self.heartbeats.get() else {
-            // A node that belongs to no cluster yet does not know where to forward heartbeats.
-            return Err(Unavailable::NotReady(self.waiting.lock().clone()));
-        };
-        if self.running.get().is_none() {
-            self.counts.forwarded_at_startup();
-        }
-        queue.renew(heartbeats).await
-    }
 }
 
 #[async_trait]
-impl roster_api::registry::Node for Node {
-    fn access(&self) -> Option<Arc<Access>> {
-        let access = |version: &Version| {
-            (version.revision() > Revision(0)).then(|| version.catalog.access().clone())
-        };
-        let applied = self.running.get().and_then(|running| running.published.peek(access));
-        applied.or_else(|| self.stored_access.clone())
-    }
-
+impl HistoryIndex for Node {
     async fn covered_ranges(&self, kinds: Kinds) -> Vec<(Revision, Revision)> {
         match self.running.get() {
             Some(running) => running.watches.trail(kinds).covered_ranges().await,
@@ -252,20 +261,10 @@ impl roster_api::registry::Node for Node {
             None => Revision(0),
         }
     }
+}
 
-    async fn last_heard(
-        &self,
-        sessions: Vec<SessionId>,
-    ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
-        let running = self.serving()?;
-        let mut heard = Vec::with_capacity(sessions.len());
-        // Asks in several calls, so that the leader can do other work between them.
-        for some in sessions.chunks(LAST_HEARD_AT_ONCE) {
-            heard.extend(running.forward.last_heard(some.to_vec()).await?);
-        }
-        Ok(heard)
-    }
-
+#[async_trait]
+impl Background for Node {
     async fn run_in_background(
         &self,
         work: BoxFuture<'static, ()>,
@@ -273,7 +272,9 @@ impl roster_api::registry::Node for Node {
     ) -> Result<(), Unavailable> {
         self.background.run(work, if_busy).await
     }
+}
 
+impl Health for Node {
     fn response_header(&self) -> ResponseHeader {
         let running = self.running.get();
         let (term, applied) = running.map_or((0, 0), |running| (running.term(), running.applied()));
@@ -320,6 +321,22 @@ impl roster_api::registry::Node for Node {
             Err(_) => status.loading = self.loading.message(),
         }
         status
+    }
+}
+
+#[async_trait]
+impl Monitoring for Node {
+    async fn last_heard(
+        &self,
+        sessions: Vec<SessionId>,
+    ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
+        let running = self.serving()?;
+        let mut heard = Vec::with_capacity(sessions.len());
+        // Asks in several calls, so that the leader can do other work between them.
+        for some in sessions.chunks(LAST_HEARD_AT_ONCE) {
+            heard.extend(running.forward.last_heard(some.to_vec()).await?);
+        }
+        Ok(heard)
     }
 
     fn metrics(&self, form: Exposition) -> String {

@@ -231,19 +231,7 @@ impl SingleNode {
 }
 
 #[async_trait]
-impl Registry for SingleNode {
-    async fn propose(
-        &self,
-        command: Command,
-        author: Option<Author>,
-    ) -> Result<Outcome, Unavailable> {
-        let outcome = self.append(command, author);
-        if self.answers_slowly.load(Ordering::Relaxed) {
-            tokio::task::yield_now().await;
-        }
-        outcome
-    }
-
+impl Administration for SingleNode {
     async fn raise_level(
         &self,
         level: u32,
@@ -264,6 +252,21 @@ impl Registry for SingleNode {
 
     async fn drain(&self, node: NodeId, _: bool) -> Result<Result<(), NodeRefusal>, Unavailable> {
         self.change_node(node, NodeChange::Lead).await
+    }
+}
+
+#[async_trait]
+impl Store for SingleNode {
+    async fn propose(
+        &self,
+        command: Command,
+        author: Option<Author>,
+    ) -> Result<Outcome, Unavailable> {
+        let outcome = self.append(command, author);
+        if self.answers_slowly.load(Ordering::Relaxed) {
+            tokio::task::yield_now().await;
+        }
+        outcome
     }
 
     async fn read(
@@ -297,6 +300,26 @@ impl Registry for SingleNode {
         out.flush()
     }
 
+    fn access(&self) -> Option<Arc<Access>> {
+        Some(self.version().catalog.access().clone())
+    }
+}
+
+#[async_trait]
+impl Heartbeats for SingleNode {
+    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
+        self.check()?;
+        self.heartbeats.lock().push(heartbeats.clone());
+        drop(self.heartbeat_gate.lock().await);
+        let version = self.version();
+        let revision = Revision(version.revision().0 + self.ahead.load(Ordering::Relaxed));
+        let renew = |heartbeat| self.renew(&version.catalog, heartbeat);
+        Ok(Renewals { revision, results: heartbeats.into_iter().map(renew).collect() })
+    }
+}
+
+#[async_trait]
+impl Events for SingleNode {
     async fn follow(
         &self,
         interest: EventFilter,
@@ -334,24 +357,10 @@ impl Registry for SingleNode {
         };
         Ok(HistoryPage { changes, reached })
     }
-
-    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Renewals, Unavailable> {
-        self.check()?;
-        self.heartbeats.lock().push(heartbeats.clone());
-        drop(self.heartbeat_gate.lock().await);
-        let version = self.version();
-        let revision = Revision(version.revision().0 + self.ahead.load(Ordering::Relaxed));
-        let renew = |heartbeat| self.renew(&version.catalog, heartbeat);
-        Ok(Renewals { revision, results: heartbeats.into_iter().map(renew).collect() })
-    }
 }
 
 #[async_trait]
-impl Node for SingleNode {
-    fn access(&self) -> Option<Arc<Access>> {
-        Some(self.version().catalog.access().clone())
-    }
-
+impl HistoryIndex for SingleNode {
     async fn covered_ranges(&self, _: Kinds) -> Vec<(Revision, Revision)> {
         let log = self.log.log.lock();
         vec![(Revision(log.floor().0 + 1), log.newest())]
@@ -369,21 +378,10 @@ impl Node for SingleNode {
         let found = changes.iter().find(|change| change.at.stamp.wall_ms < wall_ms);
         found.map(|change| change.at.revision).unwrap_or_default()
     }
+}
 
-    async fn last_heard(
-        &self,
-        sessions: Vec<SessionId>,
-    ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
-        assert_not_in_background();
-        self.check()?;
-        let heard = self.heard.lock();
-        let fresh =
-            LastHeartbeat { wall_ms: STARTED_MS, ago_ms: 0, mark: None, is_observed: false };
-        let ago_ms = self.ago_ms.load(Ordering::Relaxed);
-        let of = |id| LastHeartbeat { ago_ms, ..heard.get(id).copied().unwrap_or(fresh) };
-        Ok(sessions.iter().map(|id| Some(of(id))).collect())
-    }
-
+#[async_trait]
+impl Background for SingleNode {
     async fn run_in_background(
         &self,
         work: BoxFuture<'static, ()>,
@@ -397,7 +395,9 @@ impl Node for SingleNode {
         IN_BACKGROUND.scope((), work).await;
         Ok(())
     }
+}
 
+impl Health for SingleNode {
     fn response_header(&self) -> ResponseHeader {
         ResponseHeader { node: NODE, term: 1, applied: self.version().revision() }
     }
@@ -428,6 +428,23 @@ impl Node for SingleNode {
             memory_bytes: 4096,
             loading: None,
         }
+    }
+}
+
+#[async_trait]
+impl Monitoring for SingleNode {
+    async fn last_heard(
+        &self,
+        sessions: Vec<SessionId>,
+    ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
+        assert_not_in_background();
+        self.check()?;
+        let heard = self.heard.lock();
+        let fresh =
+            LastHeartbeat { wall_ms: STARTED_MS, ago_ms: 0, mark: None, is_observed: false };
+        let ago_ms = self.ago_ms.load(Ordering::Relaxed);
+        let of = |id| LastHeartbeat { ago_ms, ..heard.get(id).copied().unwrap_or(fresh) };
+        Ok(sessions.iter().map(|id| Some(of(id))).collect())
     }
 
     fn metrics(&self, form: Exposition) -> String {
