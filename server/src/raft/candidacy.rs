@@ -108,12 +108,11 @@ impl Candidacy {
         members.filter(|(id, _)| **id < own).count() as u32
     }
 
-    /// Turns openraft's election timer on or off, by switching the ticks that drive it. Nothing
-    /// else needs the ticks, and they would wake an idle node.
+    /// Turns openraft's election timer on or off. Elections that this node triggers itself ignore
+    /// this switch, so their callers must ask [`Self::is_allowed`].
     fn update_timer(&self) {
-        self.raft
-            .runtime_config()
-            .tick(self.is_allowed() && !self.is_timer_paused.load(Ordering::Relaxed));
+        let is_on = self.is_allowed() && !self.is_timer_paused.load(Ordering::Relaxed);
+        self.raft.runtime_config().elect(is_on);
     }
 
     /// Keeps openraft's election timer off while this node leads, and for [`SILENT_TIMEOUTS`]
@@ -197,4 +196,67 @@ fn log_members(members: &StoredMembership) {
 fn list(ids: &BTreeSet<NodeId>) -> String {
     let ids: Vec<_> = ids.iter().map(NodeId::to_string).collect();
     ids.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use roster_registry::access::SessionKey;
+    use roster_registry::catalog::Catalog;
+    use roster_registry::command::LEVEL;
+    use roster_registry::names::Revision;
+    use roster_storage::disk::{Disk, LogOptions};
+    use roster_storage::raft_types::PeerNode;
+    use roster_storage::version::AppliedState;
+
+    use super::*;
+    use crate::config::Settings;
+    use crate::raft::network::{Network, ReportedCommit};
+    use crate::raft::peers::Peers;
+    use crate::raft::timing::raft_config;
+
+    const LISTED_DISK: &str = "listed";
+
+    /// Starts a node with the disk `disk_id`, whose membership has [`LISTED_DISK`] as its only
+    /// voter. Returns whether the node stands for election within many election timeouts.
+    async fn stands_for_election(folder: &Path, disk_id: &str) -> bool {
+        let mut settings = Settings {
+            node_id: Some(1),
+            data_dir: Some(folder.into()),
+            cluster: Some("1=a:1".into()),
+            ..Settings::default()
+        };
+        let config = settings.resolve().expect("complete");
+        let member = PeerNode { disk_id: LISTED_DISK.into(), ..PeerNode::default() };
+        let catalog = Catalog::of_new_cluster(Revision(1), LEVEL, SessionKey::new([1; 16]));
+        let state = AppliedState::of_new_cluster(catalog, [(1, member)].into());
+        let first = Disk::create(folder, state, None).expect("an empty folder");
+        let disk = Disk::open(folder, LogOptions::default(), Arc::new(()), Some(first));
+        let disk = disk.expect("it opens");
+        let network = Network::new(Peers::of_new_disk(), ReportedCommit::default());
+        let timing = raft_config(&config, 1).expect("valid");
+        let raft = Raft::new(1, timing, network, disk.log, disk.state_machine).await;
+        let raft = raft.expect("it starts");
+        let term_after_a_while = async || {
+            sleep(config.election_timeout * 100).await;
+            raft.with_raft_state(|state| state.vote_ref().leader_id.term).await.expect("it runs")
+        };
+        assert_eq!(term_after_a_while().await, 0, "it stood before it was allowed to");
+
+        let candidacy = Arc::new(Candidacy::new(raft.clone(), disk_id.into(), Instant::now()));
+        tokio::spawn(candidacy.clone().follow_membership());
+        tokio::spawn(candidacy.control_election_timer(config.election_timeout));
+        let term = term_after_a_while().await;
+        raft.shutdown().await.expect("it stops");
+        term > 0
+    }
+
+    /// Invariant S14.
+    #[tokio::test(start_paused = true)]
+    async fn a_node_does_not_stand_for_election_by_the_membership_of_an_earlier_disk() {
+        let [same, other] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+        assert!(stands_for_election(same.path(), LISTED_DISK).await);
+        assert!(!stands_for_election(other.path(), "new").await, "a new disk stood");
+    }
 }

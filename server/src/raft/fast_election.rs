@@ -64,12 +64,8 @@ pub async fn watch_leader(
         let leader = known_leader(&raft).filter(|leader| leader != raft.node_id());
         match leader.and_then(|leader| peers.link(&raft, leader, Purpose::Status)) {
             Some(link) if !is_lost(&raft, &link, &mut round_trip).await => {}
-            Some(link)
-                if begun.elapsed() > startup_grace
-                    && candidacy.is_allowed()
-                    && !candidacy.is_drained() =>
-            {
-                elect_if_down(&raft, &link, candidacy.position(), round_trip).await;
+            Some(link) if begun.elapsed() > startup_grace && may_elect(&candidacy) => {
+                elect_if_down(&raft, &link, &candidacy, round_trip).await;
             }
             Some(_) => sleep(RECONNECT).await,
             None => {
@@ -106,12 +102,18 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
     true
 }
 
-async fn elect_if_down(raft: &Raft, link: &Link, position: u32, round_trip: Duration) {
+/// Returns whether this node may start a fast election. A drained node leaves that to the others.
+fn may_elect(candidacy: &Candidacy) -> bool {
+    candidacy.is_allowed() && !candidacy.is_drained()
+}
+
+async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_trip: Duration) {
+    let position = candidacy.position();
     let step = STEP + (STAGGER + round_trip) * position;
     let mut retry_after = (ELECTION + round_trip * ROUND_TRIPS) * (position + 1);
     let begun = Instant::now();
     let (mut voted, mut since) = (None, begun);
-    while begun.elapsed() < GIVE_UP_AFTER {
+    while begun.elapsed() < GIVE_UP_AFTER && may_elect(candidacy) {
         if known_leader(raft).is_some_and(|known| known != link.target) {
             return;
         }

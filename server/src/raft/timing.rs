@@ -46,9 +46,8 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         // `snapshot_every` lets it purge after each snapshot, even if snapshots are frequent.
         purge_batch_size: config.snapshot_every.min(1_024),
         enable_pre_vote: Some(true),
-        // openraft's ticks drive its election timer. `Candidacy` enables them once this node may
-        // stand for election.
-        enable_tick: false,
+        // `Candidacy` enables openraft's election timer once this node may stand for election.
+        enable_elect: false,
         // A restarted leader must win an election first: its state machine may lack committed
         // entries.
         enable_leader_restore: Some(false),
