@@ -36,11 +36,6 @@ impl<T: Health + Monitoring + HistoryIndex + Background + 'static> Node for T {}
 /// The changes that operators make to the cluster itself.
 #[async_trait]
 pub trait Administration: Send + Sync {
-    /// Raises the cluster's level, which is the version of the commands that it may write to its
-    /// log. All members must have binaries that can read this version.
-    async fn raise_level(&self, level: u32, author: Option<Author>)
-    -> Result<Outcome, Unavailable>;
-
     /// Makes a node the leader, or removes it from the cluster.
     async fn change_node(
         &self,
@@ -418,7 +413,6 @@ pub struct LastHeartbeat {
     pub mark: Option<i64>,
     /// True if the session is kept alive only by heartbeats that other processes send on its behalf
     /// (`observed=true`).
-    #[serde(default)]
     pub is_observed: bool,
 }
 
@@ -593,13 +587,10 @@ pub struct ClusterNodeAnswer {
     pub state_hash: u64,
     pub version: String,
     /// The newest version of the command format that the node's binary can read.
-    #[serde(default)]
     pub level: u32,
-    #[serde(default)]
     pub is_drained: bool,
     /// Time at which the node last sent a complete backup, in milliseconds since 1970; `None` if it
     /// has sent none since its start.
-    #[serde(default)]
     pub backup_served_at_ms: Option<u64>,
 }
 

@@ -304,7 +304,6 @@ pub struct Token {
     /// secret. Commands that were authorized against an older version of the token are refused.
     pub restricted_at: Revision,
     /// The secret that expired last. It permits nothing, but whoever shows it is told why.
-    #[serde(default)]
     pub expired: Option<Secret>,
 }
 

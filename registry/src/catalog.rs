@@ -148,25 +148,18 @@ type ApplyResult = Result<Reply, Refusal>;
 impl Catalog {
     /// Returns the state of a new cluster, whose revisions begin after `began_after`.
     ///
-    /// `level` is the version of the cluster's commands and records. Pass the highest version that
-    /// all members support, at most `LEVEL`. Level 0 does not sign session ids and ignores
-    /// `session_key`.
+    /// Pass the highest [level](LEVEL) that all members support.
     pub fn of_new_cluster(began_after: Revision, level: u32, session_key: SessionKey) -> Self {
         debug_assert!(level <= LEVEL, "a binary creates only clusters that it can join");
         let clock = Clock { last_session: began_after.0, began_after, level, ..Clock::default() };
         let mut catalog = Self { clock, ..Self::default() };
-        if level > 0 {
-            catalog.set_session_key(session_key);
-        }
+        catalog.set_session_key(session_key);
         catalog
     }
 
-    /// Sets the desired number of Raft voters. Does nothing at cluster level 0, the oldest version
-    /// of the commands and records, which lacks this setting.
+    /// Sets the desired number of Raft voters.
     pub fn set_voters(&mut self, count: u32) {
-        if self.clock.level > 0 {
-            self.clock.voters = count;
-        }
+        self.clock.voters = count;
     }
 
     /// Applies one log entry and returns the result and the events. Entries must come in log order,

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::access::{Author, Digest, Grants, SessionKey};
+use crate::access::{Author, Digest, Grants};
 use crate::eviction::{EvictionMode, Scope, TtlScale};
 use crate::instance_profile::PackedProfile;
 pub use crate::instance_profile::Profile;
@@ -32,6 +32,9 @@ use crate::shards::scaling::ScalingPolicy;
 /// The cluster has its own level and uses no newer format. An operator raises the cluster's level
 /// once all nodes are upgraded, so no node receives anything that it cannot read.
 pub const LEVEL: u32 = 1;
+
+/// The lowest level that a cluster can have.
+pub const FIRST_LEVEL: u32 = 1;
 
 /// A replicated command. Encoded with field names, so that nodes of different versions can read it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -105,20 +108,20 @@ pub enum Command {
     PutToken(PutToken),
     /// Revokes a token, and ends the sessions that were opened with it.
     DeleteToken(DeleteToken),
-    /// Raises the cluster's level: the version of the commands and records that it uses, see
-    /// [`LEVEL`]. Proposed only if the binaries of all nodes support the new level.
+    /// Raises the cluster's [level](LEVEL). Proposed only if the binaries of all nodes support the
+    /// new level.
     RaiseLevel(RaiseLevel),
     /// Sets the number of nodes that vote. The leader then changes the membership.
     SetVoters(SetVoters),
 }
 
 impl Command {
-    /// Returns the lowest cluster level (format version, see [`LEVEL`]) at which the command may be
-    /// proposed. All nodes of a cluster at that level can read the command.
+    /// Returns the lowest [level](LEVEL) at which the command may be proposed. All nodes of a
+    /// cluster at that level can read the command.
     pub fn level(&self) -> u32 {
         match self {
-            Self::PutApp(c) => u32::from(c.policy.metrics),
-            Self::DeleteApp(_)
+            Self::PutApp(_)
+            | Self::DeleteApp(_)
             | Self::Register(_)
             | Self::Patch(_)
             | Self::Deregister(_)
@@ -147,11 +150,13 @@ impl Command {
             | Self::PutEvictionOverride(_)
             | Self::ClearEvictionOverride(_)
             | Self::SetTtlScale(_)
-            // `RaiseLevel`, which raises the cluster's format version, is allowed at any level: it
-            // is only proposed once the binaries of all nodes support the new level. A node that is
-            // later started with an older binary stops with an error that asks for a newer version.
-            | Self::RaiseLevel(_) => 0,
-            Self::PutToken(_) | Self::DeleteToken(_) | Self::SetVoters(_) => 1,
+            | Self::PutToken(_)
+            | Self::DeleteToken(_)
+            | Self::SetVoters(_)
+            // `RaiseLevel` is allowed at any level: it is only proposed once the binaries of all
+            // nodes support the new level. A node that is later started with an older binary stops
+            // with an error that asks for a newer version.
+            | Self::RaiseLevel(_) => FIRST_LEVEL,
         }
     }
 
@@ -676,8 +681,6 @@ pub struct DeleteToken {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RaiseLevel {
     pub level: u32,
-    /// A random key for signing session ids. Ignored if the cluster already has such a key.
-    pub session_key: SessionKey,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -1010,7 +1013,7 @@ const FORMAT: u8 = 1;
 
 /// Format number in the first byte of a command that is encoded with an [`Author`] (the client's
 /// token). The byte is followed by the length of the token's name, the name, and
-/// [`Author::known_at`]. Only used if the cluster's format version ([`LEVEL`]) is 1 or higher.
+/// [`Author::known_at`].
 const FORMAT_WITH_AUTHOR: u8 = 2;
 
 impl EncodedCommand {
@@ -1018,8 +1021,7 @@ impl EncodedCommand {
         Self::with_head(command, &[FORMAT])
     }
 
-    /// Encodes a command with its author: the token of the client that sent it. The caller must
-    /// ensure that the cluster's format version ([`LEVEL`]) is 1 or higher.
+    /// Encodes a command with its author: the token of the client that sent it.
     pub fn by(command: &Command, author: &Author) -> Result<Self, TooLarge> {
         let name = author.name.as_str().as_bytes();
         let length = u8::try_from(name.len()).expect("names of tokens are short");

@@ -227,7 +227,6 @@ pub enum Event {
         /// The worker must stop working on the shard and release it.
         revoking: bool,
         /// The address of the shard's instance; `None` if the shard is deleted.
-        #[serde(default)]
         address: Option<Arc<Address>>,
     },
     /// A worker no longer holds a shard.

@@ -11,7 +11,7 @@ use smol_str::SmolStr;
 use twox_hash::XxHash64;
 
 use crate::access::{SessionKey, Token};
-use crate::command::{AppPolicy, Outcome, OverrideState, ShardSetConfig, Stamp};
+use crate::command::{FIRST_LEVEL, AppPolicy, Outcome, OverrideState, ShardSetConfig, Stamp};
 use crate::compact_map::CompactMap;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::instance_profile::{PackedProfile, Shapes};
@@ -307,7 +307,6 @@ pub struct Override<S = OverrideState> {
     /// The expiry on the leader's wall clock, for display.
     pub expires_wall_ms: Option<u64>,
     /// The leader's wall clock when the override was set, milliseconds since 1970, for display.
-    #[serde(default)]
     pub since_ms: u64,
     pub revision: Revision,
     /// The token for whose quotas it counts.
@@ -489,19 +488,17 @@ pub enum Record {
         scope: Scope,
         value: Override<EvictionMode>,
     },
-    /// An access token. Exists only if the cluster's format version, [`Clock::level`], is at least
-    /// 1.
+    /// An access token.
     Token {
         name: TokenName,
         value: Arc<Token>,
     },
-    /// The key that signs session ids. Exists only if the cluster's format version,
-    /// [`Clock::level`], is at least 1.
+    /// The key that signs session ids. A backup does not have it.
     SessionKey(SessionKey),
 }
 
 /// Cluster-wide times, counters and settings. The times change with every command.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clock {
     /// Cluster time: milliseconds during which the cluster had a leader.
     pub cluster_ms: u64,
@@ -515,24 +512,31 @@ pub struct Clock {
     /// The revision just before this cluster's first log entry. Revisions and session ids start
     /// above it, so they never repeat those of an earlier cluster at the same addresses (invariant
     /// S15). Records restored from a backup get this revision.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub began_after: Revision,
     /// The version of the commands and records that the cluster uses. A node whose binary has a
     /// lower [`crate::command::LEVEL`] cannot be a member.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub level: u32,
     /// The number of nodes that should be Raft voters; 0 means all. The other nodes are standbys:
     /// they have all data, and take the place of lost voters.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub voters: u32,
     /// The end of the grace period after a restore, in cluster time. While it is set, no lock,
     /// election or shard is granted (invariant S17).
-    #[serde(default, skip_serializing_if = "is_default")]
     pub grace_until_ms: Option<u64>,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
+impl Default for Clock {
+    fn default() -> Self {
+        Self {
+            cluster_ms: 0,
+            wall_ms: 0,
+            last_session: 0,
+            ttl_scale: TtlScale::default(),
+            began_after: Revision(0),
+            level: FIRST_LEVEL,
+            voters: 0,
+            grace_until_ms: None,
+        }
+    }
 }
 
 /// Seed of the state hash. Increase it when the same encoded bytes of a record get another meaning.

@@ -94,11 +94,6 @@ pub enum DiskError {
          newer version of Roster", path.display()
     )]
     Level { path: PathBuf, found: u32, known: u32 },
-    #[error(
-        "{} has an earlier format of backups. Restore it with the version of Roster that wrote it",
-        path.display()
-    )]
-    EarlyBackup { path: PathBuf },
     #[error("{} was damaged in transfer: {what}; it is deleted", path.display())]
     Transfer { path: PathBuf, what: String },
 }

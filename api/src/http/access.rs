@@ -548,12 +548,6 @@ impl GuardedRegistry {
         }))
     }
 
-    /// See [`Administration::raise_level`](crate::registry::Administration::raise_level).
-    pub async fn raise_level(&self, level: u32) -> Result<Outcome, ApiError> {
-        let author = self.author(|grants| grants.require_for_all(Level::Admin))?;
-        Ok(self.registry.raise_level(level, author).await?)
-    }
-
     /// See [`Administration::change_node`](crate::registry::Administration::change_node). The audit line comes first, because the change goes on if the
     /// client closes its connection.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ApiError> {
@@ -698,9 +692,8 @@ fn authorize_heartbeat(heartbeat: &Heartbeat, grants: &Grants) -> Result<(), Mis
 /// enough to use the session unless they have a grant such as `operate *`, which covers all names.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionIds {
-    /// The key from which the secret part of each session id is computed. `None` while the
-    /// cluster's level (the version of its commands and records) is 0: at that level, session ids
-    /// have no secret part.
+    /// The key from which the secret part of each session id is computed. `None` while this
+    /// node has no state.
     key: Option<SessionKey>,
     /// True if the caller may use any session by its number alone, without the secret part of its
     /// id.

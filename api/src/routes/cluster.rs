@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use roster_registry::access::Level;
-use roster_registry::command::{LEVEL, Reply};
+use roster_registry::command::{Command, LEVEL, RaiseLevel, Reply};
 use roster_registry::names::Revision;
 use roster_wire::cluster::{
     ClusterView, DiagnosticsView, NodeView, SampleView, SamplesView, UpgradedView,
@@ -17,7 +17,7 @@ use utoipa_axum::routes;
 
 use crate::convert::cluster::{cluster_view, hide_names};
 use crate::convert::scalar::unix_ms;
-use crate::error::{ApiError, ProblemDocument, decided};
+use crate::error::{ApiError, ProblemDocument};
 use crate::http::access::Subject;
 use crate::http::answer::{Answer, HandlerResult};
 use crate::http::query::Query;
@@ -118,7 +118,7 @@ async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
         );
         return Err(ApiError::needs_upgrade(detail));
     }
-    let (revision, reply) = decided(api.registry.raise_level(LEVEL).await?)?;
+    let (revision, reply) = api.propose(Command::RaiseLevel(RaiseLevel { level: LEVEL })).await?;
     let Reply::LevelRaised { level } = reply else { return Err(ApiError::unexpected(&reply)) };
     Ok(Answer::json(&UpgradedView { level, revision }).at(revision))
 }

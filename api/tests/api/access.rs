@@ -9,10 +9,10 @@ use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Request;
-use roster_api::registry::{Administration, Store};
+use roster_api::registry::{Store};
 use roster_api::{AccessIssue, ApiOptions, Authentication, ClientConnection, ConnectionKind};
 use roster_registry::access::Author;
-use roster_registry::command::{AppPolicy, Command, Condition, LEVEL, PutApp};
+use roster_registry::command::{AppPolicy, Command, Condition, PutApp};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -334,7 +334,7 @@ async fn an_image_on_a_web_page_neither_registers_nor_removes_a_machine() {
 #[tokio::test]
 async fn the_holder_of_a_session_alone_can_use_it() {
     let server = secured();
-    server.registry.raise_level(LEVEL, None).await.expect("an answer");
+    server.registry.sign_session_ids();
     let owner = server.token("owner", "1", &["join pay"]).await;
     let other = server.token("other", "1", &["join pay"]).await;
     let opened = server.call_as(&owner, "POST /v1/sessions", "{}").await.json();
@@ -581,7 +581,7 @@ async fn a_page_whose_name_resolves_to_the_node_does_not_get_the_grants_of_anony
 #[tokio::test]
 async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_else() {
     let server = secured();
-    server.registry.raise_level(LEVEL, None).await.expect("an answer");
+    server.registry.sign_session_ids();
     let cart = server.token("cart", "1", &["join CART", "join PAY"]).await;
     let other = server.token("other", "1", &["join PAY"]).await;
     let session = server.call_as(&cart, "POST /v1/sessions", "{}").await.json()["session"].take();
@@ -608,7 +608,7 @@ async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_
 #[tokio::test]
 async fn nothing_outlives_its_token_on_the_session_of_another() {
     let server = secured();
-    server.registry.raise_level(LEVEL, None).await.expect("an answer");
+    server.registry.sign_session_ids();
     let side = server.token("side", "1", &["join pay"]).await;
     let leaked = server.token("leaked", "1", &["join pay"]).await;
     let session = server.call_as(&side, "POST /v1/sessions", "{}").await.json()["session"].take();
@@ -697,7 +697,7 @@ async fn health_checks_need_no_token_and_give_no_reasons_without_one() {
 #[tokio::test]
 async fn who_may_change_an_instance_does_not_get_its_shared_session() {
     let server = secured();
-    server.registry.raise_level(LEVEL, None).await.expect("an answer");
+    server.registry.sign_session_ids();
     let (owner, other) = (
         server.token("owner", "1", &["join *"]).await,
         server.token("other", "1", &["join a"]).await,

@@ -9,9 +9,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use http::{HeaderValue, Request, Response, Version};
-use roster_api::registry::{Heartbeat, HeartbeatTarget, IfBusy, Administration};
+use roster_api::registry::{Heartbeat, HeartbeatTarget, IfBusy};
 use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
-use roster_registry::command::LEVEL;
 use serde_json::{Value, json};
 use tokio::task::yield_now;
 use tower::ServiceExt;
@@ -24,7 +23,7 @@ const INSTANCE: &str = "/v1/apps/a-pay/instances/one";
 impl Server {
     /// Creates a token that may operate the names that begin with its own, and returns its text.
     async fn team(&self, name: &str, quotas: Value) -> String {
-        self.registry.raise_level(LEVEL, None).await.expect("an answer");
+        self.registry.sign_session_ids();
         let text = text_of(name, "secret");
         let grants = [format!("operate {name}-*")];
         let body = json!({"grants": grants, "quotas": quotas, "sha256": digest(&text)});

@@ -136,9 +136,7 @@ impl Restorer {
             }
         }
         self.builder.add(Record::Clock(Clock { last_session, began_after, ..self.clock }))?;
-        if self.clock.level > 0 {
-            self.builder.add(Record::SessionKey(session_key))?;
-        }
+        self.builder.add(Record::SessionKey(session_key))?;
         let mut catalog = self.builder.finish();
         let grace_ms = grace_ms.unwrap_or_else(|| {
             let ttl_ms = catalog.longest_worker_ttl_ms().unwrap_or(0).max(self.longest_lock_ttl_ms);

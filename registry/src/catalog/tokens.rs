@@ -127,14 +127,9 @@ impl Catalog {
         self.set_token(name, Some(Arc::new(token)));
     }
 
-    /// Raises the cluster level, the version of the commands and records that all nodes can read.
-    /// Ignores a lower level. Also sets the key that signs session ids, if the cluster has none
-    /// yet.
+    /// Raises the cluster's level. Ignores a lower level.
     pub(super) fn raise_level(&mut self, c: &RaiseLevel) -> Reply {
         self.clock.level = self.clock.level.max(c.level);
-        if self.access.session_key.is_none() {
-            self.set_session_key(c.session_key);
-        }
         Reply::LevelRaised { level: self.clock.level }
     }
 }

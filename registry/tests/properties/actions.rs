@@ -438,7 +438,6 @@ impl World {
             }
             Kind::RaiseLevel => Command::RaiseLevel(RaiseLevel {
                 level: LEVEL,
-                session_key: SessionKey::new([self.at.revision.0 as u8; 16]),
             }),
             Kind::SetVoters(count) => Command::SetVoters(SetVoters { count }),
         }

@@ -10,10 +10,11 @@ mod quotas;
 mod told_tokens;
 
 use proptest::prelude::*;
+use roster_registry::access::SessionKey;
 use roster_registry::catalog::{
     At, Catalog, CatalogBuilder, Record, ShardSetRecord, recomputed_hash,
 };
-use roster_registry::command::{
+use roster_registry::command::{LEVEL, 
     BatchItem, Command, EncodedCommand, Outcome, QueueExit, Refusal, Reply,
 };
 use roster_registry::events::Event;
@@ -173,6 +174,7 @@ proptest! {
     ) {
         let began_after = Revision(1_000_000);
         let mut world = World::default();
+        world.catalog = Catalog::of_new_cluster(Revision(0), LEVEL, SessionKey::new([1; 16]));
         for (n, action) in actions.iter().enumerate() {
             if n == split {
                 let before = world;

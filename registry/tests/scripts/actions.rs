@@ -56,7 +56,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use roster_registry::access::{Digest, Grants, SessionKey};
+use roster_registry::access::{Digest, Grants};
 use roster_registry::command::{
     AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, ClearEvictionOverride, ClearOverride,
     CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp, DeleteDocument,
@@ -257,7 +257,6 @@ impl<'a> Words<'a> {
             }),
             "raise-level" => Command::RaiseLevel(RaiseLevel {
                 level: parsed(self.first()?)?,
-                session_key: SessionKey::new([1; 16]),
             }),
             "set-voters" => Command::SetVoters(SetVoters { count: parsed(self.first()?)? }),
             verb => return Err(format!("unknown command: {verb}")),

@@ -73,3 +73,17 @@ fn has_valid_numbers(command: &Command) -> bool {
         _ => true,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_of_a_higher_level_than_the_cluster_has_is_refused() {
+        let encoded = EncodedCommand::new(&Command::Tick).expect("it is small");
+        let level = Command::Tick.level();
+        assert_eq!(check(&encoded, level), Ok(()));
+        let why = check(&encoded, level - 1).expect_err("it is refused");
+        assert!(why.contains("needs level 1"), "{why}");
+    }
+}

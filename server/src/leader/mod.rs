@@ -680,8 +680,7 @@ mod tests {
 
     use futures::FutureExt;
     use roster_api::registry::HeartbeatTarget;
-    use roster_registry::access::SessionKey;
-    use roster_registry::command::{Command, LEVEL, OpenSession, RaiseLevel, SetVoters};
+    use roster_registry::command::{Command, LEVEL, OpenSession, RaiseLevel};
     use roster_registry::events::Change;
     use roster_registry::limits::{COMMAND_BYTES_MAX, TTL_MS_MAX};
     use roster_storage::disk::{Disk, LogOptions};
@@ -861,13 +860,11 @@ mod tests {
             encoded(Command::OpenSession(OpenSession { ttl_ms, name: "s".into(), request: None }))
         };
         let raw = |bytes: Vec<u8>| EncodedCommand::from_bytes(bytes.into());
-        let session_key = SessionKey::new([1; 16]);
-        let upgrade = Command::RaiseLevel(RaiseLevel { level: LEVEL + 1, session_key });
+        let upgrade = Command::RaiseLevel(RaiseLevel { level: LEVEL + 1 });
         for (command, reason) in [
             (raw(b"\x01no command".to_vec()), "cannot be read"),
             (raw(vec![1; COMMAND_BYTES_MAX + 1]), "the limit is"),
             (encoded(upgrade), "newer version"),
-            (encoded(Command::SetVoters(SetVoters { count: 3 })), "needs level 1"),
             (open(Some(TTL_MS_MAX + 1)), "a TTL"),
         ] {
             let refused = leader.propose_forwarded(vec![open(None), command]).await;

@@ -83,7 +83,6 @@ pub struct ClusterIdentity {
     /// Log index of a Raft membership entry that lists this node with this disk; 0 for the
     /// cluster's initial nodes. The node uses it to detect its removal: a membership that lacks the
     /// node means a removal only if its log index is higher than this one.
-    #[serde(default)]
     pub joined_at: u64,
 }
 

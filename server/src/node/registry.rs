@@ -12,8 +12,8 @@ use roster_api::registry::{
     NodeStatus, Administration, Background, Events, Health, Heartbeats, HistoryIndex, Monitoring, Store, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings,
     SubscribeError, Unavailable,
 };
-use roster_registry::access::{Access, Author, SessionKey};
-use roster_registry::command::{Command, EncodedCommand, Outcome, RaiseLevel};
+use roster_registry::access::{Access, Author};
+use roster_registry::command::{Command, EncodedCommand, Outcome};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
 use roster_storage::disk::write_backup;
@@ -21,7 +21,6 @@ use roster_storage::raft_types::PeerNode;
 use roster_registry::version::Version;
 use tokio::task::yield_now;
 
-use super::identity::random_bytes;
 use super::raft_node::RaftNode;
 use super::round_trips::SLOW_NETWORK;
 use super::{Node, process};
@@ -54,8 +53,7 @@ impl Node {
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving_write().await?;
         running.disk.writable().map_err(Unavailable::ReadOnly)?;
-        // The cluster's level is the newest command version that all nodes can read. The level
-        // never falls, so a stale copy on this node can only make the check too strict.
+        // The level never falls, so a stale copy on this node can only make the check too strict.
         let level = running.published.load().catalog.clock().level;
         if command.level() > level {
             return Err(Unavailable::NeedsUpgrade(format!(
@@ -64,7 +62,7 @@ impl Node {
                 command.level()
             )));
         }
-        let encoded = match author.filter(|_| level > 0) {
+        let encoded = match author {
             Some(author) => EncodedCommand::by(command, &author),
             None => EncodedCommand::new(command),
         };
@@ -106,18 +104,6 @@ impl Node {
 
 #[async_trait]
 impl Administration for Node {
-    async fn raise_level(
-        &self,
-        level: u32,
-        author: Option<Author>,
-    ) -> Result<Outcome, Unavailable> {
-        let random = random_bytes();
-        let random =
-            random.map_err(|e| Unavailable::NotReady(format!("cannot get random numbers: {e}")))?;
-        let command = RaiseLevel { level, session_key: SessionKey::new(random) };
-        self.propose(Command::RaiseLevel(command), author).await
-    }
-
     async fn change_node(
         &self,
         node: NodeId,

@@ -313,9 +313,9 @@ fn all_answered(node: &Arc<Node>, answers: &Answers) -> bool {
 /// The members of a new cluster, and what they agree on before its first state is written.
 pub struct NewCluster {
     pub members: BTreeMap<NodeId, PeerNode>,
-    /// The newest format version of commands and records that all members' binaries can read.
+    /// The revision after which the cluster's log begins.
     pub began_after: Revision,
-    /// The highest level (version of the commands and records) that all members' binaries can read.
+    /// The highest level that all members' binaries can read.
     pub level: u32,
 }
 

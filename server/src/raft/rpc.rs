@@ -92,18 +92,13 @@ pub struct ProbeAnswer {
     /// Those of `members` that vote.
     pub voters: Vec<NodeId>,
     /// Index of the log entry that contains the membership in `members`.
-    #[serde(default)]
     pub members_at: u64,
     pub leader: Option<NodeId>,
     /// Wall clock of the answering node, in milliseconds since 1970.
-    #[serde(default)]
     pub wall_ms: u64,
-    /// Level of the answering node's binary: the version of the commands and records that it can
-    /// read.
-    #[serde(default)]
+    /// Level of the answering node's binary.
     pub level: u32,
     /// True if the answering node was started with `--restore`.
-    #[serde(default)]
     pub restores: bool,
     /// The end of the answering node's Raft log; `None` until the node has opened it.
     pub log_end: Option<LogEnd>,
@@ -159,8 +154,7 @@ pub struct AddMember {
     pub cluster_id: String,
     pub node: NodeId,
     pub member: PeerNode,
-    /// Level of the caller's binary: the version of the commands and records that it can read.
-    #[serde(default)]
+    /// Level of the caller's binary.
     pub level: u32,
 }
 
@@ -221,10 +215,8 @@ pub struct StatusAnswer {
     /// Statistics of the heartbeat requests that this node received from clients.
     pub heartbeat_calls: HeartbeatCalls,
     /// Problems that only this node knows of.
-    #[serde(default)]
     pub alarms: Vec<Alarm>,
     /// The term and the age of the last elections that this node knows of.
-    #[serde(default)]
     pub elections: Vec<(u64, Duration)>,
 }
 

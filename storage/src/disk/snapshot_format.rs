@@ -38,7 +38,7 @@ use crate::version::{LoadProgress, AppliedState};
 use roster_registry::catalog::{
     Catalog, CatalogBuilder, Clock, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };
-use roster_registry::command::LEVEL;
+use roster_registry::command::{FIRST_LEVEL, LEVEL};
 use roster_registry::limits::SCALE_PERCENT_MAX;
 use roster_registry::msgpack;
 use roster_registry::names::Revision;
@@ -87,19 +87,15 @@ struct Header {
     membership: StoredMembership,
     state_hash: u64,
     /// Backups are compressed. Periodic snapshots are not, since they are written and loaded often.
-    #[serde(default)]
     is_compressed: bool,
     /// The revision and counts of the state, so that a backup can be described without decoding its
-    /// records. Missing in early versions of the format.
-    #[serde(default)]
-    summary: Option<Summary>,
+    /// records.
+    summary: Summary,
     /// Set in the first snapshot of a restored cluster. Its records are an unchanged copy of the
     /// backup's, so the reader must convert them again, with these restore parameters.
-    #[serde(default)]
     restored: Option<Restored>,
     /// The cluster's level: the version of the commands and records that it uses. A binary with a
     /// lower [`LEVEL`] cannot read the records and rejects the file.
-    #[serde(default)]
     level: u32,
 }
 
@@ -118,7 +114,7 @@ impl Header {
             membership: state.membership.clone(),
             state_hash: state.version.catalog.state_hash(),
             is_compressed: false,
-            summary: Some(Summary::of(&state.version)),
+            summary: Summary::of(&state.version),
             restored: None,
             level: state.version.catalog.clock().level,
         }
@@ -399,7 +395,10 @@ pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Cata
 /// Checks the numbers that a restore takes from a backup's clock. A node must not check its own
 /// snapshots like this: whatever it began with, it has to read what it has written since.
 pub(super) fn verify_clock(path: &Path, catalog: &Catalog) -> Result<(), DiskError> {
-    let Clock { cluster_ms, ttl_scale, .. } = catalog.clock();
+    let Clock { cluster_ms, ttl_scale, level, .. } = catalog.clock();
+    if level < FIRST_LEVEL {
+        return Err(DiskError::damaged(path, 0, format!("it has the impossible level {level}")));
+    }
     let scales = [100, ttl_scale.advertised_percent, ttl_scale.enforced_percent, SCALE_PERCENT_MAX];
     match cluster_ms <= BACKUP_MS_MAX && scales.is_sorted() {
         true => Ok(()),
@@ -443,7 +442,7 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
         block.verify(path)?;
     }
     input.footer()?;
-    let summary = header.summary.ok_or_else(|| DiskError::EarlyBackup { path: path.to_owned() })?;
+    let summary = header.summary;
     let Summary { revision, changed_at_ms, level, .. } = summary;
     let applied = header.applied.map_or(0, |id| id.index);
     let impossible = if revision > BACKUP_REVISION_MAX || revision.0 != applied {
@@ -460,8 +459,7 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
 
 /// Reads and verifies only the header of a file, and returns its summary.
 pub(super) fn summary(path: &Path, file: &File) -> Result<Summary, DiskError> {
-    let header = Checked::new(path, file).header()?;
-    header.summary.ok_or_else(|| DiskError::EarlyBackup { path: path.to_owned() })
+    Ok(Checked::new(path, file).header()?.summary)
 }
 
 /// Reads all records. One thread reads the file, others verify and decode a block each, and the

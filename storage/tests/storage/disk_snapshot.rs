@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use roster_registry::access::SessionKey;
 use roster_registry::catalog::{Record, Restore, recomputed_hash};
 use roster_registry::command::{
-    Command, Condition, CoveredApps, Deregister, EncodedCommand, LEVEL, Profile, Proposal, PutRing,
-    PutShardSet, RaiseLevel, Rebalance, Register, ShardSetConfig, Stamp,
+    Command, Condition, CoveredApps, Deregister, EncodedCommand, Profile, Proposal, PutRing,
+    PutShardSet, Rebalance, Register, ShardSetConfig, Stamp,
 };
 use roster_registry::events::Change;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, ShardSetName};
@@ -305,8 +305,6 @@ async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_resto
     let [earlier, first, second] = [(); 3].map(|()| tempfile::tempdir().expect("a folder"));
     let mut machine = filled(earlier.path(), 1).await;
     apply(&mut machine, (2..400).map(work).chain((400..3000).map(register)).collect()).await;
-    let upgrade = RaiseLevel { level: LEVEL, session_key: SessionKey::new([1; 16]) };
-    apply(&mut machine, vec![proposed(3000, &Command::RaiseLevel(upgrade))]).await;
     let version = machine.published().load();
     let backup = earlier.path().join("backup");
     write_backup(fs::File::create(&backup).expect("a file"), &version).expect("it is written");

@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 use roster_api::registry::*;
 use roster_api::{ApiOptions, ApiService, ClientConnection, InUse, service};
 use roster_registry::access::{Access, Author, SessionKey};
-use roster_registry::catalog::{At, Catalog};
+use roster_registry::catalog::{At, Catalog, CatalogBuilder, Record};
 use roster_registry::command::{
-    AppPolicy, Command, Condition, EncodedCommand, LEVEL, Outcome, PutApp, RaiseLevel, Rebalance,
+    AppPolicy, Command, Condition, EncodedCommand, LEVEL, Outcome, PutApp, Rebalance,
     Stamp,
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
@@ -163,6 +163,18 @@ impl SingleNode {
         outcome.expect("an answer").result.expect("a plan");
     }
 
+    /// Gives the state a key that signs session ids, as every real cluster has one. Without it,
+    /// session ids are plain numbers, which tests can write down.
+    pub fn sign_session_ids(&self) {
+        let mut version = self.version.lock();
+        let mut builder = CatalogBuilder::default();
+        let others = version.catalog.records().filter(|it| !matches!(it, Record::SessionKey(_)));
+        for record in others.chain([Record::SessionKey(SessionKey::new([7; 16]))]) {
+            builder.add(record).expect("it is consistent");
+        }
+        *version = Arc::new(Version::new(builder.finish(), version.revision()));
+    }
+
     fn check(&self) -> Result<(), Unavailable> {
         self.fail.lock().clone().map_or(Ok(()), Err)
     }
@@ -232,15 +244,6 @@ impl SingleNode {
 
 #[async_trait]
 impl Administration for SingleNode {
-    async fn raise_level(
-        &self,
-        level: u32,
-        author: Option<Author>,
-    ) -> Result<Outcome, Unavailable> {
-        let session_key = SessionKey::new([7; 16]);
-        self.propose(Command::RaiseLevel(RaiseLevel { level, session_key }), author).await
-    }
-
     async fn change_node(
         &self,
         node: NodeId,
