@@ -248,8 +248,8 @@ tests:
             exp_annotations:
               summary: Roster cluster c evicts expired instances 29.8s after the end of their TTL
               description: >-
-                Clients still see dead instances during this time. Either more instances expire than --eviction-rate
-                allows per second, or the leader is overloaded: check its CPU and disk.
+                Clients still see dead instances during this time. Either more instances expire than the 10,000 that are
+                evicted per second, or the leader is overloaded: check its CPU and disk.
 
   # Two nodes with different states at the same index.
   - interval: 15s
@@ -298,7 +298,7 @@ tests:
               summary: Roster node a closes watchers that cannot keep up
               description: >-
                 These clients read too slowly, or resume from changes that are no longer kept, and may have to list
-                everything again. Check the clients. To keep more changes, raise --watch-queue, --watch-cache-mib and
+                everything again. Check the clients. To keep more changes, raise --watch-cache-mib and
                 --history-mib.
       - eval_time: 25m
         alertname: RosterHeartbeatsRefused

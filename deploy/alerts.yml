@@ -116,7 +116,7 @@ groups:
         annotations:
           summary: "Roster cluster {{ $labels.cluster }} evicts expired instances {{ $value | humanizeDuration }} after the end of their TTL"
           description: >-
-            Clients still see dead instances during this time. Either more instances expire than --eviction-rate allows per
+            Clients still see dead instances during this time. Either more instances expire than the 10,000 that are evicted per
             second, or the leader is overloaded: check its CPU and disk.
 
       - alert: RosterHeartbeatsRefused
@@ -214,7 +214,7 @@ groups:
           summary: "Roster node {{ $labels.instance }} closes watchers that cannot keep up"
           description: >-
             These clients read too slowly, or resume from changes that are no longer kept, and may have to list everything again.
-            Check the clients. To keep more changes, raise --watch-queue, --watch-cache-mib and --history-mib.
+            Check the clients. To keep more changes, raise --watch-cache-mib and --history-mib.
 
       - alert: RosterHistoryOff
         # Nodes with --history-mib 0 keep no history on purpose, so they raise no alert.

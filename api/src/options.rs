@@ -5,6 +5,9 @@ use serde_json::{Map, Value};
 
 use crate::http::traffic::Traffic;
 
+/// Maximum size of a request body: twice that of a batch of 5,000 typical registrations.
+const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
+
 /// Handling of requests without a token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Authentication {
@@ -47,8 +50,7 @@ impl Default for ApiOptions {
         Self {
             authentication: Authentication::default(),
             host_names: None,
-            // Twice the size of a batch of 5,000 typical registrations.
-            body_bytes_max: 4 * 1024 * 1024,
+            body_bytes_max: BODY_BYTES_MAX,
             limits: NodeLimits::default(),
             sentinel: SentinelSettings::default(),
             eureka: false,

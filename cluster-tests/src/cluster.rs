@@ -84,11 +84,11 @@ impl Plan {
         self
     }
 
-    /// Makes nodes write a snapshot after every `entries` log entries, and keep the last `kept`
-    /// entries in the log.
+    /// Makes nodes write a snapshot after every `entries` log entries. They keep a fifth as many in
+    /// the log.
     #[must_use]
-    pub fn snapshot_every(self, entries: u64, kept: u64) -> Self {
-        self.set("--snapshot-every", entries).set("--snapshot-catchup-entries", kept)
+    pub fn snapshot_every(self, entries: u64) -> Self {
+        self.set("--snapshot-every", entries)
     }
 
     /// Places the data directory of a node under `path`.

@@ -104,8 +104,8 @@ fn a_boolean_variable_accepts_yes_no_and_digits() {
 fn config_show_names_the_origin_of_each_value() {
     let folder = Folder::new();
     let file =
-        folder.file(&format!("{WHOLE}client_threads = 2\nraft_threads = 2\nlog = \"warn\"\n"));
-    let variables = [("ROSTER_CLIENT_THREADS", "3"), ("ROSTER_LOG", "debug")];
+        folder.file(&format!("{WHOLE}max_watchers = 2\nhistory_mib = 2\nlog = \"warn\"\n"));
+    let variables = [("ROSTER_MAX_WATCHERS", "3"), ("ROSTER_LOG", "debug")];
     let output = config(&["show", "--log", "trace"], &file, &variables);
     let output = text(&output.stdout);
     let line = |key: &str| {
@@ -114,8 +114,8 @@ fn config_show_names_the_origin_of_each_value() {
         line.map(|part| part.trim().to_owned()).collect::<Vec<_>>().join(" from ")
     };
     let in_file = format!("file {}", file.display());
-    assert_eq!(line("raft_threads"), format!("raft_threads = 2 from {in_file}"));
-    assert_eq!(line("client_threads"), "client_threads = 3 from environment ROSTER_CLIENT_THREADS");
+    assert_eq!(line("history_mib"), format!("history_mib = 2 from {in_file}"));
+    assert_eq!(line("max_watchers"), "max_watchers = 3 from environment ROSTER_MAX_WATCHERS");
     assert_eq!(line("log"), r#"log = "trace" from flag --log"#);
     assert!(!output.contains("default"), "{output}");
 

@@ -18,7 +18,7 @@ const RACES: u64 = 20;
 
 #[tokio::test]
 async fn documents_survive_a_crash_of_all_nodes() {
-    let mut cluster = three_nodes().snapshot_every(20, 5).start().await;
+    let mut cluster = three_nodes().snapshot_every(20).start().await;
     let client = cluster.client();
     let newest_of = |node| newest_snapshot(&cluster.data_dir(node).join("snapshots"));
     let first = newest_of(1);

@@ -27,7 +27,7 @@ const TTL: &str = "5s";
 /// loads its state.
 #[tokio::test]
 async fn a_loading_node_accepts_heartbeats_and_refuses_other_requests() {
-    let mut cluster = three_nodes().snapshot_every(20, 5).start().await;
+    let mut cluster = three_nodes().snapshot_every(20).start().await;
     let client = cluster.client();
     let (leader, others) = cluster.leader_and_followers().await;
     register_many(&client.at(leader)).await;

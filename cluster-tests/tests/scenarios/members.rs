@@ -59,7 +59,7 @@ async fn a_cluster_grows_from_one_node_to_three_and_outlives_the_first() {
 
 #[tokio::test]
 async fn a_cluster_with_frequent_snapshots_grows_and_outlives_its_first_node() {
-    grows_and_outlives_the_first_node(three_nodes().snapshot_every(50, 10)).await;
+    grows_and_outlives_the_first_node(three_nodes().snapshot_every(50)).await;
 }
 
 async fn grows_and_outlives_the_first_node(plan: Plan) {

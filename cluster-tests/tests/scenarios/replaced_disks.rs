@@ -14,7 +14,7 @@ const INSTANCES: usize = 200;
 /// Returns the plan of a cluster whose nodes write snapshots often and keep few log entries. A node
 /// with a new disk can then catch up only from a snapshot.
 fn few_entries_kept() -> Plan {
-    three_nodes().snapshot_every(50, 10)
+    three_nodes().snapshot_every(50)
 }
 
 async fn fill(at: &[u64], client: &Client, history: &History, app: &str) {

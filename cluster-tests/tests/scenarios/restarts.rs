@@ -21,7 +21,7 @@ const INSTANCES: usize = 30;
 
 #[tokio::test]
 async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
-    let mut cluster = three_nodes().snapshot_every(20, 5).start().await;
+    let mut cluster = three_nodes().snapshot_every(20).start().await;
     let client = cluster.client();
     let history = History::new();
     // Register all instances at the same time, so that none expires before the crash.

@@ -25,7 +25,7 @@ const USAGE: Option<i32> = Some(2);
 const FAILED: Option<i32> = Some(1);
 
 fn one_node() -> Plan {
-    three_nodes().nodes(1).snapshot_every(50, 10)
+    three_nodes().nodes(1).snapshot_every(50)
 }
 
 /// A single node that is expected to exit by itself.

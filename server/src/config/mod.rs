@@ -29,8 +29,14 @@ use crate::logging;
 use crate::node::runtimes::ThreadCounts;
 use crate::watch::WatchLimits;
 
-/// Maximum size of the changes queued for one watcher.
+/// Maximum number and size of the changes queued for one watcher. A watcher that falls further
+/// behind catches up from the watch cache or the history.
+const WATCH_QUEUE_CHANGES_MAX: usize = 1_024;
 const WATCH_QUEUE_BYTES_MAX: u64 = 4 << 20;
+
+/// A watcher's queue is at least this many times smaller than the watch cache, so that a node with
+/// a small cache has small queues, too.
+const WATCH_QUEUES_PER_CACHE: u64 = 16;
 
 /// Name of the admin socket in the data folder.
 const ADMIN_SOCKET: &str = "admin.sock";
@@ -64,7 +70,6 @@ pub struct Config {
     /// Time for which a Raft voter may fail to answer before a standby (a non-voting node) takes
     /// its place.
     pub replace_voter_after: Duration,
-    pub rebalance: RebalanceDelays,
     pub self_preservation: SelfPreservationSettings,
     pub lease_reads: bool,
     /// Heartbeat requests per second, over all nodes, above which the cluster lengthens all TTLs
@@ -79,10 +84,8 @@ pub struct Config {
     pub watch: WatchLimits,
     /// Limits of the event history on disk; `None` if the node keeps no history.
     pub history: Option<HistoryLimits>,
-    pub snapshot_catchup_entries: u64,
     pub disk_reserve_bytes: u64,
     pub request_timeout: Duration,
-    pub body_limit: usize,
     pub in_flight_bytes_max: u64,
     pub state_bytes_max: u64,
     pub sentinel: SentinelSettings,
@@ -101,15 +104,6 @@ pub enum Security {
     Transition { certs: PathBuf },
     /// The ports require TLS, and every call needs a token.
     Secured { certs: PathBuf },
-}
-
-/// Delays before the shards of a set are reassigned. `after_loss` counts from the loss of a worker,
-/// `after_gain` from the first change of any kind, such as a new worker or shard. The delay that
-/// ends first triggers the reassignment.
-#[derive(Clone, Copy, Debug)]
-pub struct RebalanceDelays {
-    pub after_loss: Duration,
-    pub after_gain: Duration,
 }
 
 /// Initial members of the cluster: id and peer address of each.
@@ -253,26 +247,20 @@ impl Settings {
             restore_grace: self.restore_grace.map(|grace| grace.0),
             election_timeout: self.election_timeout()?.0,
             replace_voter_after: self.replace_voter_after()?.0,
-            rebalance: self.rebalance()?,
             self_preservation: SelfPreservationSettings {
                 threshold_percent: self.self_preservation_threshold()?,
                 app_threshold_percent: self.self_preservation_app_threshold()?,
                 window_ms: millis(self.self_preservation_window()?),
                 min_instances: self.self_preservation_min_instances()?,
                 evict_within_ms: millis(self.self_preservation_evict_within()?),
-                rate: self.eviction_rate()?,
+                ..SelfPreservationSettings::default()
             },
             lease_reads: self.lease_reads()?,
             max_heartbeats_per_second: self.max_heartbeats_per_second()?,
             ttl_scale_down_delay: self.ttl_scale_down_delay()?.0,
             snapshot_every: self.snapshot_every()?,
             snapshot_every_bytes: self.snapshot_every_mib()? << 20,
-            snapshot_catchup_entries: self.snapshot_catchup_entries()?,
-            threads: ThreadCounts {
-                core: self.raft_threads()? as usize,
-                clients: self.client_threads()? as usize,
-                background: self.background_threads()? as usize,
-            },
+            threads: ThreadCounts::of_this_machine(),
             connections_max: self.max_connections()? as usize,
             history: match self.history_mib()? << 20 {
                 0 => None,
@@ -280,18 +268,9 @@ impl Settings {
                     Some(HistoryLimits { bytes_max, age_max_ms: millis(self.history_retention()?) })
                 }
             },
-            watch: WatchLimits {
-                watchers_max: self.max_watchers()? as usize,
-                queue_changes_max: self.watch_queue()? as usize,
-                queue_bytes_max: WATCH_QUEUE_BYTES_MAX,
-                cache: WatchCacheLimits {
-                    changes_max: self.watch_cache_size()? as usize,
-                    bytes_max: self.watch_cache_mib()? << 20,
-                },
-            },
+            watch: self.watch()?,
             disk_reserve_bytes: self.disk_reserve_mib()? << 20,
             request_timeout: self.request_timeout()?.0,
-            body_limit: (self.body_limit_kib()?.max(1) as usize) << 10,
             in_flight_bytes_max: self.max_in_flight_mib()? << 20,
             state_bytes_max: self.max_state_mib()? << 20,
             sentinel: self.sentinel()?,
@@ -349,17 +328,17 @@ impl Settings {
         }
     }
 
-    fn rebalance(&mut self) -> Result<RebalanceDelays, ConfigError> {
-        let is_given = self.rebalance_after_loss.is_some();
-        let (loss, gain) = (self.rebalance_after_loss()?, self.rebalance_after_gain()?);
-        if loss.0 > gain.0 {
-            if is_given {
-                let problem = "must not be above --rebalance-after-gain";
-                return Err(wrong("--rebalance-after-loss", problem));
-            }
-            self.rebalance_after_loss = Some(gain);
-        }
-        Ok(RebalanceDelays { after_loss: loss.0.min(gain.0), after_gain: gain.0 })
+    fn watch(&mut self) -> Result<WatchLimits, ConfigError> {
+        let cache = WatchCacheLimits {
+            changes_max: self.watch_cache_size()? as usize,
+            bytes_max: self.watch_cache_mib()? << 20,
+        };
+        Ok(WatchLimits {
+            watchers_max: self.max_watchers()? as usize,
+            queue_changes_max: WATCH_QUEUE_CHANGES_MAX,
+            queue_bytes_max: WATCH_QUEUE_BYTES_MAX.min(cache.bytes_max / WATCH_QUEUES_PER_CACHE),
+            cache,
+        })
     }
 
     /// Resolves the settings for Sentinel's dashboard. Treats the values as Sentinel itself does: 0
@@ -430,7 +409,6 @@ fn millis(span: Span) -> u64 {
 mod tests {
     use roster_registry::limits::{TTL_MS_MAX, TTL_MS_MIN};
 
-    use super::settings::BODY_LIMIT_KIB_MAX;
     use super::*;
 
     /// Example file that users copy.
@@ -438,16 +416,13 @@ mod tests {
 
     /// Settings whose defaults depend on the machine or on other settings; the example shows sample
     /// values.
-    const MACHINE_DEPENDENT: [&str; 10] = [
+    const MACHINE_DEPENDENT: [&str; 7] = [
         "node_id",
         "data_dir",
         "admin_socket",
         "cluster",
         "advertise_api",
         "advertise_peer",
-        "client_threads",
-        "raft_threads",
-        "background_threads",
         "max_connections",
     ];
 
@@ -579,16 +554,6 @@ mod tests {
         let mut settings = Settings { max_heartbeats_per_second: Some(u64::MAX), ..given() };
         let rate = settings.resolve().expect("complete").max_heartbeats_per_second;
         assert!(rate.checked_mul(1_000).is_some(), "{rate}");
-    }
-
-    #[test]
-    fn a_body_limit_that_peers_would_refuse_is_an_error() {
-        let with = |kib| Settings { body_limit_kib: Some(kib), ..given() }.resolve();
-        assert_eq!(with(BODY_LIMIT_KIB_MAX).expect("it fits").body_limit, 32 << 20);
-        for too_much in [BODY_LIMIT_KIB_MAX + 1, u64::MAX] {
-            let error = with(too_much).expect_err("it does not fit").to_string();
-            assert!(error.contains("--body-limit-kib") && error.contains("32768"), "{error}");
-        }
     }
 
     #[test]

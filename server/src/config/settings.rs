@@ -21,11 +21,6 @@ pub(super) const PREFIX: &str = "ROSTER_";
 /// cap, so that calculations with it cannot overflow.
 const COUNT_MAX: u64 = 1_000_000_000;
 
-/// Maximum of `--body-limit-kib`. Nodes forward requests to the leader in batches, and a batch may
-/// exceed its size limit by one request body. With this maximum, such a batch still fits into the
-/// 64 MiB that a node accepts in one call from a peer.
-pub(super) const BODY_LIMIT_KIB_MAX: u64 = 32 * 1024;
-
 /// File descriptors kept free of client connections: for the Raft log, snapshots, the history,
 /// peers, and the connections that are refused because there are too many.
 const FILES_RESERVED: u64 = 512;
@@ -215,17 +210,6 @@ settings! {
     self_preservation_min_instances: u64 as "INSTANCES" = 10, at_least(0);
     /// Period over which self-preservation spreads the removal of expired instances
     self_preservation_evict_within: Span as "DURATION" = "15m", duration_in("1s", Some("24h"));
-    /// Maximum number of expired instances removed per second in normal operation, outside of
-    /// self-preservation
-    eviction_rate: u64 as "INSTANCES" = 10_000, at_least(1);
-
-    ["Shard sets"]
-    /// Delay between a worker leaving a shard set and the reassignment of its shards. Workers that
-    /// leave within it are handled together
-    rebalance_after_loss: Span as "DURATION" = "200ms";
-    /// Delay before a shard set assigns new shards, or gives shards to a new worker. Must not be
-    /// shorter than --rebalance-after-loss
-    rebalance_after_gain: Span as "DURATION" = "1s";
 
     ["Disk"]
     /// Raft log entries after which a new snapshot of the state is written
@@ -233,9 +217,6 @@ settings! {
     /// Also write a snapshot when the Raft log has grown by this many MiB or by the size of the
     /// last snapshot, whichever is larger
     snapshot_every_mib: u64 as "MIB" = 128, at_least(1);
-    /// Raft log entries kept after a snapshot that contains them, so that slow nodes can catch up
-    /// from the log instead of receiving the whole snapshot
-    snapshot_catchup_entries: u64 as "ENTRIES" = 10_000, at_least(0);
     /// Free disk space, in MiB, below which this node accepts no writes. The cluster keeps working
     /// while a majority of the nodes has space
     disk_reserve_mib: u64 as "MIB" = 256, at_least(0);
@@ -247,8 +228,6 @@ settings! {
     ["Limits"]
     /// Time after which a request is answered 503 or 504
     request_timeout: Span as "DURATION" = "5s", duration_in("100ms", None);
-    /// Maximum size of a request body, KiB
-    body_limit_kib: u64 as "KIB" = 4096, between(0, BODY_LIMIT_KIB_MAX);
     /// Maximum size of the requests that this node is serving and of the answers that it is
     /// sending, MiB
     max_in_flight_mib: u64 as "MIB" = 256, at_least(1);
@@ -260,23 +239,12 @@ settings! {
         connections_max().min(50_000), connections;
     /// Maximum open watches and long polls on this node
     max_watchers: u64 as "COUNT" = 20_000, at_least(1);
-    /// Changes buffered for each watcher. A watcher that falls further behind catches up from the
-    /// watch cache or the history
-    watch_queue: u64 as "CHANGES" = 1_024, at_least(1);
     /// Size of the watch cache: the number of changes kept in memory so that interrupted watches
     /// can resume
     watch_cache_size: u64 as "CHANGES" = "65536, at least 64" => 65_536, at_least(64);
     /// Maximum size of the watch cache, MiB. Changes that are also in the history on disk take only
     /// an eighth of it
     watch_cache_mib: u64 as "MIB" = 64, at_least(1);
-    /// Threads that serve clients
-    client_threads: u64 as "COUNT" = "half of the cores" => cores(2), at_least(1);
-    /// Threads for Raft and for traffic between nodes; client requests never run on them, and disk
-    /// writes have threads of their own
-    raft_threads: u64 as "COUNT" = "a quarter of the cores, at most 4" => cores(4).min(4),
-        at_least(1);
-    /// Low-priority threads for searches, long lists and reads of the history
-    background_threads: u64 as "COUNT" = "a quarter of the cores" => cores(4), at_least(1);
 
     ["Alibaba Sentinel"]
     /// Time without a heartbeat after which a machine (an instance that Sentinel's agent
@@ -353,15 +321,6 @@ fn duration_in(least: &str, most: Option<&str>) -> impl Fn(Span) -> Result<Span,
             None => Err(format!("must be at least {least}")),
         }
     }
-}
-
-/// Returns the number of cores divided by `share`, at least one. More threads than cores waste CPU
-/// time, because they keep waking each other. With three nodes on two cores, for example, a
-/// registration takes a quarter less CPU time if each node has one thread for all requests instead
-/// of two.
-fn cores(share: u64) -> u64 {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    (cores as u64 / share).max(1)
 }
 
 /// Returns the maximum number of client connections that leaves enough file descriptors for the

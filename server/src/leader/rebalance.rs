@@ -1,9 +1,8 @@
 //! Runs on the leader, and proposes a rebalance of a shard set when its workers or shards changed.
 //! A rebalance computes a new assignment of the shards to the workers.
 //!
-//! A rebalance is delayed, so that a thousand registrations cost only one. By default, the delay is
-//! one second from the first change, such as a new worker or shard. If a worker dies and leaves
-//! shards unassigned, the delay is only 200 ms.
+//! A rebalance is delayed, so that a thousand registrations cost only one. The delay is shorter
+//! if a worker dies and leaves shards unassigned.
 //!
 //! This module only decides *when* to rebalance. The state machine computes the assignment, from
 //! the replicated state alone.
@@ -18,20 +17,26 @@ use roster_registry::shards::RebalanceReason;
 use tokio::time::{Instant, sleep};
 
 use super::Leader;
-use crate::config::RebalanceDelays;
+
+/// Delay between the loss of a worker and the rebalance. Workers that leave within it are handled
+/// together.
+const AFTER_LOSS: Duration = Duration::from_millis(200);
+
+/// Delay between the first change of any kind, such as a new worker or shard, and the rebalance.
+const AFTER_CHANGE: Duration = Duration::from_secs(1);
 
 /// Delay between a change of the state and the next check for shard sets that need a rebalance.
 /// While a set waits for its rebalance, this is also the interval between checks.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Proposes rebalances of shard sets whenever this node leads, until the node stops.
-pub async fn run(leader: Arc<Leader>, delays: RebalanceDelays) {
-    leader.in_each_term(|term| lead(&leader, term, delays)).await;
+pub async fn run(leader: Arc<Leader>) {
+    leader.in_each_term(|term| lead(&leader, term)).await;
 }
 
 /// Proposes rebalances during one leadership. Waits for the outcome of each before it proposes the
 /// next.
-async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
+async fn lead(leader: &Leader, term: u64) {
     let mut waiting = Waiting::default();
     let mut changes = leader.changes();
     changes.mark_changed();
@@ -48,7 +53,7 @@ async fn lead(leader: &Leader, term: u64, delays: RebalanceDelays) {
             .catalog
             .shard_sets()
             .filter_map(|(name, set)| Some((name, set.table.rebalance_due()?)));
-        let sets = waiting.due(Instant::now(), delays, rebalance_due);
+        let sets = waiting.due(Instant::now(), rebalance_due);
         if !sets.is_empty() {
             leader.submit_and_wait(term, &Command::Rebalance(Rebalance { sets })).await;
             // Check again in any case. If the command failed, the state has not changed, so nothing
@@ -74,7 +79,6 @@ impl Waiting {
     fn due<'a>(
         &mut self,
         now: Instant,
-        delays: RebalanceDelays,
         rebalance_due: impl Iterator<Item = (&'a ShardSetName, RebalanceReason)>,
     ) -> Vec<ShardSetName> {
         let before = std::mem::take(&mut self.0);
@@ -87,8 +91,8 @@ impl Waiting {
                 RebalanceReason::PlanInputChanged => {}
             }
             let over = |since: Instant, delay| now.duration_since(since) >= delay;
-            if over(since.change, delays.after_gain)
-                || since.loss.is_some_and(|loss| over(loss, delays.after_loss))
+            if over(since.change, AFTER_CHANGE)
+                || since.loss.is_some_and(|loss| over(loss, AFTER_LOSS))
             {
                 due.push(name.clone());
             } else {
@@ -103,11 +107,6 @@ impl Waiting {
 mod tests {
     use super::*;
 
-    const DELAYS: RebalanceDelays = RebalanceDelays {
-        after_loss: Duration::from_millis(200),
-        after_gain: Duration::from_secs(1),
-    };
-
     fn plan_times(at_ms: &[(u64, Option<RebalanceReason>)]) -> Vec<u64> {
         let set: ShardSetName = "poll".parse().expect("a name");
         let (begin, mut waiting) = (Instant::now(), Waiting::default());
@@ -115,7 +114,7 @@ mod tests {
         for (ms, rebalance_due) in at_ms {
             let now = begin + Duration::from_millis(*ms);
             let each = rebalance_due.iter().map(|rebalance_due| (&set, *rebalance_due));
-            if !waiting.due(now, DELAYS, each).is_empty() {
+            if !waiting.due(now, each).is_empty() {
                 planned.push(*ms);
             }
         }

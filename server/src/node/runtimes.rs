@@ -21,12 +21,32 @@ const BACKGROUND_NICE: i32 = 10;
 /// service manager kills the process.
 const LAST_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum number of core threads. Disk writes have threads of their own.
+const CORE_THREADS_MAX: usize = 4;
+
 /// Number of worker threads in each of the node's three tokio runtimes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThreadCounts {
     pub core: usize,
     pub clients: usize,
     pub background: usize,
+}
+
+impl ThreadCounts {
+    /// Returns the counts for the cores that this process may use: half of them serve clients, and
+    /// each of the other groups gets a quarter.
+    pub fn of_this_machine() -> Self {
+        Self { core: cores(4).min(CORE_THREADS_MAX), clients: cores(2), background: cores(4) }
+    }
+}
+
+/// Returns the number of cores divided by `share`, at least one. More threads than cores waste CPU
+/// time, because they keep waking each other. With three nodes on two cores, for example, a
+/// registration takes a quarter less CPU time if each node has one thread for all requests instead
+/// of two.
+fn cores(share: usize) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    (cores / share).max(1)
 }
 
 /// The three tokio runtimes of a node. Dropping this value ends their threads.

@@ -243,7 +243,6 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
     };
     roster_api::ApiOptions {
         traffic: node.traffic.clone(),
-        body_bytes_max: config.body_limit,
         limits: roster_api::NodeLimits {
             connections: config.connections_max as u64,
             watches: config.watch.watchers_max as u64,
@@ -258,6 +257,7 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
         host_names: config.host_names.clone(),
         settings: config.settings.clone(),
         log: crate::logging::recent::lines,
+        ..roster_api::ApiOptions::default()
     }
 }
 
@@ -309,7 +309,7 @@ async fn join_cluster(
     let (limits, asks) = (TtlScalingLimits::new(config), running.clone());
     let calls_of_all = move || asks.clone().heartbeat_calls();
     tasks.spawn(ttl_scaling::run(leader.clone(), limits, calls_of_all));
-    tasks.spawn(rebalance::run(leader.clone(), config.rebalance));
+    tasks.spawn(rebalance::run(leader.clone()));
     let candidacy = running.candidacy.clone();
     tasks.spawn(candidacy.clone().follow_membership());
     tasks.spawn(candidacy.clone().control_election_timer(config.election_timeout));

@@ -15,6 +15,11 @@ use crate::leader::Leader;
 /// Time limit for sending a whole snapshot to a slow node.
 const SNAPSHOT_TRANSFER: Duration = Duration::from_secs(600);
 
+/// Maximum number of log entries that are kept after a snapshot contains them, so that slow nodes
+/// can catch up from the log instead of receiving the whole snapshot. Up to this limit, a fifth of
+/// the entries between two snapshots is kept.
+const CATCH_UP_ENTRIES_MAX: u64 = 10_000;
+
 /// Number of Raft heartbeats that the leader sends to each node per election timeout.
 const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
 
@@ -41,7 +46,7 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         install_snapshot_timeout: ms(SNAPSHOT_TRANSFER),
         // Snapshots are triggered by the maintenance loop, staggered by node.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: config.snapshot_catchup_entries,
+        max_in_snapshot_log_to_keep: (config.snapshot_every / 5).min(CATCH_UP_ENTRIES_MAX),
         // openraft purges the log only once this many entries can be removed. The cap at
         // `snapshot_every` lets it purge after each snapshot, even if snapshots are frequent.
         purge_batch_size: config.snapshot_every.min(1_024),

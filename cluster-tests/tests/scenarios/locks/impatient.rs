@@ -39,7 +39,7 @@ async fn holders_that_give_up_on_nodes_lose_no_hold_under_mixed_faults() {
     let mut seed = Seed::from_env("holders_that_give_up");
     let binary = given("ROSTER_SOAK_BINARY", env!("CARGO_BIN_EXE_roster-under-test").to_owned());
     // With snapshots, a node restarts as fast at the end of a long run as at its beginning.
-    let plan = Plan::new(binary).snapshot_every(1_000, 100);
+    let plan = Plan::new(binary).snapshot_every(1_000);
     let mut cluster = plan.apart(Duration::ZERO).start().await;
     let end = Instant::now() + given("ROSTER_SOAK_LASTS", Span(Duration::from_secs(20))).0;
     let (direct, client) = (cluster.client(), cluster.client_through_network());

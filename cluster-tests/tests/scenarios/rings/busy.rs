@@ -34,7 +34,7 @@ const SNAPSHOT_EVERY: u64 = 20;
 const DEATHS_MAX: u32 = 5;
 
 /// Number of entries that a node keeps in its Raft log although its snapshot already covers them.
-const LOG_KEPT: u64 = 5;
+const LOG_KEPT: u64 = SNAPSHOT_EVERY / 5;
 
 /// Limits after which `RotatingWatch` moves to the next node: a number of received lines, or a time
 /// without any line.
@@ -47,7 +47,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     let mut seed = Seed::from_env("every_ring_epoch_has_one_assignment");
-    let plan = three_nodes().snapshot_every(SNAPSHOT_EVERY, LOG_KEPT);
+    let plan = three_nodes().snapshot_every(SNAPSHOT_EVERY);
     let mut cluster = plan.start().await;
     let client = cluster.client();
     let (watch_history, ring_history) = (WatchHistory::new(), RingHistory::new());

@@ -24,7 +24,6 @@ fn few_changes_kept() -> Plan {
     three_nodes()
         .set("--watch-cache-size", KEPT)
         .set("--watch-cache-mib", 1)
-        .set("--watch-queue", 1)
         .set("--history-mib", 0)
 }
 

@@ -17,7 +17,7 @@ use crate::{newest_snapshot, three_nodes};
 const CHANGES: usize = 120;
 
 fn little_in_memory() -> Plan {
-    three_nodes().set("--watch-cache-size", 64).snapshot_every(40, 5)
+    three_nodes().set("--watch-cache-size", 64).snapshot_every(40)
 }
 
 fn history_of(cluster: &Cluster, node: u64) -> PathBuf {

@@ -23,7 +23,7 @@ const SLEEPS_MAX: usize = 5;
 
 #[tokio::test]
 async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_events() {
-    let cluster = three_nodes().snapshot_every(40, 5).start().await;
+    let cluster = three_nodes().snapshot_every(40).start().await;
     let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
     let (asleep, awake) = (followers[0], followers[1]);

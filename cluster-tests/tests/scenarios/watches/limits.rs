@@ -82,7 +82,8 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
     // The election timeout is long because the removal takes seconds in a debug build on a busy
     // machine, and must not cause an election.
     let plan = three_nodes().set("--election-timeout", "2500ms");
-    let cluster = plan.set("--watch-queue", 1).start().await;
+    // A watcher's queue holds a sixteenth of the cache, which is less than the removal.
+    let cluster = plan.set("--watch-cache-mib", 16).start().await;
     let client = cluster.client();
     let (writer, _) = cluster.leader_and_followers().await;
     let at = client.at(writer);

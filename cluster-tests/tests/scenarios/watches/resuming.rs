@@ -31,7 +31,7 @@ const KEPT: usize = 400;
 async fn resumed_watches_deliver_one_history_despite_failures() {
     let mut seed = Seed::from_env("resumed_watches");
     let mut cluster =
-        three_nodes().set("--watch-cache-size", KEPT).snapshot_every(100, 20).start().await;
+        three_nodes().set("--watch-cache-size", KEPT).snapshot_every(100).start().await;
     let client = cluster.client();
     let watch_history = WatchHistory::new();
     let watching = Watching::start(&cluster, &watch_history, &mut seed);

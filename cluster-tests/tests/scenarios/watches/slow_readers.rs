@@ -29,13 +29,14 @@ const AT_ONCE: usize = 48;
 /// Limit for the memory that all slow clients together may cost a node.
 const EXTRA_BYTES_MAX: u64 = 6 * MIB;
 
+/// A watcher's queue holds a sixteenth of the watch cache: here, a few of the large changes.
 fn small_queues() -> Plan {
-    three_nodes().set("--watch-queue", 16)
+    three_nodes().set("--watch-cache-mib", 16)
 }
 
 #[tokio::test]
 async fn stalled_watchers_cost_little_memory_and_learn_that_they_missed_events() {
-    let cluster = small_queues().set("--watch-cache-mib", 1).set("--history-mib", 0).start().await;
+    let cluster = three_nodes().set("--watch-cache-mib", 1).set("--history-mib", 0).start().await;
     let (client, watch_history) = (cluster.client(), WatchHistory::new());
     let (writer, followers) = cluster.leader_and_followers().await;
     let (watched, unwatched) = (followers[0], followers[1]);
