@@ -35,7 +35,7 @@ pub use http::{token_expiry, traffic};
 pub use options::{ApiOptions, Authentication, NodeLimits, SentinelSettings};
 
 use http::retry_after::RetryAfter;
-use registry::{Health, Registry};
+use registry::Health;
 
 /// Returns a function that renders the raw HTTP/1 response, an `overloaded` error, for a connection
 /// that exceeds `limit`. The caller then closes the connection. `Retry-After` varies between

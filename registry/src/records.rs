@@ -11,7 +11,7 @@ use smol_str::SmolStr;
 use twox_hash::XxHash64;
 
 use crate::access::{SessionKey, Token};
-use crate::command::{FIRST_LEVEL, AppPolicy, Outcome, OverrideState, ShardSetConfig, Stamp};
+use crate::command::{AppPolicy, FIRST_LEVEL, Outcome, OverrideState, ShardSetConfig, Stamp};
 use crate::compact_map::CompactMap;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::instance_profile::{PackedProfile, Shapes};

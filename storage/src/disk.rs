@@ -66,7 +66,7 @@ pub use snapshot::{Incoming, SnapshotFile};
 pub use snapshot_format::Summary;
 pub use state_machine::{SnapshotBuilder, SnapshotStore, StateMachine};
 
-use crate::version::{Observer, AppliedState};
+use crate::version::{AppliedState, Observer};
 
 /// The subfolder of the Raft log and the vote.
 pub const LOG_DIR: &str = "log";

@@ -103,8 +103,7 @@ fn a_boolean_variable_accepts_yes_no_and_digits() {
 #[test]
 fn config_show_names_the_origin_of_each_value() {
     let folder = Folder::new();
-    let file =
-        folder.file(&format!("{WHOLE}max_watchers = 2\nhistory_mib = 2\nlog = \"warn\"\n"));
+    let file = folder.file(&format!("{WHOLE}max_watchers = 2\nhistory_mib = 2\nlog = \"warn\"\n"));
     let variables = [("ROSTER_MAX_WATCHERS", "3"), ("ROSTER_LOG", "debug")];
     let output = config(&["show", "--log", "trace"], &file, &variables);
     let output = text(&output.stdout);

@@ -514,7 +514,7 @@ impl GuardedRegistry {
         tracing::info!(target: AUDIT, by = by.as_ref().map(TokenName::as_str), "{what}");
     }
 
-    /// See [`Store::propose`](crate::registry::Store::propose).
+    /// See [`crate::registry::Store::propose`].
     pub async fn propose(&self, command: Command) -> Result<Outcome, ApiError> {
         let author = self.author(|grants| command.authorize(grants))?;
         self.budget.check_state(&self.registry.newest().catalog, &command)?;
@@ -548,8 +548,8 @@ impl GuardedRegistry {
         }))
     }
 
-    /// See [`Administration::change_node`](crate::registry::Administration::change_node). The audit line comes first, because the change goes on if the
-    /// client closes its connection.
+    /// See [`crate::registry::Administration::change_node`]. The audit line comes first, because
+    /// the change goes on if the client closes its connection.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
         self.log_audit(&match change {
@@ -559,7 +559,8 @@ impl GuardedRegistry {
         Ok(self.registry.change_node(node, change).await??)
     }
 
-    /// See [`Administration::drain`](crate::registry::Administration::drain). The audit line comes first, as in [`Self::change_node`].
+    /// See [`crate::registry::Administration::drain`]. The audit line comes first, as in
+    /// [`Self::change_node`].
     pub async fn drain(&self, node: NodeId, is_drained: bool) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
         let verb = if is_drained { "drain" } else { "resume" };
@@ -578,7 +579,7 @@ impl GuardedRegistry {
         self.check_grants(|grants| subject.authorize(grants))
     }
 
-    /// See [`Store::read`](crate::registry::Store::read).
+    /// See [`crate::registry::Store::read`].
     pub async fn read(
         &self,
         subject: impl Into<Subject<'_>>,
@@ -607,13 +608,13 @@ impl GuardedRegistry {
         self.registry.newest()
     }
 
-    /// See [`Store::write_backup`](crate::registry::Store::write_backup). The caller must have got `version` by reading
+    /// See [`crate::registry::Store::write_backup`]. The caller must have got `version` by reading
     /// [`Subject::Backup`].
     pub fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
         self.registry.write_backup(out, version)
     }
 
-    /// See [`Events::follow`](crate::registry::Events::follow).
+    /// See [`crate::registry::Events::follow`].
     pub async fn follow(
         &self,
         filter: EventFilter,
@@ -629,14 +630,15 @@ impl GuardedRegistry {
         Ok(feed.map(|feed| claims.attach(feed)))
     }
 
-    /// See [`Events::query_history`](crate::registry::Events::query_history).
+    /// See [`crate::registry::Events::query_history`].
     pub async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, ApiError> {
         self.check_grants(|grants| authorize_events(&query.interest, grants))?;
         self.registry.query_history(query).await.map_err(ApiError::of_read)
     }
 
-    /// Sends one heartbeat with [`Heartbeats::heartbeats`](crate::registry::Heartbeats::heartbeats), and returns the revision and its result. A
-    /// session id in the heartbeat must have passed [`SessionIds::check`].
+    /// Sends one heartbeat with [`crate::registry::Heartbeats::heartbeats`], and returns the
+    /// revision and its result. A session id in the heartbeat must have passed
+    /// [`SessionIds::check`].
     pub async fn heartbeat(
         &self,
         heartbeat: Heartbeat,

@@ -9,7 +9,7 @@ use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Request;
-use roster_api::registry::{Store};
+use roster_api::registry::Store;
 use roster_api::{AccessIssue, ApiOptions, Authentication, ClientConnection, ConnectionKind};
 use roster_registry::access::Author;
 use roster_registry::command::{AppPolicy, Command, Condition, PutApp};

@@ -1,7 +1,7 @@
 //! Self-preservation over HTTP: its status, its alarms, and how operators suspend evictions.
 
 use crate::support::Server;
-use roster_api::registry::{Store};
+use roster_api::registry::Store;
 use roster_registry::command::{
     Command, SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation,
 };

@@ -436,9 +436,7 @@ impl World {
             Kind::DeleteToken(name) => {
                 Command::DeleteToken(DeleteToken { name, condition: Condition::Any })
             }
-            Kind::RaiseLevel => Command::RaiseLevel(RaiseLevel {
-                level: LEVEL,
-            }),
+            Kind::RaiseLevel => Command::RaiseLevel(RaiseLevel { level: LEVEL }),
             Kind::SetVoters(count) => Command::SetVoters(SetVoters { count }),
         }
     }

@@ -14,8 +14,8 @@ use roster_registry::access::SessionKey;
 use roster_registry::catalog::{
     At, Catalog, CatalogBuilder, Record, ShardSetRecord, recomputed_hash,
 };
-use roster_registry::command::{LEVEL, 
-    BatchItem, Command, EncodedCommand, Outcome, QueueExit, Refusal, Reply,
+use roster_registry::command::{
+    BatchItem, Command, EncodedCommand, LEVEL, Outcome, QueueExit, Refusal, Reply,
 };
 use roster_registry::events::Event;
 use roster_registry::names::{InstanceKey, Revision};

@@ -255,9 +255,7 @@ impl<'a> Words<'a> {
                 name: parsed(self.first()?)?,
                 condition: self.condition()?,
             }),
-            "raise-level" => Command::RaiseLevel(RaiseLevel {
-                level: parsed(self.first()?)?,
-            }),
+            "raise-level" => Command::RaiseLevel(RaiseLevel { level: parsed(self.first()?)? }),
             "set-voters" => Command::SetVoters(SetVoters { count: parsed(self.first()?)? }),
             verb => return Err(format!("unknown command: {verb}")),
         })

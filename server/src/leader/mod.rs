@@ -34,9 +34,9 @@ use renew::Renewer;
 use roster_api::registry::{Heartbeat, LastHeartbeat, Renewals, Unavailable};
 use roster_registry::command::{Command, EncodedCommand, Proposal, Stamp};
 use roster_registry::names::{NodeId, Revision, SessionId};
-use roster_storage::raft_types::{LogId, TypeConfig, Vote, alias};
 use roster_registry::version::Version;
-use roster_storage::version::{Published};
+use roster_storage::raft_types::{LogId, TypeConfig, Vote, alias};
+use roster_storage::version::Published;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio_util::task::TaskTracker;
@@ -683,10 +683,10 @@ mod tests {
     use roster_registry::command::{Command, LEVEL, OpenSession, RaiseLevel};
     use roster_registry::events::Change;
     use roster_registry::limits::{COMMAND_BYTES_MAX, TTL_MS_MAX};
+    use roster_registry::version::Version;
     use roster_storage::disk::{Disk, LogOptions};
     use roster_storage::raft_types::PeerNode;
-    use roster_registry::version::Version;
-    use roster_storage::version::{Observer};
+    use roster_storage::version::Observer;
 
     use super::*;
     use crate::raft::leader_becomes;

@@ -10,8 +10,10 @@ use roster_registry::shards;
 use roster_registry::version::Version;
 
 use super::encoder::{Families, NANOSECONDS, family};
-use super::flag;
-use crate::node::raft_node::RaftNode;
+use super::{MetricsSource, flag};
+use crate::node::disk_space::DiskGuard;
+use crate::node::raft_node::{RaftNode, Storage};
+use crate::node::replica::Replica;
 use crate::raft::peers::Purpose;
 
 /// Milliseconds per second.
@@ -24,27 +26,30 @@ const NO_CONVERSION: f64 = 1.0;
 /// hold all 64 bits exactly.
 const HASH_BITS: u64 = (1 << 52) - 1;
 
-pub fn write(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
-    let version = running.map(|running| running.published.load());
+pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
+    let running = source.running.as_deref();
+    let replica = running.map(|running| &*running.replica);
+    let storage = running.map(|running| &running.storage);
+    let version = replica.map(|replica| replica.published.load());
     let version = version.as_deref();
-    raft(running, version, to)?;
-    followers(running, to)?;
-    disk(running, to)?;
-    apply_batches(running, to)?;
+    raft(replica, version, to)?;
+    followers(replica, to)?;
+    disk(storage, replica.map(|replica| &*replica.disk), to)?;
+    apply_batches(storage, to)?;
     state_hash(version, to)?;
     state(version.map(|version| &version.catalog), to)?;
     heartbeats(running, version, to)?;
     expiry(running, version, to)?;
     forwarded(running, to)?;
-    watches(running, to)
+    watches(running, source.keeps_history, to)
 }
 
 fn raft(
-    running: Option<&RaftNode>,
+    replica: Option<&Replica>,
     version: Option<&Version>,
     to: &mut Families<'_>,
 ) -> Result<(), Error> {
-    let number = |of: fn(&RaftNode) -> f64| running.map(of);
+    let number = |of: fn(&Replica) -> f64| replica.map(of);
     to.gauge(
         family("raft_is_leader", "1 if this node is the leader, else 0."),
         number(|r| flag(r.leader_status.is_self())),
@@ -78,8 +83,8 @@ fn raft(
         // microseconds, so an applied index of 0 would show as an enormous lag.
         version.map(|version| version.revision().0 as f64).filter(|applied| *applied > 0.0),
     )?;
-    let members = running.map(|running| {
-        let metrics = running.raft.server_metrics();
+    let members = replica.map(|replica| {
+        let metrics = replica.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         [("voter", membership.voter_ids().count()), ("standby", membership.learner_ids().count())]
@@ -91,15 +96,15 @@ fn raft(
 }
 
 /// Writes the lag of each follower, which only the leader knows.
-fn followers(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
+fn followers(replica: Option<&Replica>, to: &mut Families<'_>) -> Result<(), Error> {
     let mut lags = BTreeMap::new();
-    if let Some(running) = running.filter(|running| running.leader.term().is_some()) {
-        let metrics = running.raft.metrics();
+    if let Some(replica) = replica.filter(|replica| replica.leader.term().is_some()) {
+        let metrics = replica.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or(0);
-        let began_after = running.published.load().catalog.clock().began_after.0;
+        let began_after = replica.published.load().catalog.clock().began_after.0;
         for (node, matched) in metrics.replication.iter().flatten() {
-            if *node != running.config.node_id {
+            if *node != replica.id() {
                 let matched = matched.as_ref().map_or(began_after, |id| id.index);
                 lags.insert(node.to_string(), last.saturating_sub(matched) as f64);
             }
@@ -114,10 +119,14 @@ fn followers(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
     )
 }
 
-fn disk(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
+fn disk(
+    storage: Option<&Storage>,
+    guard: Option<&DiskGuard>,
+    to: &mut Families<'_>,
+) -> Result<(), Error> {
     to.gauge(
         family("raft_log", "Size of the Raft log on disk.").bytes(),
-        running.map(|r| r.log.bytes() as f64),
+        storage.map(|r| r.log.bytes() as f64),
     )?;
     to.histogram(
         family(
@@ -126,18 +135,18 @@ fn disk(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> 
         )
         .seconds(),
         NANOSECONDS,
-        running.map(|r| r.log.times().read()),
+        storage.map(|r| r.log.times().read()),
     )?;
     to.gauge(
         family(
             "disk_writable",
             "1 if this node accepts writes, 0 if free disk space is below the reserve.",
         ),
-        running.map(|r| flag(r.disk.writable().is_ok())),
+        guard.map(|guard| flag(guard.writable().is_ok())),
     )?;
     to.gauge(
         family("disk_free", "Free space on the disk of the data folder.").bytes(),
-        running.and_then(|r| r.disk.free_bytes().ok()).map(|bytes| bytes as f64),
+        guard.and_then(|guard| guard.free_bytes().ok()).map(|bytes| bytes as f64),
     )?;
     to.gauge(
         family(
@@ -145,14 +154,14 @@ fn disk(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> 
             "Free disk space below which this node accepts no writes (--disk-reserve-mib).",
         )
         .bytes(),
-        running.map(|r| r.config.disk_reserve_bytes as f64),
+        guard.map(|guard| guard.reserve_bytes() as f64),
     )?;
-    snapshots(running, to)
+    snapshots(storage, to)
 }
 
-fn snapshots(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
-    let newest = running.and_then(|running| running.snapshots.newest());
-    let measures = running.map(|running| running.snapshots.measures());
+fn snapshots(storage: Option<&Storage>, to: &mut Families<'_>) -> Result<(), Error> {
+    let newest = storage.and_then(|storage| storage.snapshots.newest());
+    let measures = storage.map(|storage| storage.snapshots.measures());
     to.histogram(
         family("snapshot_write_duration", "Time to write a snapshot on this node.").seconds(),
         NANOSECONDS,
@@ -174,7 +183,7 @@ fn snapshots(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
             "snapshot_index",
             "Index of the last log entry in the newest snapshot; 0 without a snapshot.",
         ),
-        running.map(|_| newest.as_ref().map_or(0, |newest| newest.index()) as f64),
+        storage.map(|_| newest.as_ref().map_or(0, |newest| newest.index()) as f64),
     )?;
     to.gauge(
         family("snapshot_size", "Size of the newest snapshot.").bytes(),
@@ -182,7 +191,7 @@ fn snapshots(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
     )
 }
 
-fn apply_batches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
+fn apply_batches(storage: Option<&Storage>, to: &mut Families<'_>) -> Result<(), Error> {
     to.histogram(
         family(
             "raft_apply_duration",
@@ -190,7 +199,7 @@ fn apply_batches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<()
         )
         .seconds(),
         NANOSECONDS,
-        running.map(|r| r.apply_measures.times.read()),
+        storage.map(|r| r.apply_measures.times.read()),
     )?;
     to.histogram(
         family(
@@ -198,7 +207,7 @@ fn apply_batches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<()
             "Log entries per applied batch; the sum counts all entries.",
         ),
         NO_CONVERSION,
-        running.map(|r| r.apply_measures.entries.read()),
+        storage.map(|r| r.apply_measures.entries.read()),
     )
 }
 
@@ -419,7 +428,11 @@ fn forwarded(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
     )
 }
 
-fn watches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
+fn watches(
+    running: Option<&RaftNode>,
+    keeps_history: bool,
+    to: &mut Families<'_>,
+) -> Result<(), Error> {
     let load = running.map(|running| running.watches.load());
     to.gauge(
         family("watchers", "Open watches and long polls on this node."),
@@ -470,7 +483,7 @@ fn watches(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Erro
             "history_enabled",
             "1 if this node is configured to keep a history (--history-mib is not 0), else 0.",
         ),
-        running.map(|running| flag(running.config.history.is_some())),
+        running.map(|_| flag(keeps_history)),
     )?;
     let history = history.flatten();
     to.gauge(

@@ -33,6 +33,8 @@ use encoder::Families;
 pub struct MetricsSource {
     /// `None` while the node starts, joins a cluster or loads its state.
     pub running: Option<Arc<RaftNode>>,
+    /// False with `--history-mib 0`.
+    pub keeps_history: bool,
     pub checks: Vec<Check>,
     pub traffic: Traffic,
     pub background: BackgroundLoad,
@@ -76,7 +78,7 @@ impl Collector for RosterCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let mut families = Families(encoder);
         node::write(&self.0, &mut families)?;
-        cluster::write(self.0.running.as_deref(), &mut families)
+        cluster::write(&self.0, &mut families)
     }
 }
 

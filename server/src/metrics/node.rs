@@ -55,7 +55,7 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         .seconds(),
         source.certificate_alarm_at.map(|seconds| seconds as f64),
     )?;
-    let version = source.running.as_ref().map(|running| running.published.load());
+    let version = source.running.as_ref().map(|running| running.replica.published.load());
     to.gauge(
         family("tokens_expiring", "Tokens that raise the alarm token-expires."),
         version.map(|version| expiring(version.catalog.access(), wall_ms()).count() as f64),

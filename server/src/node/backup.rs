@@ -10,8 +10,8 @@ use std::path::Path;
 
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::names::Revision;
-use roster_storage::disk::{self, Backup, BackupError};
 use roster_registry::version::Version;
+use roster_storage::disk::{self, Backup, BackupError};
 
 use crate::config::{Config, ConfigError};
 use crate::node::identity::{DataDir, Identity};

@@ -136,6 +136,11 @@ impl DiskGuard {
         });
     }
 
+    /// Returns the free space below which the disk counts as full.
+    pub fn reserve_bytes(&self) -> u64 {
+        self.reserve_bytes
+    }
+
     /// Returns the free bytes on the disk, without those that are reserved for root.
     pub fn free_bytes(&self) -> std::io::Result<u64> {
         let fs = rustix::fs::statvfs(&self.path)?;

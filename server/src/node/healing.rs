@@ -5,7 +5,7 @@
 //!   its files aside and returns as a new disk, which has no vote until it has caught up. Otherwise
 //!   it stops.
 //! - The log is **in doubt** if it lost an end that may be an incomplete write or damage, see
-//!   [`roster_storage::disk::LogStore::is_in_doubt`]. A power failure can do that to all nodes at
+//!   [`LogStore::is_in_doubt`]. A power failure can do that to all nodes at
 //!   once. So the node only waits until it knows a log that has all committed entries: that of a
 //!   leader, or the best one of all voters. It then votes as if that log were its own.
 
@@ -16,16 +16,18 @@ use std::time::Duration;
 use futures::future::join_all;
 use openraft::raft::VoteRequest;
 use roster_registry::names::NodeId;
+use roster_storage::disk::LogStore;
 use roster_storage::raft_types::{PeerNode, Vote};
 use tokio::time::{Instant, sleep};
 
 use super::Node;
 use super::identity::FormerCluster;
-use super::raft_node::RaftNode;
+use super::replica::Replica;
 use super::start_error::StartError;
 use crate::config::ClusterList;
 use crate::leader::named;
 use crate::raft::bootstrap::{RESTORE_ADVICE, probe_member};
+use crate::raft::candidacy::Candidacy;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{LogEnd, ProbeAnswer};
 
@@ -97,7 +99,7 @@ fn listed_members(node: &Node) -> Members {
     let at_first = node.identity().cluster.into_iter().flat_map(|cluster| cluster.made_from.0);
     let listed = at_first.chain(node.cluster_list().0);
     let listed = listed.map(|(id, peer)| (id, PeerNode { peer, ..PeerNode::default() }));
-    listed.chain(node.running().into_iter().flat_map(|running| running.members())).collect()
+    listed.chain(node.running().into_iter().flat_map(|it| it.replica.members())).collect()
 }
 
 /// Probes the other members, and returns the answers of those that belong to this node's cluster.
@@ -119,14 +121,18 @@ fn knows_address(leader: &ProbeAnswer, node: &Node) -> bool {
 
 /// Waits until a node whose log is in doubt knows what it may have lost, and restricts its votes
 /// accordingly. Until this returns, the node must answer no call of Raft.
-pub async fn resolve_doubt(node: &Arc<Node>, running: &RaftNode) -> Result<(), StartError> {
+pub async fn resolve_doubt(
+    node: &Arc<Node>,
+    replica: &Replica,
+    candidacy: &Candidacy,
+) -> Result<(), StartError> {
     node.loading.end();
     let own = node.config.node_id;
-    let membership = running.membership();
+    let membership = replica.membership();
     let own_index = membership.log_id().map_or(0, |id| id.index);
     let mut members = listed_members(node);
-    members.extend(running.members());
-    let mut needed = BTreeSet::from_iter(running.other_voters());
+    members.extend(replica.members());
+    let mut needed = BTreeSet::from_iter(replica.other_voters());
     let known = loop {
         let answers = probe_all(node, &members).await;
         let leader = answers.leader(node.timing.started());
@@ -140,7 +146,7 @@ pub async fn resolve_doubt(node: &Arc<Node>, running: &RaftNode) -> Result<(), S
         }
         let end_of = |id: &NodeId| answers.all.get(id)?.log_end;
         if let Some(ends) = needed.iter().map(end_of).collect::<Option<Vec<_>>>() {
-            let ends = || ends.iter().copied().chain([LogEnd::of(&running.raft)]);
+            let ends = || ends.iter().copied().chain([LogEnd::of(&replica.raft)]);
             // A vote for itself in a new term stands in for any vote that this node has forgotten.
             let term = ends().map(|end| end.vote.leader_id.term).max().unwrap_or(0) + 1;
             let last = ends().filter_map(|end| end.last).max();
@@ -154,29 +160,34 @@ pub async fn resolve_doubt(node: &Arc<Node>, running: &RaftNode) -> Result<(), S
         ));
         sleep(PROBE_EVERY).await;
     };
-    running.candidacy.require_log(known.last);
+    candidacy.require_log(known.last);
     // Takes that vote, unless this node has a later one, so that no earlier leader is accepted.
-    let request = VoteRequest::new(known.vote, known.last.max(LogEnd::of(&running.raft).last));
-    running.raft.vote(request).await.map_err(|e| StartError::Raft(e.to_string()))?;
+    let request = VoteRequest::new(known.vote, known.last.max(LogEnd::of(&replica.raft).last));
+    replica.raft.vote(request).await.map_err(|e| StartError::Raft(e.to_string()))?;
     Ok(())
 }
 
 /// Ends the doubt about this node's log once the log has caught up. And while the node has no
 /// leader, probes the other members: that shows whether its disk was replaced meanwhile, and keeps
 /// members with emptied disks from creating a new cluster. Runs until the node stops.
-pub async fn watch_disk(node: Arc<Node>, running: Arc<RaftNode>) {
-    let mut is_in_doubt = running.log.is_in_doubt();
+pub async fn watch_disk(
+    node: Arc<Node>,
+    replica: Arc<Replica>,
+    candidacy: Arc<Candidacy>,
+    log: LogStore,
+) {
+    let mut is_in_doubt = log.is_in_doubt();
     loop {
-        if is_in_doubt && running.candidacy.has_required_log() {
-            let log = running.log.clone();
+        if is_in_doubt && candidacy.has_required_log() {
+            let log = log.clone();
             let ended = tokio::task::spawn_blocking(move || log.end_doubt()).await;
             if let Ok(Err(error)) = &ended {
                 tracing::warn!(%error, "cannot record that the log is complete; trying again");
             }
             is_in_doubt = !matches!(ended, Ok(Ok(())));
         }
-        if running.leader_status.leader().is_none() {
-            let answers = probe_all(&node, &running.members()).await;
+        if replica.leader_status.leader().is_none() {
+            let answers = probe_all(&node, &replica.members()).await;
             if let Some(problem) = replacement(&node, &answers) {
                 node.removal.report(Dismissal::Outdated(problem));
             }

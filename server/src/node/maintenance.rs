@@ -2,6 +2,7 @@
 //! is full or the node is drained, triggers snapshots, and checks that a leader answers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use roster_api::log_limiter::LogLimiter;
@@ -10,12 +11,21 @@ use roster_storage::raft_types::{LogId, TypeConfig};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::disk_space::CHECK_EVERY;
-use super::raft_node::RaftNode;
+use super::members::MemberChanges;
+use super::raft_node::Storage;
+use super::replica::Replica;
+use super::samples::Samples;
+use super::status::Status;
+use crate::leader::forward::Forward;
+use crate::raft::Raft;
+use crate::raft::candidacy::Candidacy;
+use crate::wall_ms;
+use crate::watch::Watches;
 
 type Fatal = openraft::errors::Fatal<TypeConfig>;
 
 /// Interval at which a node checks that it can reach a leader.
-const LEADER_CHECK_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
+const LEADER_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Time limit for the leader's answer, as a multiple of the election timeout. The limit is longer
 /// than an election takes, so that a node stays ready during an election.
@@ -28,61 +38,165 @@ pub const VOTES_BYTES: u64 = 16 << 20;
 /// state is assumed to grow by at most a quarter of its size plus this allowance.
 const USUAL_GROWTH_BYTES: u64 = 64 << 20;
 
-/// Runs the maintenance loop until the node stops.
-pub async fn run_maintenance(running: Arc<RaftNode>) {
-    let mut ticks = interval(CHECK_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut growth = Growth::default();
-    let mut was_writable = true;
-    let warnings = LogLimiter::default();
-    let mut newest = running.snapshots.newest().map(|snapshot| snapshot.index());
-    loop {
-        ticks.tick().await;
-        running.disk.measure();
-        growth.measure(running.log.bytes());
-        log_new_snapshot(&running, &mut newest);
-        if let Err(e) = running.log.write_committed() {
-            warnings.warn(format!("cannot write to the Raft log: {e}"));
-        }
-        let writable = running.disk.writable().is_ok();
-        // Such a node leads only as a last resort, until another one has caught up.
-        if (running.candidacy.is_drained() || !running.candidacy.is_voter())
-            && running.leader.has_newest_state()
-            && let Err(why) = running.hand_over(None).await
-        {
-            warnings.warn(format!("cannot hand over the leadership: {why}"));
-        }
-        let done = if writable {
-            snapshot_if_due(&running, &mut growth, &warnings).await
-        } else {
-            // A leader with a full disk transfers its leadership, but only if a majority of the
-            // nodes has free disk space. Without such a majority, the new leader could not commit
-            // its first entry, and so could not even serve reads and heartbeats.
-            if running.leader.term().is_some()
-                && running.find_full_majority().await.is_none()
-                && let Err(why) = running.hand_over(None).await
+/// The parts of a node that the maintenance loop looks after.
+pub struct Maintenance {
+    pub replica: Arc<Replica>,
+    pub storage: Storage,
+    pub candidacy: Arc<Candidacy>,
+    pub status: Arc<Status>,
+    pub member_changes: Arc<MemberChanges>,
+    pub watches: Arc<Watches>,
+    /// The growth of the Raft log, in entries and in bytes, at which a snapshot is due.
+    pub snapshot_every: u64,
+    pub snapshot_every_bytes: u64,
+}
+
+impl Maintenance {
+    /// Runs the maintenance loop until the node stops.
+    pub async fn run(self) {
+        let mut ticks = interval(CHECK_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut growth = Growth::default();
+        let mut was_writable = true;
+        let warnings = LogLimiter::default();
+        let mut newest = self.storage.snapshots.newest().map(|snapshot| snapshot.index());
+        loop {
+            ticks.tick().await;
+            self.replica.disk.measure();
+            growth.measure(self.storage.log.bytes());
+            self.log_new_snapshot(&mut newest);
+            if let Err(e) = self.storage.log.write_committed() {
+                warnings.warn(format!("cannot write to the Raft log: {e}"));
+            }
+            let writable = self.replica.disk.writable().is_ok();
+            // Such a node leads only as a last resort, until another one has caught up.
+            if (self.candidacy.is_drained() || !self.candidacy.is_voter())
+                && self.replica.leader.has_newest_state()
+                && let Err(why) = self.member_changes.hand_over(None).await
             {
                 warnings.warn(format!("cannot hand over the leadership: {why}"));
             }
-            free_disk_space(&running, &mut growth, was_writable, &warnings).await
-        };
-        running.watches.set_behind(running.can_apply(running.commit()).is_err());
-        was_writable = writable;
-        if let Err(fatal) = done {
-            // Only logged at debug level: `start::run` also notices that Raft has failed, and stops
-            // the node with the error.
-            tracing::debug!("Raft stopped: {fatal}");
+            let done = if writable {
+                self.snapshot_if_due(&mut growth, &warnings).await
+            } else {
+                // A leader with a full disk transfers its leadership, but only if a majority of the
+                // nodes has free disk space. Without such a majority, the new leader could not
+                // commit its first entry, and so could not even serve reads and heartbeats.
+                if self.replica.leader.term().is_some()
+                    && self.status.find_full_majority().await.is_none()
+                    && let Err(why) = self.member_changes.hand_over(None).await
+                {
+                    warnings.warn(format!("cannot hand over the leadership: {why}"));
+                }
+                self.free_disk_space(&mut growth, was_writable, &warnings).await
+            };
+            self.watches.set_behind(self.replica.can_apply(self.replica.commit()).is_err());
+            was_writable = writable;
+            if let Err(fatal) = done {
+                // Only logged at debug level: `start::run` also notices that Raft has failed, and
+                // stops the node with the error.
+                tracing::debug!("Raft stopped: {fatal}");
+            }
         }
     }
-}
 
-/// Logs the newest snapshot, unless `last_logged` is its index already.
-fn log_new_snapshot(running: &RaftNode, last_logged: &mut Option<u64>) {
-    let Some(newest) = running.snapshots.newest() else { return };
-    let index = newest.index();
-    if *last_logged != Some(index) {
-        *last_logged = Some(index);
-        tracing::info!(revision = index, bytes = newest.bytes, "snapshot saved");
+    /// Logs the newest snapshot, unless `last_logged` is its index already.
+    fn log_new_snapshot(&self, last_logged: &mut Option<u64>) {
+        let Some(newest) = self.storage.snapshots.newest() else { return };
+        let index = newest.index();
+        if *last_logged != Some(index) {
+            *last_logged = Some(index);
+            tracing::info!(revision = index, bytes = newest.bytes, "snapshot saved");
+        }
+    }
+
+    /// Triggers a snapshot once the Raft log has grown by enough entries or bytes, or if the newest
+    /// snapshot is damaged. Nodes with higher ids use slightly higher limits, so that the nodes do
+    /// not all write their snapshots at the same time.
+    ///
+    /// The byte limit is at least the size of the newest snapshot. With a fixed limit, a large,
+    /// growing state would be rewritten in full after every small increase. This way, all its
+    /// snapshots together are only about twice its final size.
+    ///
+    /// Also purges the log up to the snapshot once the log exceeds twice the byte limit, even
+    /// though lagging nodes may then need a snapshot to catch up.
+    async fn snapshot_if_due(
+        &self,
+        growth: &mut Growth,
+        warnings: &LogLimiter,
+    ) -> Result<(), Fatal> {
+        let progress = Progress::of(&self.replica.raft);
+        let position = u64::from(self.candidacy.position());
+        let staggered = |every: u64| every + every / 10 * position;
+        let newest = self.storage.snapshots.newest().map_or(0, |snapshot| snapshot.bytes);
+        let limit = self.snapshot_every_bytes.max(newest);
+        let new = progress.applied.saturating_sub(progress.snapshot);
+        let is_due = new >= staggered(self.snapshot_every)
+            || (new > 0 && growth.bytes >= staggered(limit))
+            || self.storage.snapshots.newest().is_some_and(|snapshot| snapshot.is_damaged());
+        // Skip the snapshot if it may not fit on the disk, because a failed snapshot stops the
+        // node. `growth_max` estimates the state's growth since the last snapshot. It is the log's
+        // growth, but capped, because most log entries only overwrite existing records.
+        let growth_max = growth.bytes.min(newest / 4 + USUAL_GROWTH_BYTES);
+        if is_due && self.has_room_for_snapshot(growth_max, warnings) {
+            growth.bytes = 0;
+            self.replica.raft.trigger().snapshot().await?;
+        }
+        if growth.seen >= limit.saturating_mul(2) {
+            self.purge(&progress).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the disk has room for a snapshot that is `growth` bytes larger than the last
+    /// one. Logs a warning if not.
+    fn has_room_for_snapshot(&self, growth: u64, warnings: &LogLimiter) -> bool {
+        let newest = self.storage.snapshots.newest().map_or(0, |snapshot| snapshot.bytes);
+        let needed = newest.saturating_add(growth).saturating_add(VOTES_BYTES);
+        let spare = self.storage.snapshots.spare_bytes();
+        let has_room =
+            self.replica.disk.free_bytes().is_ok_and(|free| free.saturating_add(spare) >= needed);
+        if !has_room {
+            let why = "not enough disk space for a snapshot, so the Raft log cannot be shortened: \
+                       delete other files on this disk";
+            warnings.warn(why.into());
+        }
+        has_room
+    }
+
+    /// Frees space on a node whose disk is full. Writes one last snapshot if there is room for it,
+    /// then deletes the Raft log up to this snapshot. Also deletes the spare file, which reserves
+    /// disk space for the next snapshot.
+    async fn free_disk_space(
+        &self,
+        growth: &mut Growth,
+        was_writable: bool,
+        warnings: &LogLimiter,
+    ) -> Result<(), Fatal> {
+        let progress = Progress::of(&self.replica.raft);
+        // The state cannot have grown more than the log, so `growth.bytes` is a safe estimate.
+        if was_writable
+            && progress.applied > progress.snapshot
+            && self.has_room_for_snapshot(growth.bytes, warnings)
+        {
+            growth.bytes = 0;
+            self.replica.raft.trigger().snapshot().await?;
+        }
+        // The spare file reserves disk space for the next snapshot. If the disk has just become
+        // full, the snapshot above needs the file. Afterwards no snapshot is due soon, so delete
+        // it.
+        if !was_writable && let Err(e) = self.storage.snapshots.delete_spare() {
+            warnings.warn(format!("cannot release the disk space reserved for snapshots: {e}"));
+        }
+        self.purge(&progress).await
+    }
+
+    /// Deletes the log up to the snapshot.
+    async fn purge(&self, progress: &Progress) -> Result<(), Fatal> {
+        if progress.purged < progress.snapshot {
+            self.replica.raft.trigger().purge_log(progress.snapshot).await?;
+        }
+        Ok(())
     }
 }
 
@@ -109,8 +223,8 @@ struct Progress {
 }
 
 impl Progress {
-    fn of(running: &RaftNode) -> Self {
-        let metrics = running.raft.data_metrics();
+    fn of(raft: &Raft) -> Self {
+        let metrics = raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         Self {
@@ -121,110 +235,32 @@ impl Progress {
     }
 }
 
-/// Triggers a snapshot once the Raft log has grown by enough entries or bytes, or if the newest
-/// snapshot is damaged. Nodes with higher ids use slightly higher limits, so that the nodes do not
-/// all write their snapshots at the same time.
-///
-/// The byte limit is at least the size of the newest snapshot. With a fixed limit, a large, growing
-/// state would be rewritten in full after every small increase. This way, all its snapshots
-/// together are only about twice its final size.
-///
-/// Also purges the log up to the snapshot once the log exceeds twice the byte limit, even though
-/// lagging nodes may then need a snapshot to catch up.
-async fn snapshot_if_due(
-    running: &RaftNode,
-    growth: &mut Growth,
-    warnings: &LogLimiter,
-) -> Result<(), Fatal> {
-    let progress = Progress::of(running);
-    let position = u64::from(running.candidacy.position());
-    let staggered = |every: u64| every + every / 10 * position;
-    let newest = running.snapshots.newest().map_or(0, |snapshot| snapshot.bytes);
-    let limit = running.config.snapshot_every_bytes.max(newest);
-    let new = progress.applied.saturating_sub(progress.snapshot);
-    let is_due = new >= staggered(running.config.snapshot_every)
-        || (new > 0 && growth.bytes >= staggered(limit))
-        || running.snapshots.newest().is_some_and(|snapshot| snapshot.is_damaged());
-    // Skip the snapshot if it may not fit on the disk, because a failed snapshot stops the node.
-    // `growth_max` estimates the state's growth since the last snapshot. It is the log's growth,
-    // but capped, because most log entries only overwrite existing records.
-    let growth_max = growth.bytes.min(newest / 4 + USUAL_GROWTH_BYTES);
-    if is_due && has_room_for_snapshot(running, growth_max, warnings) {
-        growth.bytes = 0;
-        running.raft.trigger().snapshot().await?;
-    }
-    if growth.seen >= limit.saturating_mul(2) {
-        purge(running, &progress).await?;
-    }
-    Ok(())
-}
-
-/// Returns whether the disk has room for a snapshot that is `growth` bytes larger than the last
-/// one. Logs a warning if not.
-fn has_room_for_snapshot(running: &RaftNode, growth: u64, warnings: &LogLimiter) -> bool {
-    let newest = running.snapshots.newest().map_or(0, |snapshot| snapshot.bytes);
-    let needed = newest.saturating_add(growth).saturating_add(VOTES_BYTES);
-    let spare = running.snapshots.spare_bytes();
-    let has_room = running.disk.free_bytes().is_ok_and(|free| free.saturating_add(spare) >= needed);
-    if !has_room {
-        let why = "not enough disk space for a snapshot, so the Raft log cannot be shortened: \
-                   delete other files on this disk";
-        warnings.warn(why.into());
-    }
-    has_room
-}
-
-/// Frees space on a node whose disk is full. Writes one last snapshot if there is room for it, then
-/// deletes the Raft log up to this snapshot. Also deletes the spare file, which reserves disk space
-/// for the next snapshot.
-async fn free_disk_space(
-    running: &RaftNode,
-    growth: &mut Growth,
-    was_writable: bool,
-    warnings: &LogLimiter,
-) -> Result<(), Fatal> {
-    let progress = Progress::of(running);
-    // The state cannot have grown more than the log, so `growth.bytes` is a safe estimate.
-    if was_writable
-        && progress.applied > progress.snapshot
-        && has_room_for_snapshot(running, growth.bytes, warnings)
-    {
-        growth.bytes = 0;
-        running.raft.trigger().snapshot().await?;
-    }
-    // The spare file reserves disk space for the next snapshot. If the disk has just become full,
-    // the snapshot above needs the file. Afterwards no snapshot is due soon, so delete it.
-    if !was_writable && let Err(e) = running.snapshots.delete_spare() {
-        warnings.warn(format!("cannot release the disk space reserved for snapshots: {e}"));
-    }
-    purge(running, &progress).await
-}
-
-/// Deletes the log up to the snapshot.
-async fn purge(running: &RaftNode, progress: &Progress) -> Result<(), Fatal> {
-    if progress.purged < progress.snapshot {
-        running.raft.trigger().purge_log(progress.snapshot).await?;
-    }
-    Ok(())
-}
-
 /// Checks periodically that a leader with a majority answers, until this node stops. Without an
 /// answer, this node reports that it is not ready, so that clients use another node.
 ///
 /// Each check also finds out whether full disks block the cluster's writes, and samples the load
 /// for the dashboard's charts.
-pub async fn check_leader(running: Arc<RaftNode>) {
+pub async fn check_leader(
+    replica: Arc<Replica>,
+    forward: Arc<Forward>,
+    status: Arc<Status>,
+    samples: Arc<Samples>,
+    election_timeout: Duration,
+) {
     let mut ticks = interval(LEADER_CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let limit = running.config.election_timeout * LEADER_CHECK_TIMEOUTS;
+    let limit = election_timeout * LEADER_CHECK_TIMEOUTS;
     loop {
         ticks.tick().await;
-        let answer = timeout(limit, running.forward.check_leader());
-        let (answered, full_majority, ()) =
-            tokio::join!(answer, running.find_full_majority(), running.take_sample());
+        let answer = timeout(limit, forward.check_leader());
+        let (answered, full_majority, ()) = tokio::join!(
+            answer,
+            status.find_full_majority(),
+            take_sample(&replica, &status, &samples)
+        );
         let answered = match answered {
             Ok(Ok(revision)) => {
-                running.leader_status.record_revision(revision);
+                replica.leader_status.record_revision(revision);
                 Ok(())
             }
             Ok(Err(Unavailable::NoLeader(why))) => Err(why),
@@ -234,12 +270,25 @@ pub async fn check_leader(running: Arc<RaftNode>) {
         if answered.is_err() {
             // A slow network may be the reason why no leader answers. Querying all nodes measures
             // the round trips, which raises the `slow-network` alarm if they are too long.
-            let running = running.clone();
-            tokio::spawn(async move { running.ask_all().await });
+            let status = status.clone();
+            tokio::spawn(async move { status.ask_all().await });
         }
-        running.leader_status.record_check(answered);
-        running.disk.set_majority(full_majority);
+        replica.leader_status.record_check(answered);
+        replica.disk.set_majority(full_majority);
     }
+}
+
+/// Records a sample of the cluster's load for the dashboard's charts, if one is due.
+async fn take_sample(replica: &Replica, status: &Status, samples: &Samples) {
+    if !samples.is_due(wall_ms()) {
+        return;
+    }
+    let heartbeats = match replica.leader_status.leader() {
+        Some(leader) => status.ask(leader).await,
+        None => None,
+    };
+    let heartbeats = heartbeats.and_then(|answer| answer.heartbeats_per_second);
+    samples.add(wall_ms(), &replica.published.load().catalog, heartbeats);
 }
 
 #[cfg(test)]

@@ -14,17 +14,20 @@ use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::{NodeChange, NodeRefusal, Unavailable};
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::raft_node::RaftNode;
+use super::identity::Identity;
+use super::replica::Replica;
+use super::status::Status;
+use crate::config::Config;
 use crate::leader::named;
 use crate::metrics::counts::Counts;
-use crate::raft::candidacy::SILENT_TIMEOUTS;
+use crate::raft::candidacy::{Candidacy, SILENT_TIMEOUTS};
 use crate::raft::link::Protocol;
-use crate::raft::peers::Purpose;
+use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{AddMember, ChangeNode, NotLeader, Probe, ProbeAnswer, StatusAnswer, path};
 use crate::raft::voters::{MemberStatus, Members, VoterLimits};
-use crate::raft::{known_leader, leader_becomes};
+use crate::raft::{Raft, known_leader, leader_becomes};
 
 /// Interval at which the leader checks whether the set of voters must change, for example to
 /// replace a lost voter with a standby (a Raft learner).
@@ -47,6 +50,13 @@ const UNKNOWN_LAG: u64 = u64::MAX;
 /// accepts no writes during a transfer.
 const TAKES_OVER_WITHIN: Duration = Duration::from_millis(500);
 
+/// Total time limit for a stopping leader to transfer its leadership, wait until the other nodes
+/// know the new leader, and learn the outcome of its pending proposals.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Interval at which a stopping leader polls another node to see if it knows the new leader yet.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The smallest number of voters that tolerates the loss of one.
 const FAULT_TOLERANT: usize = 3;
 
@@ -65,75 +75,105 @@ impl Seen {
     }
 }
 
-impl RaftNode {
-    fn voter_limits(&self) -> VoterLimits {
-        VoterLimits {
-            lease: self.config.election_timeout,
-            replace_after: self.config.replace_voter_after,
-        }
-    }
+pub(super) fn voter_limits(config: &Config) -> VoterLimits {
+    VoterLimits { lease: config.election_timeout, replace_after: config.replace_voter_after }
+}
 
-    /// Returns whether a member votes. During a change of the voters, this is true only for members
-    /// that vote both before and after the change: until a majority has stored the change, the
-    /// cluster depends on the former voters.
-    pub fn votes(&self, id: NodeId) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        [&metrics.membership_config, &metrics.committed_membership_config].iter().all(|config| {
-            let voters = config.membership().get_joint_config();
-            !voters.is_empty() && voters.iter().all(|voters| voters.contains(&id))
-        })
-    }
-
-    /// Returns the members as this leader sees them. `led_for` is the time since this node became
-    /// leader; a member that has never answered it counts as silent for that long.
-    fn see_members(&self, led_for: Duration) -> Seen {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<_> = membership.voter_ids().collect();
-        let last = metrics.last_log_index.unwrap_or(0);
-        let heard = metrics.heartbeat.as_ref();
-        let matched = metrics.replication.as_ref();
-        let status = |id: &NodeId| {
-            let answered = heard.and_then(|heard| *heard.get(id)?);
-            let matched = matched.and_then(|matched| *matched.get(id)?);
-            let is_self = *id == metrics.id;
-            MemberStatus {
-                votes: voters.contains(id),
-                silent_for: match answered {
-                    _ if is_self => Duration::ZERO,
-                    Some(at) => at.elapsed(),
-                    None => led_for,
-                },
-                lag: match is_self {
-                    true => 0,
-                    false => matched.map_or(UNKNOWN_LAG, |id| last.saturating_sub(id.index)),
-                },
-            }
-        };
-        Seen {
-            members: Members {
-                leader: metrics.id,
-                all: membership.nodes().map(|(id, _)| (*id, status(id))).collect(),
+/// Returns the members as this leader sees them. `led_for` is the time since this node became
+/// leader; a member that has never answered it counts as silent for that long.
+fn see_members(raft: &Raft, led_for: Duration) -> Seen {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let membership = metrics.membership_config.membership();
+    let voters: BTreeSet<_> = membership.voter_ids().collect();
+    let last = metrics.last_log_index.unwrap_or(0);
+    let heard = metrics.heartbeat.as_ref();
+    let matched = metrics.replication.as_ref();
+    let status = |id: &NodeId| {
+        let answered = heard.and_then(|heard| *heard.get(id)?);
+        let matched = matched.and_then(|matched| *matched.get(id)?);
+        let is_self = *id == metrics.id;
+        MemberStatus {
+            votes: voters.contains(id),
+            silent_for: match answered {
+                _ if is_self => Duration::ZERO,
+                Some(at) => at.elapsed(),
+                None => led_for,
             },
-            entry: *metrics.membership_config.log_id(),
-            is_joint: membership.get_joint_config().len() > 1,
-            is_committed: metrics.membership_config == metrics.committed_membership_config,
+            lag: if is_self {
+                0
+            } else {
+                matched.map_or(UNKNOWN_LAG, |id| last.saturating_sub(id.index))
+            },
+        }
+    };
+    Seen {
+        members: Members {
+            leader: metrics.id,
+            all: membership.nodes().map(|(id, _)| (*id, status(id))).collect(),
+        },
+        entry: *metrics.membership_config.log_id(),
+        is_joint: membership.get_joint_config().len() > 1,
+        is_committed: metrics.membership_config == metrics.committed_membership_config,
+    }
+}
+
+/// Returns the members that acknowledge this leader and have nearly all its entries, itself
+/// included. Empty if this node is not the leader.
+pub(super) fn followers_up(replica: &Replica, limits: VoterLimits) -> BTreeSet<NodeId> {
+    if !replica.leader_status.is_self() {
+        return BTreeSet::new();
+    }
+    // As long as a follower may miss its leader, so that a late answer changes nothing.
+    let lease = limits.lease * SILENT_TIMEOUTS;
+    let limits = VoterLimits { lease, ..limits };
+    let members = see_members(&replica.raft, Duration::MAX).members;
+    members.all.keys().copied().filter(|id| members.is_up(*id, limits)).collect()
+}
+
+/// Changes the members, the voters and the leader of the cluster, and drains nodes.
+pub struct MemberChanges {
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    status: Arc<Status>,
+    candidacy: Arc<Candidacy>,
+    cluster_id: String,
+    /// The question with which this node probes others.
+    probe: Probe,
+    voter_limits: VoterLimits,
+    request_timeout: Duration,
+}
+
+impl MemberChanges {
+    pub fn new(
+        config: &Config,
+        identity: &Identity,
+        replica: Arc<Replica>,
+        peers: Arc<Peers>,
+        status: Arc<Status>,
+        candidacy: Arc<Candidacy>,
+    ) -> Self {
+        let probe = Probe {
+            node: config.node_id,
+            disk_id: identity.disk_id.clone(),
+            list: config.cluster.clone(),
+            member: true,
+        };
+        Self {
+            replica,
+            peers,
+            status,
+            candidacy,
+            cluster_id: identity.cluster_id().into(),
+            probe,
+            voter_limits: voter_limits(config),
+            request_timeout: config.request_timeout,
         }
     }
 
-    /// Returns the members that acknowledge this leader and have nearly all its entries, itself
-    /// included. Empty if this node is not the leader.
-    pub(super) fn followers_up(&self) -> BTreeSet<NodeId> {
-        if !self.leader_status.is_self() {
-            return BTreeSet::new();
-        }
-        // As long as a follower may miss its leader, so that a late answer changes nothing.
-        let lease = self.config.election_timeout * SILENT_TIMEOUTS;
-        let limits = VoterLimits { lease, ..self.voter_limits() };
-        let members = self.see_members(Duration::MAX).members;
-        members.all.keys().copied().filter(|id| members.is_up(*id, limits)).collect()
+    /// Like [`see_members`]; a member that has never answered counts as silent for ever.
+    fn see_members(&self) -> Seen {
+        see_members(&self.replica.raft, Duration::MAX)
     }
 
     /// Changes the membership, but only if `entry` is still the latest membership entry in the log.
@@ -148,7 +188,7 @@ impl RaftNode {
         change: ChangeMembers<NodeId, PeerNode>,
         retain: bool,
     ) -> Result<(), String> {
-        let raft = self.raft.clone();
+        let raft = self.replica.raft.clone();
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: entry };
         let changing = tokio::spawn(async move {
             raft.change_membership_if(change, retain, [unchanged]).await.map(drop)
@@ -161,24 +201,24 @@ impl RaftNode {
     /// the cluster has too few voters.
     pub async fn add_member(&self, add: AddMember, counts: &Counts) -> Result<(), String> {
         let AddMember { cluster_id, node: id, member: new, level } = add;
-        let own = self.identity.cluster_id();
-        if cluster_id != own {
+        let own = &self.cluster_id;
+        if cluster_id != *own {
             return Err(format!("this node belongs to cluster {own}, not {cluster_id}"));
         }
-        if !self.leader.has_newest_state() {
+        if !self.replica.leader.has_newest_state() {
             return Err("this node is not the leader, or was just elected and is not ready".into());
         }
-        let needed = self.published.load().catalog.clock().level;
+        let needed = self.replica.published.load().catalog.clock().level;
         if level < needed {
             return Err(format!(
                 "the cluster has level {needed}, and node {id} runs a version of level {level}; start \
                  the version of the other nodes there"
             ));
         }
-        if id == self.config.node_id {
+        if id == self.replica.id() {
             return Err("the leader cannot replace its own disk".into());
         }
-        if self.members().get(&id) == Some(&new) {
+        if self.replica.members().get(&id) == Some(&new) {
             return Ok(());
         }
         // Verifies the advertised address first: once the node is a member, only an operator can
@@ -190,15 +230,15 @@ impl RaftNode {
                 new.peer
             ));
         }
-        if let Some(old) = self.members().get(&id) {
-            if self.answers(id, old).await {
+        if let Some(old) = self.replica.members().get(&id) {
+            if self.status.is_running(id, old).await {
                 return Err(format!(
                     "node {id} is running at {} with disk {}; stop it first, or check --node-id and \
                      the addresses",
                     old.peer, old.disk_id
                 ));
             }
-            let (term, applied) = (self.term(), self.applied());
+            let (term, applied) = (self.replica.term(), self.replica.applied());
             tracing::warn!(
                 old_disk_id = %old,
                 new_disk_id = %new,
@@ -206,12 +246,12 @@ impl RaftNode {
                 revision = applied,
                 "node {id} rejoins with an empty data folder; its old one is refused from now on"
             );
-            let seen = self.see_members(Duration::MAX);
+            let seen = self.see_members();
             if seen.members.all.get(&id).is_some_and(|member| member.votes) {
                 let removal = ChangeMembers::RemoveVoters([id].into());
                 self.change_members(seen.entry, removal, false).await?;
             }
-            let seen = self.see_members(Duration::MAX);
+            let seen = self.see_members();
             if seen.members.all.contains_key(&id) {
                 self.change_members(seen.entry, ChangeMembers::RemoveNodes([id].into()), false)
                     .await?;
@@ -220,23 +260,17 @@ impl RaftNode {
         // Before the change, which goes on if the node closes its connection.
         counts.count_admission();
         tracing::info!(target: AUDIT, "admitting node {id} at {} with disk {}", new.peer, new.disk_id);
-        let entry = self.see_members(Duration::MAX).entry;
+        let entry = self.see_members().entry;
         self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await
     }
 
     /// Returns whether the joining node answers at the address in `member`, with the expected node
     /// id and disk id.
     async fn is_at_its_address(&self, id: NodeId, member: &PeerNode) -> bool {
-        let question = Probe {
-            node: self.config.node_id,
-            disk_id: self.identity.disk_id.clone(),
-            list: self.config.cluster.clone(),
-            member: true,
-        };
         // Uses a separate connection, because the shared link for this node id must stay connected
         // to the existing member, if there is one.
         let link = self.peers.own_link(id, member.clone(), Protocol::Http2);
-        let answer = link.call::<_, ProbeAnswer>(path::PROBE, &question, PROBE_TIMEOUT).await;
+        let answer = link.call::<_, ProbeAnswer>(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
         answer.is_ok_and(|answer| answer.node == id && answer.member.disk_id == member.disk_id)
     }
 
@@ -248,8 +282,8 @@ impl RaftNode {
         change: NodeChange,
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
         let question = ChangeNode { node, change };
-        let deadline = Instant::now() + self.config.request_timeout;
-        let was_member = self.membership().membership().get_node(&node).is_some();
+        let deadline = Instant::now() + self.request_timeout;
+        let was_member = self.replica.membership().membership().get_node(&node).is_some();
         let mut may_be_removed = false;
         loop {
             let why = match self.ask_leader_to_change(&question).await {
@@ -270,13 +304,13 @@ impl RaftNode {
         &self,
         question: &ChangeNode,
     ) -> Result<Result<(), NodeRefusal>, NotLeader> {
-        let leader = known_leader(&self.raft).ok_or("no leader has been elected")?;
-        if leader == self.config.node_id {
+        let leader = known_leader(&self.replica.raft).ok_or("no leader has been elected")?;
+        if leader == self.replica.id() {
             return self.change_node_as_leader(question).await;
         }
-        let link = self.peers.link(&self.raft, leader, Purpose::Status);
+        let link = self.peers.link(&self.replica.raft, leader, Purpose::Status);
         let link = link.ok_or("the leader is not a member any more")?;
-        let answer = link.call(path::CHANGE_NODE, question, self.config.request_timeout).await;
+        let answer = link.call(path::CHANGE_NODE, question, self.request_timeout).await;
         answer.map_err(|e| e.to_string()).flatten()
     }
 
@@ -285,15 +319,15 @@ impl RaftNode {
         &self,
         &ChangeNode { node: id, change }: &ChangeNode,
     ) -> Result<Result<(), NodeRefusal>, NotLeader> {
-        if self.leader.term().is_none() {
-            return Err(format!("node {} is no longer the leader", self.config.node_id));
+        if self.replica.leader.term().is_none() {
+            return Err(format!("node {} is no longer the leader", self.replica.id()));
         }
-        let own = self.config.node_id;
-        let answers = self.ask_all().await;
+        let own = self.replica.id();
+        let answers = self.status.ask_all().await;
         let can_lead = answers.iter().any(|(member, _, answer)| {
             *member == id && answer.as_ref().is_none_or(|answer| answer.can_lead)
         });
-        let mut seen = self.see_members(Duration::MAX);
+        let mut seen = self.see_members();
         if !seen.members.all.contains_key(&id) {
             return Ok(Err(NodeRefusal::UnknownNode(id)));
         }
@@ -349,7 +383,7 @@ impl RaftNode {
                     }
                 }
                 Ok(removal) => {
-                    let (term, applied) = (self.term(), self.applied());
+                    let (term, applied) = (self.replica.term(), self.replica.applied());
                     tracing::warn!(node = id, change = %removal, term, revision = applied, "removing a node");
                     // Fails if the members have changed meanwhile; then the caller tries again.
                     self.change_members(seen.entry, removal, false).await.map(Ok)
@@ -364,7 +398,7 @@ impl RaftNode {
     fn lag(&self, known: u64, answer: &StatusAnswer) -> u64 {
         match known {
             UNKNOWN_LAG => {
-                let last = self.raft.metrics().borrow_watched().last_log_index;
+                let last = self.replica.raft.metrics().borrow_watched().last_log_index;
                 last.unwrap_or(0).saturating_sub(answer.node.applied)
             }
             known => known,
@@ -380,7 +414,7 @@ impl RaftNode {
         id: NodeId,
         shrink: bool,
     ) -> Result<ChangeMembers<NodeId, PeerNode>, NodeRefusal> {
-        let (voters, limits) = (seen.members.voters(), self.voter_limits());
+        let (voters, limits) = (seen.members.voters(), self.voter_limits);
         if !voters.contains(&id) {
             return Ok(ChangeMembers::RemoveNodes([id].into()));
         }
@@ -413,15 +447,15 @@ impl RaftNode {
         id: NodeId,
         is_drained: bool,
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
-        if id == self.config.node_id {
+        if id == self.replica.id() {
             return Ok(self.set_drained(is_drained).await);
         }
-        let Some(link) = self.peers.link(&self.raft, id, Purpose::Status) else {
+        let Some(link) = self.peers.link(&self.replica.raft, id, Purpose::Status) else {
             return Ok(Err(NodeRefusal::UnknownNode(id)));
         };
         // The answer has the node's clock, by which the next call is dated.
-        self.ask_status(id).await;
-        let answer = link.call(path::DRAIN, &is_drained, self.config.request_timeout).await;
+        self.status.ask(id).await;
+        let answer = link.call(path::DRAIN, &is_drained, self.request_timeout).await;
         answer.map_err(|e| Unavailable::NotReady(e.to_string()))
     }
 
@@ -430,16 +464,17 @@ impl RaftNode {
     /// Lasts until the node restarts.
     pub async fn set_drained(&self, is_drained: bool) -> Result<(), NodeRefusal> {
         self.candidacy.set_drained(is_drained);
-        let (term, applied) = (self.term(), self.applied());
-        match is_drained {
-            true => tracing::warn!(
+        let (term, applied) = (self.replica.term(), self.replica.applied());
+        if is_drained {
+            tracing::warn!(
                 term,
                 revision = applied,
                 "node drained for maintenance: it does not lead and is not ready until `roster node resume` or a restart"
-            ),
-            false => tracing::info!(term, revision = applied, "node no longer drained"),
+            );
+        } else {
+            tracing::info!(term, revision = applied, "node no longer drained");
         }
-        if !is_drained || self.leader.term().is_none() {
+        if !is_drained || self.replica.leader.term().is_none() {
             return Ok(());
         }
         self.hand_over(None).await.map_err(|why| {
@@ -453,8 +488,8 @@ impl RaftNode {
     /// is set, tries only that node. Returns `Ok` once another node leads, or the reason why the
     /// transfer failed.
     pub async fn hand_over(&self, only: Option<NodeId>) -> Result<(), String> {
-        let members = self.see_members(Duration::MAX).members;
-        let own = self.config.node_id;
+        let members = self.see_members().members;
+        let own = self.replica.id();
         let others = members.all.iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
         let voters = others.filter(|(id, member)| member.votes && **id != own);
         let mut candidates: Vec<_> = voters.map(|(id, member)| (member.lag, *id)).collect();
@@ -464,7 +499,7 @@ impl RaftNode {
             Some(id) => format!("node {id} does not vote"),
         };
         for (lag, target) in candidates {
-            let Some(answer) = self.ask_status(target).await.filter(|answer| answer.can_lead)
+            let Some(answer) = self.status.ask(target).await.filter(|answer| answer.can_lead)
             else {
                 why = format!("node {target} does not answer, or cannot lead now");
                 continue;
@@ -473,10 +508,14 @@ impl RaftNode {
                 why = format!("node {target} has not caught up");
                 continue;
             }
-            let (term, applied) = (self.term(), self.applied());
+            let (term, applied) = (self.replica.term(), self.replica.applied());
             tracing::info!(to = target, term, revision = applied, "transferring leadership");
-            self.leader.transfer_to(target, TAKES_OVER_WITHIN + self.config.election_timeout).await;
-            let another = leader_becomes(&self.raft, |leader| leader.is_some_and(|id| id != own));
+            self.replica
+                .leader
+                .transfer_to(target, TAKES_OVER_WITHIN + self.voter_limits.lease)
+                .await;
+            let another =
+                leader_becomes(&self.replica.raft, |leader| leader.is_some_and(|id| id != own));
             if timeout(TAKES_OVER_WITHIN, another).await.is_ok() {
                 return Ok(());
             }
@@ -485,29 +524,98 @@ impl RaftNode {
         Err(why)
     }
 
-    /// Returns the number of nodes that should vote.
-    pub(super) fn wanted_voters(&self, members: usize) -> usize {
-        match self.published.load().catalog.clock().voters {
-            0 => members,
-            wanted => wanted as usize,
+    /// Transfers leadership before this node stops, so that clients need not wait for an election
+    /// timeout.
+    pub async fn hand_over_before_stop(&self) {
+        self.status.set_stopping();
+        if self.replica.leader.term().is_none() {
+            return;
         }
+        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
+        match timeout_at(deadline, self.hand_over(None)).await {
+            Err(_) => tracing::warn!(
+                "no other node became leader within {HAND_OVER_TIMEOUT:?}; stopping anyway, \
+                 which delays writes until the others have elected one"
+            ),
+            Ok(Err(why)) => tracing::info!(
+                "stopping as leader, since no other node takes over the leadership: {why}"
+            ),
+            // Nodes that still consider this node the leader forward requests here, so it stays
+            // reachable until they know the new leader. It also waits for its pending proposals,
+            // whose outcome it learns from the new leader.
+            Ok(Ok(())) => {
+                drop(timeout_at(deadline, self.wait_until_others_know_new_leader()).await);
+                drop(timeout_at(deadline, self.replica.leader.wait_for_proposals()).await);
+            }
+        }
+    }
+
+    /// Waits until no reachable node considers this node the leader any more.
+    async fn wait_until_others_know_new_leader(&self) {
+        let id = self.replica.id();
+        for other in self.replica.members().into_keys().filter(|other| *other != id) {
+            let Some(link) = self.peers.link(&self.replica.raft, other, Purpose::Status) else {
+                continue;
+            };
+            let known = || link.call::<_, ProbeAnswer>(path::PROBE, &self.probe, HAND_OVER_TIMEOUT);
+            while known().await.is_ok_and(|answer| answer.leader == Some(id)) {
+                sleep(LEADER_POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Changes the voters when necessary while this node leads, and completes changes that an
+    /// earlier leader left half done. A change blocks until a majority commits it, so this loop is
+    /// separate from the maintenance loop.
+    pub async fn adjust_voters(self: Arc<Self>) {
+        let adjust = |term| {
+            let this = &self;
+            async move {
+                let elected = Instant::now();
+                let warnings = LogLimiter::default();
+                // The change that failed last. It is announced only at its first attempt.
+                let mut failed = None;
+                while this.replica.leader.term() == Some(term) {
+                    sleep(CHECK_EVERY).await;
+                    let seen = see_members(&this.replica.raft, elected.elapsed());
+                    let Some(change) = this.next_change(&seen) else { continue };
+                    if failed.take().as_ref() != Some(&change) {
+                        let applied = this.replica.applied();
+                        if seen.is_joint {
+                            tracing::info!(
+                                term,
+                                revision = applied,
+                                "completing a membership change"
+                            );
+                        } else {
+                            tracing::info!(%change, term, revision = applied, "changing the voters");
+                        }
+                    }
+                    if let Err(e) = this.change_members(seen.entry, change.clone(), true).await {
+                        warnings.warn(format!("cannot change the voters yet: {e}"));
+                        failed = Some(change);
+                    }
+                }
+            }
+        };
+        self.replica.leader.in_each_term(adjust).await;
     }
 
     /// Returns the next change of the voters, if there is one.
     fn next_change(&self, seen: &Seen) -> Option<ChangeMembers<NodeId, PeerNode>> {
         // Wait until the previous change is committed and a majority acknowledges this leader.
         // Without a majority, Raft refuses changes and logs each one as an error.
-        if !seen.is_committed || !self.leader_status.is_self() {
+        if !seen.is_committed || !self.replica.leader_status.is_self() {
             return None;
         }
         if seen.is_joint {
             return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
         }
-        if !self.leader.has_newest_state() {
+        if !self.replica.leader.has_newest_state() {
             return None;
         }
-        let wanted = self.wanted_voters(seen.members.all.len());
-        let next = seen.members.next_voters(wanted, self.voter_limits())?;
+        let wanted = self.replica.wanted_voters(seen.members.all.len());
+        let next = seen.members.next_voters(wanted, self.voter_limits)?;
         Some(ChangeMembers::ReplaceAllVoters(next))
     }
 }
@@ -529,42 +637,4 @@ fn why_unchanged(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
         ) => "another change of the members came first".into(),
         other => other.to_string(),
     }
-}
-
-/// Changes the voters when necessary while this node leads, and completes changes that an earlier
-/// leader left half done. A change blocks until a majority commits it, so this loop is separate
-/// from the maintenance loop.
-pub async fn adjust_voters(running: Arc<RaftNode>) {
-    let adjust = |term| {
-        let running = &running;
-        async move {
-            let elected = Instant::now();
-            let warnings = LogLimiter::default();
-            // The change that failed last. It is announced only at its first attempt.
-            let mut failed = None;
-            while running.leader.term() == Some(term) {
-                sleep(CHECK_EVERY).await;
-                let seen = running.see_members(elected.elapsed());
-                let Some(change) = running.next_change(&seen) else { continue };
-                if failed.take().as_ref() != Some(&change) {
-                    let applied = running.applied();
-                    match seen.is_joint {
-                        true => tracing::info!(
-                            term,
-                            revision = applied,
-                            "completing a membership change"
-                        ),
-                        false => {
-                            tracing::info!(%change, term, revision = applied, "changing the voters");
-                        }
-                    }
-                }
-                if let Err(e) = running.change_members(seen.entry, change.clone(), true).await {
-                    warnings.warn(format!("cannot change the voters yet: {e}"));
-                    failed = Some(change);
-                }
-            }
-        }
-    };
-    running.leader.in_each_term(adjust).await;
 }

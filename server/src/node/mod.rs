@@ -15,6 +15,7 @@ pub mod owner;
 pub mod process;
 pub(crate) mod raft_node;
 mod registry;
+pub(crate) mod replica;
 mod round_trips;
 pub mod runtimes;
 mod samples;
@@ -22,6 +23,7 @@ mod slow_disk;
 pub mod start;
 pub mod start_error;
 pub(crate) mod startup_progress;
+mod status;
 mod stored_access;
 
 use std::collections::BTreeMap;
@@ -331,18 +333,19 @@ impl Node {
         if both_are_new && question.list != self.config.cluster {
             *self.other_list.lock() = Some(question);
         }
-        let membership = self.running.get().map(|running| running.membership()).unwrap_or_default();
-        let leader = self.running.get().map(|it| &it.leader).filter(|it| it.has_newest_state());
+        let replica = self.running.get().map(|running| &running.replica);
+        let membership = replica.map(|replica| replica.membership()).unwrap_or_default();
+        let leader = replica.map(|it| &it.leader).filter(|it| it.has_newest_state());
         ProbeAnswer {
             node: self.config.node_id,
             member: self.member(),
             list: self.config.cluster.clone(),
             cluster_id: self.identity.borrow().cluster.as_ref().map(|c| c.id.clone()),
-            running: self.running.get().is_some(),
+            running: replica.is_some(),
             members: membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
             voters: membership.voter_ids().collect(),
             members_at: membership.log_id().map_or(0, |id| id.index),
-            leader: self.running.get().and_then(|running| known_leader(&running.raft)),
+            leader: replica.and_then(|replica| known_leader(&replica.raft)),
             wall_ms: wall_ms(),
             level: LEVEL,
             restores: self.config.restore.is_some(),

@@ -7,18 +7,19 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use roster_api::registry::{
-    Alarm, Check, ClusterNode, ClusterStatus, Consistency, DesiredWorkers, Exposition, Feed,
-    Heartbeat, HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, NodeChange, NodeRefusal,
-    NodeStatus, Administration, Background, Events, Health, Heartbeats, HistoryIndex, Monitoring, Store, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings,
+    Administration, Alarm, Background, Check, ClusterNode, ClusterStatus, Consistency,
+    DesiredWorkers, Events, Exposition, Feed, Health, Heartbeat, Heartbeats, HistoryIndex,
+    HistoryPage, HistoryQuery, IfBusy, LastHeartbeat, Monitoring, NodeChange, NodeRefusal,
+    NodeStatus, Renewals, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
     SubscribeError, Unavailable,
 };
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, EncodedCommand, Outcome};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};
+use roster_registry::version::Version;
 use roster_storage::disk::write_backup;
 use roster_storage::raft_types::PeerNode;
-use roster_registry::version::Version;
 use tokio::task::yield_now;
 
 use super::raft_node::RaftNode;
@@ -32,6 +33,29 @@ use crate::raft::rpc::StatusAnswer;
 /// Maximum number of sessions whose last heartbeat is requested from the leader in one call. The
 /// leader handles a call of this size in less than 2 ms.
 const LAST_HEARD_AT_ONCE: usize = 4_096;
+
+impl RaftNode {
+    /// Waits until this node has applied `seen`, a revision that a client has seen, for at most
+    /// `limit`. Returns `false` if even the leader has not reached `seen`. Clients see only
+    /// committed revisions, so `seen` must then come from an earlier cluster at the same addresses,
+    /// and waiting is pointless.
+    async fn wait_seen(&self, seen: Revision, limit: Duration) -> Result<bool, Unavailable> {
+        tokio::select! {
+            biased;
+            applied = self.replica.wait_applied(seen.0, limit) => match applied {
+                // The timeout may have come before the leader answered the check in the branch
+                // below. Repeat that check before reporting a timeout.
+                Err(Unavailable::Timeout(_)) if self.is_of_earlier_cluster(seen).await => Ok(false),
+                applied => applied.map(|()| true),
+            },
+            true = self.is_of_earlier_cluster(seen) => Ok(false),
+        }
+    }
+
+    async fn is_of_earlier_cluster(&self, seen: Revision) -> bool {
+        self.forward.read_index().await.is_ok_and(|newest| newest < seen.0)
+    }
+}
 
 impl Node {
     fn serving(&self) -> Result<&Arc<RaftNode>, Unavailable> {
@@ -52,9 +76,9 @@ impl Node {
         author: Option<Author>,
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving_write().await?;
-        running.disk.writable().map_err(Unavailable::ReadOnly)?;
+        running.replica.disk.writable().map_err(Unavailable::ReadOnly)?;
         // The level never falls, so a stale copy on this node can only make the check too strict.
-        let level = running.published.load().catalog.clock().level;
+        let level = running.replica.published.load().catalog.clock().level;
         if command.level() > level {
             return Err(Unavailable::NeedsUpgrade(format!(
                 "the cluster has level {level}, and this request needs level {}; run this version \
@@ -75,12 +99,12 @@ impl Node {
             Ok(running) => running,
             Err(why) => return vec![Check { name: "cluster", result: Err(why) }],
         };
-        let leader = match known_leader(&running.raft) {
-            Some(_) => running.leader_status.answered(),
+        let leader = match known_leader(&running.replica.raft) {
+            Some(_) => running.replica.leader_status.answered(),
             None => Err("no leader is known".into()),
         };
         let cluster = match self.refusals.recent() {
-            _ if running.members().is_empty() => Err(self.waiting.lock().clone()),
+            _ if running.replica.members().is_empty() => Err(self.waiting.lock().clone()),
             // A call from or to this node was refused recently, for example for a wrong cluster id.
             // That makes this node unready only if no leader answers it. Otherwise the cluster
             // accepts this node, and the other side is at fault.
@@ -88,15 +112,16 @@ impl Node {
             Some(_) | None => Ok(()),
         };
         let id = self.config.node_id;
-        let in_service = match running.candidacy.is_drained() {
-            true => Err(format!("this node is drained; `roster node resume {id}` ends that")),
-            false => Ok(()),
+        let in_service = if running.candidacy.is_drained() {
+            Err(format!("this node is drained; `roster node resume {id}` ends that"))
+        } else {
+            Ok(())
         };
         vec![
             Check { name: "cluster", result: cluster },
             Check { name: "leader", result: leader },
-            Check { name: "caught_up", result: running.caught_up() },
-            Check { name: "disk", result: running.disk.committable() },
+            Check { name: "caught_up", result: running.replica.caught_up() },
+            Check { name: "disk", result: running.replica.disk.committable() },
             Check { name: "in_service", result: in_service },
         ]
     }
@@ -109,7 +134,7 @@ impl Administration for Node {
         node: NodeId,
         change: NodeChange,
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
-        self.serving_write().await?.change_node(node, change).await
+        self.serving_write().await?.member_changes.change_node(node, change).await
     }
 
     async fn drain(
@@ -117,7 +142,7 @@ impl Administration for Node {
         node: NodeId,
         is_drained: bool,
     ) -> Result<Result<(), NodeRefusal>, Unavailable> {
-        self.serving_write().await?.drain(node, is_drained).await
+        self.serving_write().await?.member_changes.drain(node, is_drained).await
     }
 }
 
@@ -145,7 +170,7 @@ impl Store for Node {
             Consistency::Linearizable => Revision(running.forward.read_index().await?),
             Consistency::Stale => min_revision.unwrap_or_default(),
         };
-        let version = running.published.load();
+        let version = running.replica.published.load();
         // A new node's memory is empty, but the registry is not (invariant S8).
         if consistency == Consistency::Stale && version.revision() == Revision(0) {
             return Err(Unavailable::NotReady("the leader has not sent the state yet".into()));
@@ -155,14 +180,14 @@ impl Store for Node {
         }
         let limit = self.config.request_timeout;
         match consistency {
-            Consistency::Linearizable => running.wait_applied(wanted.0, limit).await?,
+            Consistency::Linearizable => running.replica.wait_applied(wanted.0, limit).await?,
             Consistency::Stale => drop(running.wait_seen(wanted, limit).await?),
         }
-        Ok(running.published.load())
+        Ok(running.replica.published.load())
     }
 
     fn newest(&self) -> Arc<Version> {
-        self.running.get().map_or_else(Arc::default, |running| running.published.load())
+        self.running.get().map_or_else(Arc::default, |running| running.replica.published.load())
     }
 
     fn write_backup(&self, out: &mut dyn io::Write, version: &Version) -> io::Result<()> {
@@ -173,7 +198,7 @@ impl Store for Node {
         let access = |version: &Version| {
             (version.revision() > Revision(0)).then(|| version.catalog.access().clone())
         };
-        let applied = self.running.get().and_then(|running| running.published.peek(access));
+        let applied = self.running.get().and_then(|running| running.replica.published.peek(access));
         applied.or_else(|| self.stored_access.clone())
     }
 }
@@ -202,7 +227,7 @@ impl Events for Node {
     ) -> Result<Box<dyn Feed>, SubscribeError> {
         let running = self.serving()?;
         // A node that cannot apply the newest committed entries has no new changes to send.
-        running.can_apply(running.commit()).map_err(Unavailable::NotReady)?;
+        running.replica.can_apply(running.replica.commit()).map_err(Unavailable::NotReady)?;
         let slot = running.watches.slot()?;
         let current = || Revision(*running.leases.applied().borrow());
         match running.wait_seen(after, max_wait).await {
@@ -263,12 +288,13 @@ impl Background for Node {
 impl Health for Node {
     fn response_header(&self) -> ResponseHeader {
         let running = self.running.get();
-        let (term, applied) = running.map_or((0, 0), |running| (running.term(), running.applied()));
+        let (term, applied) =
+            running.map_or((0, 0), |running| (running.replica.term(), running.replica.applied()));
         ResponseHeader { node: self.config.node_id, term, applied: Revision(applied) }
     }
 
     fn leader(&self) -> Option<NodeId> {
-        self.running.get()?.leader_status.leader()
+        self.running.get()?.replica.leader_status.leader()
     }
 
     fn is_ready(&self) -> bool {
@@ -295,11 +321,11 @@ impl Health for Node {
         };
         match self.running() {
             Ok(running) => {
-                let version = running.published.load();
-                status.role = running.leader_status.role();
-                status.leader = running.leader_status.leader();
-                status.term = running.term();
-                status.commit = running.commit();
+                let version = running.replica.published.load();
+                status.role = running.replica.leader_status.role();
+                status.leader = running.replica.leader_status.leader();
+                status.term = running.replica.term();
+                status.commit = running.replica.commit();
                 status.applied = version.revision().0;
                 status.state_hash = version.catalog.state_hash();
                 status.state_hashes = version.catalog.hash_marks().collect();
@@ -328,6 +354,7 @@ impl Monitoring for Node {
     fn metrics(&self, form: Exposition) -> String {
         let source = MetricsSource {
             running: self.running.get().cloned(),
+            keeps_history: self.config.history.is_some(),
             checks: self.checks(),
             traffic: self.traffic.clone(),
             background: self.background.load(),
@@ -367,7 +394,7 @@ impl Monitoring for Node {
                 voters: 0,
             };
         };
-        let answers = running.ask_all().await;
+        let answers = running.status.ask_all().await;
         let is_up = |id| {
             let mut answers = answers.iter().filter_map(|(.., answer)| answer.as_ref());
             answers.any(|leader| leader.followers_up.contains(id))
@@ -378,7 +405,7 @@ impl Monitoring for Node {
                 id: *id,
                 api: api.clone(),
                 peer: peer.clone(),
-                votes: running.votes(*id),
+                votes: running.replica.votes(*id),
                 keeps_up: is_up(id) && answer.as_ref().is_some_and(|answer| answer.is_caught_up),
                 answer: answer.as_ref().map(|answer| answer.node.clone()),
             })
@@ -386,16 +413,17 @@ impl Monitoring for Node {
         let voters = || nodes.iter().filter(|node| node.votes);
         let answered = voters().filter(|node| node.answer.is_some()).count();
         let answers: Vec<_> = answers.into_iter().filter_map(|(.., answer)| answer).collect();
-        let mut alarms = Vec::from_iter(running.leader_status.alarm(answered, voters().count()));
-        alarms.extend(running.disk.full().majority.map(|full| full.alarm("read-only")));
+        let mut alarms =
+            Vec::from_iter(running.replica.leader_status.alarm(answered, voters().count()));
+        alarms.extend(running.replica.disk.full().majority.map(|full| full.alarm("read-only")));
         alarms.extend(reported_alarms(&answers));
-        alarms.extend(running.leader_status.elections.alarm());
+        alarms.extend(running.replica.leader_status.elections.alarm());
         ClusterStatus {
             cluster_id,
-            voters: running.wanted_voters(nodes.len()),
-            level: running.published.load().catalog.clock().level,
-            leader: running.leader_status.leader(),
-            term: running.term(),
+            voters: running.replica.wanted_voters(nodes.len()),
+            level: running.replica.published.load().catalog.clock().level,
+            leader: running.replica.leader_status.leader(),
+            term: running.replica.term(),
             nodes,
             alarms,
             heartbeats_per_second: answers.iter().find_map(|answer| answer.heartbeats_per_second),

@@ -5,7 +5,6 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -15,12 +14,12 @@ use roster_registry::access::SessionKey;
 use roster_registry::catalog::{Catalog, Restore};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
-use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
 use roster_registry::version::Version;
+use roster_storage::disk::{Backup, Disk, DiskError, FirstState, LOG_DIR, LogOptions};
 use roster_storage::version::{AppliedState, LoadProgress, Observer};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tokio_util::task::TaskTracker;
@@ -36,26 +35,24 @@ use crate::node::admin_socket::AdminSocket;
 use crate::node::background::TASKS_PER_THREAD;
 use crate::node::disk_space::DiskGuard;
 use crate::node::http_server::{Callers, ConnectionLimit, bind, serve};
-use crate::node::identity::{DataDir, HISTORY_DIR, random_bytes};
-use crate::node::maintenance::{check_leader, run_maintenance};
-use crate::node::members::adjust_voters;
+use crate::node::identity::{DataDir, HISTORY_DIR, Identity, random_bytes};
+use crate::node::maintenance::{Maintenance, check_leader};
+use crate::node::members::MemberChanges;
 use crate::node::process::make_files_private;
-use crate::node::raft_node::RaftNode;
-use crate::node::round_trips::RoundTrips;
+use crate::node::raft_node::{RaftNode, Storage};
+use crate::node::replica::Replica;
 use crate::node::runtimes::RuntimeHandles;
-use crate::node::samples::Samples;
 use crate::node::start_error::StartError;
 use crate::node::startup_progress::StartupProgress;
+use crate::node::status::Status;
 use crate::node::stored_access;
 use crate::node::{Node, backup, healing, slow_disk};
 use crate::raft::bootstrap::{BootstrapError, NewCluster, find_cluster, form_cluster};
 use crate::raft::candidacy::Candidacy;
 use crate::raft::fast_election::watch_leader;
-use crate::raft::leader_status::LeaderStatus;
 use crate::raft::network::{Network, ReportedCommit};
-use crate::raft::peers::{Peers, Purpose};
+use crate::raft::peers::Peers;
 use crate::raft::removal::Dismissal;
-use crate::raft::rpc::{Probe, ProbeAnswer, path};
 use crate::raft::timing::{raft_config, send_heartbeats};
 use crate::raft::{Raft, routes};
 use crate::tls::Encryption;
@@ -65,15 +62,8 @@ use crate::watch::{Watches, close_watchers, dispatch};
 /// ended unexpectedly. Raft's error is then reported as the cause.
 const RAFT_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Total time limit for a stopping leader to transfer its leadership, wait until the other nodes
-/// know the new leader, and learn the outcome of its pending proposals.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Time limit for a stopping node to write the committed index to its Raft log.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Interval at which a stopping leader polls another node to see if it knows the new leader yet.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The way in which a node has ended without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +162,7 @@ pub async fn run(
     stop.cancel();
     let running = node.running().ok();
     if let Some(running) = running {
-        let (term, applied) = (running.term(), running.applied());
+        let (term, applied) = (running.replica.term(), running.replica.applied());
         match &ended {
             Ok(()) => tracing::info!(term, revision = applied, "stopping"),
             Err(StartError::Unfit(problem)) => {
@@ -182,11 +172,11 @@ pub async fn run(
                 tracing::error!(term, revision = applied, "stopping because of an error: {why}");
             }
         }
-        transfer_leadership_before_stop(running).await;
+        running.member_changes.hand_over_before_stop().await;
     }
     // A follower closes its peer port last, since unfinished reads may need more entries from the
     // leader. A node that still leads closes it at once, which makes the others elect a new leader.
-    if running.is_some_and(|running| running.leader.term().is_some()) {
+    if running.is_some_and(|running| running.replica.leader.term().is_some()) {
         peers_stop.cancel();
     }
     tasks.close();
@@ -194,19 +184,19 @@ pub async fn run(
     peers_stop.cancel();
     drop(peer_port.await);
     if let Some(running) = running
-        && let Err(e) = running.raft.shutdown().await
+        && let Err(e) = running.replica.raft.shutdown().await
     {
         tracing::warn!("Raft did not stop cleanly: {e}");
     }
     if let Some(running) = running {
         // Errors are ignored: the next start checks the history's files, and learns the committed
         // index from the leader.
-        let (log, watches) = (running.log.clone(), running.watches.clone());
+        let (log, watches) = (running.storage.log.clone(), running.watches.clone());
         let write = move || log.write_committed().and_then(|()| log.wait_until_written());
         drop(timeout(LAST_WRITE_TIMEOUT, tokio::task::spawn_blocking(write)).await);
         drop(tokio::task::spawn_blocking(move || watches.stop()).await);
     }
-    let applied = running.map(|running| running.applied());
+    let applied = running.map(|running| running.replica.applied());
     tracing::info!(revision = applied, "stopped");
     let Err(StartError::Unfit(problem)) = ended else { return ended.map(|()| Ended::Stopped) };
     match asked_to_stop.run_until_cancelled(healing::heal(&node, problem)).await {
@@ -283,10 +273,12 @@ async fn join_cluster(
     let earlier_lease = Duration::from_millis(node.identity().lease_ms);
     let abstains_until = node.timing.started() + earlier_lease;
     node.record_lease(earlier_lease.max(node.config.election_timeout))?;
-    let running = start_raft(node, runtimes, opened, heartbeats, abstains_until).await?;
-    node.set_opened(&running.raft);
-    if running.log.is_in_doubt() {
-        healing::resolve_doubt(node, &running).await?;
+    let peers = Arc::new(Peers::new(Arc::new(node.link_context()), runtimes.clients.clone()));
+    let running = start_raft(node, opened, peers.clone(), heartbeats, abstains_until).await?;
+    let replica = &running.replica;
+    node.set_opened(&replica.raft);
+    if running.storage.log.is_in_doubt() {
+        healing::resolve_doubt(node, replica, &running.candidacy).await?;
     }
     // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
     // task before it has closed the watchers.
@@ -294,47 +286,70 @@ async fn join_cluster(
     running.heartbeats.follow_raft(&running.forward);
     node.set_running(running.clone());
     tracing::info!(
-        term = running.term(),
-        revision = running.applied(),
+        term = replica.term(),
+        revision = replica.applied(),
         "state loaded, Raft started"
     );
-    warn_of_changed_list(&running);
-    let RaftNode { config, leader, log, peers, raft, .. } = &*running;
-    let election_min = Duration::from_millis(raft.config().election_timeout_min);
+    warn_of_changed_list(&node.config, &running.identity, replica);
     // Dropping the set at shutdown ends its tasks.
-    let mut tasks = JoinSet::new();
-    tasks.spawn_on(dispatch(running.watches.clone()), &runtimes.clients);
-    tasks.spawn(send_heartbeats(leader.clone(), raft.clone(), node.timing.clone()));
-    tasks.spawn(expiry_loop::run(leader.clone(), config.self_preservation));
-    let (limits, asks) = (TtlScalingLimits::new(config), running.clone());
-    let calls_of_all = move || asks.clone().heartbeat_calls();
-    tasks.spawn(ttl_scaling::run(leader.clone(), limits, calls_of_all));
-    tasks.spawn(rebalance::run(leader.clone()));
-    let candidacy = running.candidacy.clone();
-    tasks.spawn(candidacy.clone().follow_membership());
-    tasks.spawn(candidacy.clone().control_election_timer(config.election_timeout));
-    tasks.spawn(watch_leader(raft.clone(), peers.clone(), candidacy, config.election_timeout));
-    tasks.spawn(run_maintenance(running.clone()));
-    tasks.spawn(stored_access::keep(running.clone(), node.data.clone()));
-    tasks.spawn(adjust_voters(running.clone()));
-    tasks.spawn(check_leader(running.clone()));
-    tasks.spawn(healing::watch_disk(node.clone(), running.clone()));
-    tasks.spawn(running.leader_status.clone().follow());
-    tasks.spawn(slow_disk::report(log.clone(), config.data_dir.clone(), election_min));
+    let mut tasks = spawn_tasks(node, &running, peers, runtimes);
     if is_creator {
         // The node that created the cluster starts an election immediately instead of waiting for a
         // timeout, since no other node can lead yet.
-        running.raft.trigger().elect(false).await.map_err(|e| StartError::Raft(e.to_string()))?;
+        replica.raft.trigger().elect(false).await.map_err(|e| StartError::Raft(e.to_string()))?;
     }
     tokio::select! {
         Err(e) = forget_earlier_lease(node, abstains_until) => Err(e.into()),
-        why = wait_for_raft_error(&running) => Err(StartError::Raft(why)),
+        why = wait_for_raft_error(&replica.raft) => Err(StartError::Raft(why)),
         ended = tasks.join_next() => {
             // The tasks run as long as Raft does, so Raft's own error is probably the cause.
-            let why = timeout(RAFT_REASON_TIMEOUT, wait_for_raft_error(&running)).await;
+            let why = timeout(RAFT_REASON_TIMEOUT, wait_for_raft_error(&replica.raft)).await;
             Err(StartError::Raft(why.unwrap_or_else(|_| format!("a task ended: {ended:?}"))))
         }
     }
+}
+
+/// Starts the tasks that run as long as Raft does.
+fn spawn_tasks(
+    node: &Arc<Node>,
+    running: &RaftNode,
+    peers: Arc<Peers>,
+    runtimes: &RuntimeHandles,
+) -> JoinSet<()> {
+    let RaftNode { replica, storage, candidacy, status, member_changes, watches, .. } = running;
+    let (config, raft, leader) = (&node.config, &replica.raft, &replica.leader);
+    let (log, election_timeout) = (&storage.log, config.election_timeout);
+    let election_min = Duration::from_millis(raft.config().election_timeout_min);
+    let mut tasks = JoinSet::new();
+    tasks.spawn_on(dispatch(watches.clone()), &runtimes.clients);
+    tasks.spawn(send_heartbeats(leader.clone(), raft.clone(), node.timing.clone()));
+    tasks.spawn(expiry_loop::run(leader.clone(), config.self_preservation));
+    let (limits, asks) = (TtlScalingLimits::new(config), status.clone());
+    let calls_of_all = move || asks.clone().heartbeat_calls();
+    tasks.spawn(ttl_scaling::run(leader.clone(), limits, calls_of_all));
+    tasks.spawn(rebalance::run(leader.clone()));
+    tasks.spawn(candidacy.clone().follow_membership());
+    tasks.spawn(candidacy.clone().control_election_timer(election_timeout));
+    tasks.spawn(watch_leader(raft.clone(), peers, candidacy.clone(), election_timeout));
+    let maintenance = Maintenance {
+        replica: replica.clone(),
+        storage: storage.clone(),
+        candidacy: candidacy.clone(),
+        status: status.clone(),
+        member_changes: member_changes.clone(),
+        watches: watches.clone(),
+        snapshot_every: config.snapshot_every,
+        snapshot_every_bytes: config.snapshot_every_bytes,
+    };
+    tasks.spawn(maintenance.run());
+    tasks.spawn(stored_access::keep(replica.published.clone(), node.data.clone()));
+    tasks.spawn(member_changes.clone().adjust_voters());
+    let (forward, samples) = (running.forward.clone(), running.samples.clone());
+    tasks.spawn(check_leader(replica.clone(), forward, status.clone(), samples, election_timeout));
+    tasks.spawn(healing::watch_disk(node.clone(), replica.clone(), candidacy.clone(), log.clone()));
+    tasks.spawn(replica.leader_status.clone().follow());
+    tasks.spawn(slow_disk::report(log.clone(), config.data_dir.clone(), election_min));
+    tasks
 }
 
 /// Once the leader lease of this node's last process has ended, records that only the present
@@ -380,10 +395,10 @@ async fn create_state_if_new(
 
 /// Warns if this node's `--cluster` list has changed. Such a change has no effect, because the
 /// members are stored in the Raft log once the cluster is created.
-fn warn_of_changed_list(running: &RaftNode) {
-    let ours = &running.config.cluster;
-    let known = running.identity.cluster.as_ref().filter(|_| running.config.join.is_empty());
-    let members = running.members().into_iter().map(|(id, member)| (id, member.peer));
+fn warn_of_changed_list(config: &Config, identity: &Identity, replica: &Replica) {
+    let ours = &config.cluster;
+    let known = identity.cluster.as_ref().filter(|_| config.join.is_empty());
+    let members = replica.members().into_iter().map(|(id, member)| (id, member.peer));
     let is_up_to_date = *ours == ClusterList(members.collect());
     if let Some(cluster) = known.filter(|cluster| cluster.made_from != *ours && !is_up_to_date) {
         tracing::warn!(
@@ -395,13 +410,13 @@ fn warn_of_changed_list(running: &RaftNode) {
 }
 
 /// Waits until Raft has failed, then returns the reason.
-async fn wait_for_raft_error(running: &RaftNode) -> String {
+async fn wait_for_raft_error(raft: &Raft) -> String {
     // Wait for the channel `server_metrics` to close, which happens when Raft's core ends. The
     // reason is in the channel `metrics`, but waiting on that one is costly: it changes hundreds of
     // times a second and would wake this task each time.
-    let mut until_closed = running.raft.server_metrics();
+    let mut until_closed = raft.server_metrics();
     while until_closed.changed().await.is_ok() {}
-    match &running.raft.metrics().borrow_watched().running_state {
+    match &raft.metrics().borrow_watched().running_state {
         Err(fatal) => fatal.to_string(),
         Ok(()) => "its core ended".into(),
     }
@@ -521,19 +536,21 @@ fn is_empty(dir: &Path) -> Result<bool, DiskError> {
 
 async fn start_raft(
     node: &Arc<Node>,
-    runtimes: &RuntimeHandles,
     opened: OpenedDisk,
+    peers: Arc<Peers>,
     heartbeats: Arc<HeartbeatQueue>,
     abstains_until: Instant,
 ) -> Result<Arc<RaftNode>, StartError> {
-    let config = node.config.clone();
+    let config = &node.config;
     let OpenedDisk { disk, leases, watches } = opened;
     let published = disk.state_machine.published();
-    let (log, snapshots) = (disk.log.clone(), disk.state_machine.snapshots());
-    let apply_measures = disk.state_machine.applying();
-    let peers = Arc::new(Peers::new(Arc::new(node.link_context()), runtimes.clients.clone()));
+    let storage = Storage {
+        log: disk.log.clone(),
+        snapshots: disk.state_machine.snapshots(),
+        apply_measures: disk.state_machine.applying(),
+    };
     let members = published.state().membership.membership().nodes().count();
-    let raft_config = raft_config(&config, members.max(node.cluster_list().0.len()))?;
+    let raft_config = raft_config(config, members.max(node.cluster_list().0.len()))?;
     let reported_commit = ReportedCommit::default();
     let network = Network::new(peers.clone(), reported_commit.clone());
     let stopped = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
@@ -566,74 +583,45 @@ async fn start_raft(
         config.request_timeout,
     );
     let identity = node.identity();
-    let disk_id = identity.disk_id.clone();
-    Ok(Arc::new(RaftNode {
-        candidacy: Arc::new(Candidacy::new(raft.clone(), disk_id, abstains_until)),
-        round_trips: RoundTrips::new(config.node_id, config.election_timeout),
-        traffic: node.traffic.clone(),
-        samples: Samples::default(),
-        config,
-        identity,
-        certificates: node.encryption.certificates().cloned(),
-        leader_status: Arc::new(LeaderStatus::new(raft.clone(), leader.clone())),
+    let forward = Arc::new(forward);
+    let candidacy =
+        Arc::new(Candidacy::new(raft.clone(), identity.disk_id.clone(), abstains_until));
+    let replica = Arc::new(Replica::new(
         raft,
-        log,
-        snapshots,
-        apply_measures,
         published,
+        leader,
+        guard,
+        leases.applied(),
+        config.request_timeout,
+    ));
+    let status = Arc::new(Status::new(
+        node,
+        replica.clone(),
+        peers.clone(),
+        candidacy.clone(),
+        leases.clone(),
+        heartbeats.clone(),
+    ));
+    let member_changes = Arc::new(MemberChanges::new(
+        config,
+        &identity,
+        replica.clone(),
+        peers,
+        status.clone(),
+        candidacy.clone(),
+    ));
+    let samples = Arc::default();
+    Ok(Arc::new(RaftNode {
+        identity,
+        replica,
+        storage,
+        candidacy,
+        status,
+        member_changes,
+        forward,
         leases,
         watches,
-        disk: guard,
-        peers,
-        leader,
-        forward,
         heartbeats,
-        stopping: AtomicBool::new(false),
+        samples,
     }))
-}
-
-/// Transfers leadership before this node stops, so that clients need not wait for an election
-/// timeout.
-async fn transfer_leadership_before_stop(running: &RaftNode) {
-    running.stopping.store(true, Ordering::Relaxed);
-    if running.leader.term().is_none() {
-        return;
-    }
-    let deadline = Instant::now() + HAND_OVER_TIMEOUT;
-    match timeout_at(deadline, running.hand_over(None)).await {
-        Err(_) => tracing::warn!(
-            "no other node became leader within {HAND_OVER_TIMEOUT:?}; stopping anyway, \
-             which delays writes until the others have elected one"
-        ),
-        Ok(Err(why)) => tracing::info!(
-            "stopping as leader, since no other node takes over the leadership: {why}"
-        ),
-        // Nodes that still consider this node the leader forward requests here, so it stays
-        // reachable until they know the new leader. It also waits for its pending proposals, whose
-        // outcome it learns from the new leader.
-        Ok(Ok(())) => {
-            drop(timeout_at(deadline, wait_until_others_know_new_leader(running)).await);
-            drop(timeout_at(deadline, running.leader.wait_for_proposals()).await);
-        }
-    }
-}
-
-/// Waits until no reachable node considers this node the leader any more.
-async fn wait_until_others_know_new_leader(running: &RaftNode) {
-    let id = running.config.node_id;
-    let question = Probe {
-        node: id,
-        disk_id: running.identity.disk_id.clone(),
-        list: running.config.cluster.clone(),
-        member: true,
-    };
-    for other in running.members().into_keys().filter(|other| *other != id) {
-        let Some(link) = running.peers.link(&running.raft, other, Purpose::Status) else {
-            continue;
-        };
-        let known = || link.call::<_, ProbeAnswer>(path::PROBE, &question, HAND_OVER_TIMEOUT);
-        while known().await.is_ok_and(|answer| answer.leader == Some(id)) {
-            sleep(LEADER_POLL_INTERVAL).await;
-        }
-    }
 }

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use roster_api::log_limiter::LogLimiter;
 use roster_registry::access::Access;
+use roster_registry::names::Revision;
+use roster_registry::version::Version;
+use roster_storage::version::Published;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::identity::DataDir;
-use super::raft_node::RaftNode;
 
 const FILE: &str = "access.json";
 
@@ -39,15 +41,15 @@ pub fn load(data: &DataDir) -> Option<Arc<Access>> {
 }
 
 /// Writes the access tokens to [`FILE`] whenever they change, until the node stops.
-pub async fn keep(running: Arc<RaftNode>, data: Arc<DataDir>) {
+pub async fn keep(published: Published, data: Arc<DataDir>) {
     let mut ticks = interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut written = load(&data).unwrap_or_default();
     let warnings = LogLimiter::default();
     loop {
         ticks.tick().await;
-        let access = running.published.load().catalog.access().clone();
-        if Arc::ptr_eq(&access, &written) || (running.applied() == 0) {
+        let access = published.peek(|version| version.catalog.access().clone());
+        if Arc::ptr_eq(&access, &written) || published.peek(Version::revision) == Revision(0) {
             continue;
         }
         if *access != *written

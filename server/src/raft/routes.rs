@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::Raft;
 use super::removal::Dismissal;
 use super::rpc::{Append, CalledBy, LogEnd, SnapshotHead, header, path};
 use crate::config::Config;
@@ -235,7 +236,7 @@ impl<'a> Caller<'a> {
             ));
         }
         let from = self.node()?;
-        let metrics = running.raft.server_metrics();
+        let metrics = running.replica.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
         match members.membership().get_node(&from) {
@@ -261,7 +262,7 @@ impl<'a> Caller<'a> {
     /// Returns whether the caller was removed: the committed membership does not include it, and is
     /// newer than the one with which the caller joined.
     fn was_removed(&self, running: &RaftNode, from: NodeId) -> bool {
-        let metrics = running.raft.metrics();
+        let metrics = running.replica.raft.metrics();
         let metrics = metrics.borrow_watched();
         let committed = &metrics.committed_membership_config;
         committed.membership().get_node(&from).is_none()
@@ -280,29 +281,32 @@ impl<'a> Caller<'a> {
 async fn append(State(peer): State<Peer>, body: Bytes) -> Answer {
     let running = peer.running()?;
     let Append { request: rpc, acknowledged } = parse(&body)?;
-    if let Some(problem) = lost_entries(running, rpc.vote, acknowledged).await? {
+    if let Some(problem) = lost_entries(&running.replica.raft, rpc.vote, acknowledged).await? {
         peer.node.removal.report(Dismissal::Outdated(problem.clone()));
         return Err(not_serving(problem));
     }
     if !rpc.entries.is_empty() {
-        running.disk.writable().map_err(|why| Refused(StatusCode::INSUFFICIENT_STORAGE, why))?;
+        running
+            .replica
+            .disk
+            .writable()
+            .map_err(|why| Refused(StatusCode::INSUFFICIENT_STORAGE, why))?;
     }
-    render(&running.raft.append_entries(rpc).await.map_err(fatal)?)
+    render(&running.replica.raft.append_entries(rpc).await.map_err(fatal)?)
 }
 
 /// Returns a description if this node's log ends before an entry that it has acknowledged to the
 /// leader with this `vote` (invariant S18).
 async fn lost_entries(
-    running: &RaftNode,
+    raft: &Raft,
     vote: Vote,
     acknowledged: Option<LogId>,
 ) -> Result<Option<String>, Refused> {
-    let Some(entry) = acknowledged.filter(|_| LogEnd::of(&running.raft).last < acknowledged) else {
+    let Some(entry) = acknowledged.filter(|_| LogEnd::of(raft).last < acknowledged) else {
         return Ok(None);
     };
     // The metrics may be old, so Raft's core decides.
-    let state =
-        running.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
+    let state = raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
     let (own_vote, last) = state.await.map_err(fatal)?;
     // A later leader may have removed the entry.
     Ok((last < acknowledged && own_vote.leader_id.term <= vote.leader_id.term).then(|| {
@@ -318,17 +322,17 @@ async fn lost_entries(
 async fn vote(State(peer): State<Peer>, body: Bytes) -> Answer {
     let (running, request) = (peer.running()?, parse(&body)?);
     running.candidacy.may_vote(&request).map_err(not_serving)?;
-    render(&running.raft.vote(request).await.map_err(fatal)?)
+    render(&running.replica.raft.vote(request).await.map_err(fatal)?)
 }
 
 async fn pre_vote(State(peer): State<Peer>, body: Bytes) -> Answer {
     let (running, request) = (peer.running()?, parse(&body)?);
     running.candidacy.may_vote(&request).map_err(not_serving)?;
-    render(&running.raft.pre_vote(request).await.map_err(fatal)?)
+    render(&running.replica.raft.pre_vote(request).await.map_err(fatal)?)
 }
 
 async fn transfer(State(peer): State<Peer>, body: Bytes) -> Answer {
-    let answer = peer.running()?.raft.handle_transfer_leader(parse(&body)?).await;
+    let answer = peer.running()?.replica.raft.handle_transfer_leader(parse(&body)?).await;
     render(&answer.map_err(fatal)?)
 }
 
@@ -338,18 +342,22 @@ fn fatal(e: impl std::fmt::Display) -> Refused {
 
 async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
     let running = peer.running()?;
-    running.disk.writable().map_err(|why| Refused(StatusCode::INSUFFICIENT_STORAGE, why))?;
+    running
+        .replica
+        .disk
+        .writable()
+        .map_err(|why| Refused(StatusCode::INSUFFICIENT_STORAGE, why))?;
     let Ok(_one_at_a_time) = peer.receiving.try_acquire() else {
         return Err(not_serving("another snapshot is being received".into()));
     };
-    let free_bytes = running.disk.free_bytes().unwrap_or(u64::MAX);
+    let free_bytes = running.replica.disk.free_bytes().unwrap_or(u64::MAX);
     let (head, incoming) = receive(&peer.node, free_bytes, request.into_body()).await?;
     let snapshot = tokio::task::spawn_blocking(move || incoming.finish(head.bytes, head.checksum))
         .await
         .map_err(fatal)?
         .map_err(|e| Refused(StatusCode::BAD_REQUEST, e.to_string()))?;
     let index = head.meta.last_log_id.map_or(0, |id| id.index);
-    let (term, applied) = (running.term(), running.applied());
+    let (term, applied) = (running.replica.term(), running.replica.applied());
     tracing::info!(
         bytes = head.bytes,
         revision = index,
@@ -358,7 +366,7 @@ async fn snapshot(State(peer): State<Peer>, request: Request) -> Answer {
         "snapshot received"
     );
     let snapshot = Snapshot { meta: head.meta, snapshot };
-    render(&running.raft.install_full_snapshot(head.vote, snapshot).await.map_err(fatal)?)
+    render(&running.replica.raft.install_full_snapshot(head.vote, snapshot).await.map_err(fatal)?)
 }
 
 async fn receive(
@@ -432,43 +440,43 @@ async fn add(State(peer): State<Peer>, body: Bytes) -> Answer {
     // The response omits the reason why Raft is not running. That reason may quote an error that
     // this node got from the caller, so two waiting nodes would keep nesting each other's messages.
     let running = peer.running().map_err(|_| not_serving("it is not running Raft yet".into()))?;
-    let added = running.add_member(parse(&body)?, &peer.node.counts).await;
+    let added = running.member_changes.add_member(parse(&body)?, &peer.node.counts).await;
     render(&added.map_err(|why| Refused(StatusCode::CONFLICT, why))?)
 }
 
 async fn status(State(peer): State<Peer>) -> Answer {
-    render(&peer.running()?.status_answer())
+    render(&peer.running()?.status.answer())
 }
 
 async fn propose(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
     peer.ensure_in_time(&headers, &body)?;
     let question: super::rpc::Propose = parse(&body)?;
-    let proposed = peer.running()?.leader.propose_forwarded(question.commands).await;
+    let proposed = peer.running()?.replica.leader.propose_forwarded(question.commands).await;
     render(&proposed.map_err(|why| Refused(StatusCode::BAD_REQUEST, why))?)
 }
 
 async fn read_index(State(peer): State<Peer>) -> Answer {
-    render(&peer.running()?.leader.read_index().await)
+    render(&peer.running()?.replica.leader.read_index().await)
 }
 
 async fn heartbeats(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
     let via = Caller::of(&headers).node().map_err(not_serving)?;
     let question: Vec<Heartbeat> = parse(&body)?;
-    let answer = peer.running()?.leader.heartbeats(&question, via).await;
+    let answer = peer.running()?.replica.leader.heartbeats(&question, via).await;
     rmp_serde::to_vec(&answer).map(Bytes::from).map_err(fatal)
 }
 
 async fn change_node(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
     peer.ensure_in_time(&headers, &body)?;
-    render(&peer.running()?.change_node_as_leader(&parse(&body)?).await)
+    render(&peer.running()?.member_changes.change_node_as_leader(&parse(&body)?).await)
 }
 
 async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> Answer {
     peer.ensure_in_time(&headers, &body)?;
-    render(&peer.running()?.set_drained(parse(&body)?).await)
+    render(&peer.running()?.member_changes.set_drained(parse(&body)?).await)
 }
 
 async fn last_heard(State(peer): State<Peer>, body: Bytes) -> Answer {
     let question: super::rpc::LastHeard = parse(&body)?;
-    render(&peer.running()?.leader.last_heard(&question.sessions))
+    render(&peer.running()?.replica.leader.last_heard(&question.sessions))
 }

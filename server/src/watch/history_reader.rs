@@ -119,9 +119,9 @@ mod tests {
     use roster_registry::events::{
         Change, Event, EventFilter, Kind, Kinds, Reason, WatchCacheLimits,
     };
-    use roster_storage::history::HistoryLimits;
     use roster_registry::version::Version;
-    use roster_storage::version::{Observer};
+    use roster_storage::history::HistoryLimits;
+    use roster_storage::version::Observer;
     use tokio::runtime::Handle;
     use tokio_util::sync::CancellationToken;
 

@@ -28,9 +28,9 @@ use roster_registry::events::{
 };
 use roster_registry::lock::LockOwner;
 use roster_registry::names::{AppName, LockKey, Revision, SessionId};
-use roster_storage::history::{History, HistoryLimits};
 use roster_registry::version::Version;
-use roster_storage::version::{Observer};
+use roster_storage::history::{History, HistoryLimits};
+use roster_storage::version::Observer;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::yield_now;

@@ -20,7 +20,7 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use super::snapshot_format::{self as format, Checksummed, FileChecksum};
 use super::{Backup, DiskError, fsync_dir};
 use crate::raft_types::SnapshotMeta;
-use crate::version::{LoadProgress, AppliedState};
+use crate::version::{AppliedState, LoadProgress};
 
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".roster";
@@ -86,8 +86,7 @@ impl SnapshotFile {
             Some(Spare(reused)) => reused,
             None => TempFile::create(folder)?,
         };
-        let written =
-            format::write(SyncedPieces::direct_io(temp_file.file.clone()), state, false);
+        let written = format::write(SyncedPieces::direct_io(temp_file.file.clone()), state, false);
         Self::finish(folder, state, temp_file, written)
     }
 

@@ -34,7 +34,7 @@ use zstd::zstd_safe::{CParameter, get_frame_content_size};
 
 use super::DiskError;
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership};
-use crate::version::{LoadProgress, AppliedState};
+use crate::version::{AppliedState, LoadProgress};
 use roster_registry::catalog::{
     Catalog, CatalogBuilder, Clock, HashedRecords, Inconsistent, Record, Restore, Restorer,
 };

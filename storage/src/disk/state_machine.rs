@@ -27,7 +27,7 @@ use super::{DiskError, ensure_dir};
 use crate::raft_types::{
     Entry, EntryPayload, LogId, SnapshotMeta, StoredMembership, TypeConfig, alias,
 };
-use crate::version::{Observer, Published, AppliedState};
+use crate::version::{AppliedState, Observer, Published};
 use roster_registry::catalog::At;
 use roster_registry::command::{EncodedCommand, Outcome, Proposal, Reply};
 use roster_registry::events::Change;

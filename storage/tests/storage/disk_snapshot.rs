@@ -20,12 +20,12 @@ use roster_registry::command::{
 use roster_registry::events::Change;
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision, ShardSetName};
 use roster_registry::shards::scaling::ScalingPolicy;
+use roster_registry::version::Version;
 use roster_storage::disk::{
     Backup, Disk, DiskError, Incoming, LogOptions, SNAPSHOTS_DIR, SnapshotFile, StateMachine,
     read_stopped_node, write_backup,
 };
 use roster_storage::raft_types::{Entry, EntryPayload, LogId, PeerNode, TypeConfig};
-use roster_registry::version::Version;
 use roster_storage::version::{AppliedState, Observer, Published};
 use twox_hash::XxHash64;
 
@@ -171,7 +171,7 @@ async fn a_snapshot_restores_the_same_state_hash_and_log_position() {
     assert_eq!(written.bytes, fs::metadata(&written.path).expect("a file").len());
     assert!(written.bytes > 1_000_000, "several blocks");
     let before = machine.published().state();
-    let marks: Vec<_> = before.catalog.hash_marks().map(|(index, _)| index).collect();
+    let marks: Vec<_> = before.version.catalog.hash_marks().map(|(index, _)| index).collect();
     assert_eq!(marks, [0, 1024, 2048], "every kind of entry passes");
     let again = StateMachine::open(folder.path(), Arc::new(())).expect("it opens");
     assert_same(&before, &again.published().state());
@@ -197,10 +197,11 @@ async fn rings_and_shard_sets_are_the_same_on_every_node_and_after_a_restart() {
     let mut restarted = StateMachine::open(folders[2].path(), Arc::new(())).expect("it opens");
     apply(&mut restarted, (218..400).map(work).collect()).await;
 
-    let version = at_once.published().state();
-    assert_same(&version, &one_by_one.published().state());
-    assert_same(&version, &restarted.published().state());
-    let set = version.catalog.shard_set(&"metrics".parse().expect("a name")).expect("it is there");
+    let state = at_once.published().state();
+    assert_same(&state, &one_by_one.published().state());
+    assert_same(&state, &restarted.published().state());
+    let set =
+        state.version.catalog.shard_set(&"metrics".parse().expect("a name")).expect("it is there");
     let counts = set.table.counts();
     assert!(counts.assigned > 0 && counts.unassigned > 0 && counts.deleted > 0, "{counts:?}");
 }
@@ -213,8 +214,8 @@ async fn a_newer_snapshot_replaces_the_older_one_which_remains_readable_while_op
     apply(&mut machine, vec![register(11)]).await;
     let newer = snapshot(&mut machine).await;
     assert_eq!(files(folder.path()), ["snapshot-00000000000000000011.roster", SPARE]);
-    assert_eq!(older.read().expect("it is whole").revision().0, 10);
-    assert_eq!(newer.read().expect("it is whole").revision().0, 11);
+    assert_eq!(older.read().expect("it is whole").version.revision().0, 10);
+    assert_eq!(newer.read().expect("it is whole").version.revision().0, 11);
 }
 
 #[tokio::test]
@@ -490,7 +491,7 @@ async fn a_snapshot_that_is_still_being_sent_is_not_overwritten() {
         apply(&mut machine, vec![register(index)]).await;
         snapshot(&mut machine).await;
     }
-    assert_eq!(sent.read().expect("it is whole").revision().0, 20);
+    assert_eq!(sent.read().expect("it is whole").version.revision().0, 20);
 }
 
 fn leave(index: u64, id: u64) -> Entry {
@@ -548,7 +549,7 @@ async fn a_received_snapshot_is_installed_published_and_survives_a_restart() {
     assert_same(&sender.published().state(), &receiver.published().state());
     assert_eq!(files(there.path()), ["snapshot-00000000000000000050.roster", SPARE]);
     let current = receiver.get_current_snapshot().await.expect("it can tell").expect("one");
-    assert_eq!(current.snapshot.read().expect("it is whole").revision().0, 50);
+    assert_eq!(current.snapshot.read().expect("it is whole").version.revision().0, 50);
     let again = StateMachine::open(there.path(), Arc::new(())).expect("it opens");
     assert_same(&sent.read().expect("it is whole"), &again.published().state());
 }

@@ -20,8 +20,8 @@ use roster_registry::command::{
 };
 use roster_registry::events::{Event, EventFilter, InstanceState, Kind};
 use roster_registry::names::{AppName, InstanceId, InstanceKey, Revision};
-use roster_registry::vips::{FIELDS, is_shown};
 use roster_registry::version::Version;
+use roster_registry::vips::{FIELDS, is_shown};
 use roster_wire::query::ReadParams;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};

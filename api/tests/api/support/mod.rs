@@ -23,8 +23,7 @@ use roster_api::{ApiOptions, ApiService, ClientConnection, InUse, service};
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::catalog::{At, Catalog, CatalogBuilder, Record};
 use roster_registry::command::{
-    AppPolicy, Command, Condition, EncodedCommand, LEVEL, Outcome, PutApp, Rebalance,
-    Stamp,
+    AppPolicy, Command, Condition, EncodedCommand, LEVEL, Outcome, PutApp, Rebalance, Stamp,
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
 use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName};

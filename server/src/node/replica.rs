@@ -1,0 +1,163 @@
+//! This node's place in the Raft group: the members that it knows, and how far it has got.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use roster_api::registry::Unavailable;
+use roster_registry::names::NodeId;
+use roster_storage::raft_types::{PeerNode, StoredMembership};
+use roster_storage::version::Published;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::disk_space::{DiskGuard, FullDisks};
+use crate::leader::Leader;
+use crate::raft::Raft;
+use crate::raft::leader_status::LeaderStatus;
+
+/// Maximum number of committed but unapplied entries at which a node still counts as caught up.
+/// Only such a node is ready or may take over the leadership. The limit is not zero, because a node
+/// under load always lags a little.
+pub const CAUGHT_UP_WITHIN: u64 = 10_000;
+
+/// This node's Raft instance and its copy of the state.
+pub struct Replica {
+    pub raft: Raft,
+    pub published: Published,
+    pub leader: Arc<Leader>,
+    pub leader_status: Arc<LeaderStatus>,
+    pub disk: Arc<DiskGuard>,
+    /// The last applied index whose changes all observers of the state have got.
+    observed: watch::Receiver<u64>,
+    request_timeout: Duration,
+}
+
+impl Replica {
+    pub fn new(
+        raft: Raft,
+        published: Published,
+        leader: Arc<Leader>,
+        disk: Arc<DiskGuard>,
+        observed: watch::Receiver<u64>,
+        request_timeout: Duration,
+    ) -> Self {
+        let leader_status = Arc::new(LeaderStatus::new(raft.clone(), leader.clone()));
+        Self { raft, published, leader, leader_status, disk, observed, request_timeout }
+    }
+
+    pub fn id(&self) -> NodeId {
+        *self.raft.node_id()
+    }
+
+    /// Returns the newest membership in this node's log. It may not be committed yet.
+    pub fn membership(&self) -> Arc<StoredMembership> {
+        self.raft.server_metrics().borrow_watched().membership_config.clone()
+    }
+
+    /// Returns the members known to this node, both voters and standbys (Raft learners).
+    pub fn members(&self) -> BTreeMap<NodeId, PeerNode> {
+        self.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
+    }
+
+    pub fn other_voters(&self) -> Vec<NodeId> {
+        self.raft.voter_ids().filter(|id| *id != self.id()).collect()
+    }
+
+    /// Returns whether a member votes. During a change of the voters, this is true only for members
+    /// that vote both before and after the change: until a majority has stored the change, the
+    /// cluster depends on the former voters.
+    pub fn votes(&self, id: NodeId) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        [&metrics.membership_config, &metrics.committed_membership_config].iter().all(|config| {
+            let voters = config.membership().get_joint_config();
+            !voters.is_empty() && voters.iter().all(|voters| voters.contains(&id))
+        })
+    }
+
+    /// Returns the number of nodes that should vote.
+    pub fn wanted_voters(&self, members: usize) -> usize {
+        match self.published.load().catalog.clock().voters {
+            0 => members,
+            wanted => wanted as usize,
+        }
+    }
+
+    /// Returns the highest log index that this node knows to be committed.
+    pub fn commit(&self) -> u64 {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.cluster_committed.max(metrics.local_committed).map_or(0, |id| id.index)
+    }
+
+    /// Returns the index of the last applied entry, which is this node's revision.
+    pub fn applied(&self) -> u64 {
+        self.leader.applied()
+    }
+
+    pub fn term(&self) -> u64 {
+        self.leader.known_term()
+    }
+
+    /// Waits until this node has applied `index`, for at most `limit`. Fails immediately if full
+    /// disks keep this node from reaching `index`.
+    pub async fn wait_applied(&self, index: u64, limit: Duration) -> Result<(), Unavailable> {
+        let mut applied = self.observed.clone();
+        let waiting = timeout(limit, applied.wait_for(|applied| *applied >= index));
+        tokio::select! {
+            biased;
+            waited = waiting => match waited {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) => Err(Unavailable::NotReady("this node is stopping".into())),
+                Err(_) => Err(Unavailable::Timeout(limit)),
+            },
+            why = self.cannot_apply(index) => Err(Unavailable::NotReady(why)),
+        }
+    }
+
+    /// Returns an explanation as soon as [`Self::can_apply`] fails for `index`. Used to end a wait
+    /// for `index` early.
+    async fn cannot_apply(&self, index: u64) -> String {
+        let mut changes = self.disk.changes();
+        loop {
+            changes.mark_unchanged();
+            if let Err(why) = self.can_apply(index) {
+                return why;
+            }
+            // Never an error, since this node holds the sender.
+            drop(changes.changed().await);
+        }
+    }
+
+    /// Returns an error if full disks keep this node from applying `index`. There are two cases:
+    /// this node's disk is full and its log ends before `index`, or no majority of the nodes has
+    /// free disk space and `index` is not committed.
+    pub fn can_apply(&self, index: u64) -> Result<(), String> {
+        let FullDisks { own, majority } = self.disk.full();
+        let last = self.raft.data_metrics().borrow_watched().last_log.map_or(0, |id| id.index);
+        let own = own.filter(|_| last < index);
+        let Some(full) = own.or(majority.filter(|_| self.commit() < index)) else { return Ok(()) };
+        Err(format!(
+            "it is at revision {} and cannot reach {index}; try another node. The cause: {}",
+            self.applied(),
+            full.why
+        ))
+    }
+
+    /// Checks that this node has nearly all that is committed, by its own and the leader's account.
+    pub fn caught_up(&self) -> Result<(), String> {
+        match (self.applied(), self.commit()) {
+            (0, 1..) => Err("the leader has not sent the state yet".into()),
+            (applied, commit) if commit.saturating_sub(applied) > CAUGHT_UP_WITHIN => {
+                Err(format!("{} committed entries are not yet applied", commit - applied))
+            }
+            // The error's details are dropped, since the `disk` check already reports them.
+            (_, commit) if self.can_apply(commit).is_err() => {
+                Err(format!("full disks keep this node from applying revision {commit}"))
+            }
+            _ => self.leader_status.keeps_up(self.request_timeout),
+        }
+    }
+}

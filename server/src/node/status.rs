@@ -1,0 +1,191 @@
+//! The status that the members of a cluster ask each other for.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use roster_api::registry::{Alarm, ClusterNodeAnswer};
+use roster_api::traffic::Traffic;
+use roster_registry::command::LEVEL;
+use roster_registry::names::NodeId;
+use roster_storage::raft_types::PeerNode;
+use tokio::time::Instant;
+
+use super::Node;
+use super::disk_space::{Full, FullDisks};
+use super::members::{followers_up, voter_limits};
+use super::replica::{CAUGHT_UP_WITHIN, Replica};
+use super::round_trips::RoundTrips;
+use crate::leader::heartbeat_calls::HeartbeatCalls;
+use crate::leader::heartbeat_queue::HeartbeatQueue;
+use crate::leases::Leases;
+use crate::raft::candidacy::Candidacy;
+use crate::raft::known_leader;
+use crate::raft::peers::{Peers, Purpose};
+use crate::raft::rpc::{StatusAnswer, path};
+use crate::raft::voters::VoterLimits;
+use crate::tls::Certificates;
+use crate::{VERSION, wall_ms};
+
+/// Time limit for another node's answer to a status request.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Reports this node's status, and asks the other members for theirs.
+pub struct Status {
+    replica: Arc<Replica>,
+    peers: Arc<Peers>,
+    candidacy: Arc<Candidacy>,
+    leases: Arc<Leases>,
+    heartbeats: Arc<HeartbeatQueue>,
+    /// This node's TLS certificates; `None` without `--certs`.
+    certificates: Option<Arc<Certificates>>,
+    /// Counters of client requests.
+    traffic: Traffic,
+    round_trips: RoundTrips,
+    voter_limits: VoterLimits,
+    stopping: AtomicBool,
+}
+
+impl Status {
+    pub fn new(
+        node: &Node,
+        replica: Arc<Replica>,
+        peers: Arc<Peers>,
+        candidacy: Arc<Candidacy>,
+        leases: Arc<Leases>,
+        heartbeats: Arc<HeartbeatQueue>,
+    ) -> Self {
+        Self {
+            replica,
+            peers,
+            candidacy,
+            leases,
+            heartbeats,
+            certificates: node.encryption.certificates().cloned(),
+            traffic: node.traffic.clone(),
+            round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
+            voter_limits: voter_limits(&node.config),
+            stopping: AtomicBool::new(false),
+        }
+    }
+
+    /// Records that this node begins to stop. From then on, it refuses to become leader.
+    pub fn set_stopping(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the member answers at its address and still has the data folder (disk id)
+    /// that the membership records for it.
+    pub(super) async fn is_running(&self, id: NodeId, member: &PeerNode) -> bool {
+        let link = self.peers.link_to(id, member.clone(), Purpose::Status);
+        link.call::<_, StatusAnswer>(path::STATUS, &(), STATUS_TIMEOUT).await.is_ok()
+    }
+
+    pub fn answer(&self) -> StatusAnswer {
+        // Measures the free space again, because a leader whose disk has become full uses this
+        // answer to choose the next leader.
+        self.replica.disk.measure();
+        let FullDisks { own: disk_full, majority: majority_full } = self.replica.disk.full();
+        StatusAnswer {
+            node: self.own_answer(),
+            can_lead: disk_full.is_none()
+                && self.replica.commit().saturating_sub(self.replica.applied()) <= CAUGHT_UP_WITHIN
+                && !self.candidacy.is_drained()
+                && !self.stopping.load(Ordering::Relaxed),
+            is_caught_up: disk_full.is_none() && self.replica.caught_up().is_ok(),
+            followers_up: followers_up(&self.replica, self.voter_limits),
+            disk_full,
+            majority_full,
+            heartbeats_per_second: self
+                .replica
+                .leader_status
+                .is_self()
+                .then(|| self.leases.heartbeats_per_second()),
+            heartbeat_calls: self.heartbeats.calls(),
+            alarms: self.own_alarms(),
+            elections: self.replica.leader_status.elections.ages(),
+        }
+    }
+
+    /// Returns the problems that only this node knows of. A full disk is reported separately.
+    fn own_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = Vec::from_iter(self.round_trips.alarm());
+        for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
+            alarms.push(Alarm::new("shared-id", since_ms, detail));
+        }
+        alarms.extend(self.certificates.iter().flat_map(|it| it.alarms(self.replica.id())));
+        alarms
+    }
+
+    fn own_answer(&self) -> ClusterNodeAnswer {
+        let version = self.replica.published.load();
+        ClusterNodeAnswer {
+            role: self.replica.leader_status.role(),
+            commit: self.replica.commit(),
+            applied: version.revision().0,
+            state_hash: version.catalog.state_hash(),
+            version: VERSION.into(),
+            level: LEVEL,
+            is_drained: self.candidacy.is_drained(),
+            backup_served_at_ms: self.traffic.backup_served_at_ms(),
+        }
+    }
+
+    /// Returns all members, each with its status; `None` if it does not answer.
+    pub async fn ask_all(&self) -> Vec<(NodeId, PeerNode, Option<StatusAnswer>)> {
+        let asked = self.replica.members().into_iter().map(|(id, member)| async move {
+            let answer = self.ask(id).await;
+            (id, member, answer)
+        });
+        join_all(asked).await
+    }
+
+    /// Returns, for each member that answers, its counts of heartbeat requests from clients.
+    pub async fn heartbeat_calls(self: Arc<Self>) -> BTreeMap<NodeId, HeartbeatCalls> {
+        let calls =
+            |(id, _, answer): (_, _, Option<StatusAnswer>)| Some((id, answer?.heartbeat_calls));
+        self.ask_all().await.into_iter().filter_map(calls).collect()
+    }
+
+    pub async fn ask(&self, id: NodeId) -> Option<StatusAnswer> {
+        if id == self.replica.id() {
+            return Some(self.answer());
+        }
+        let link = self.peers.link(&self.replica.raft, id, Purpose::Status)?;
+        link.connect().await.ok()?;
+        let asked = Instant::now();
+        let answer: StatusAnswer = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
+        self.round_trips.record(id, asked.elapsed());
+        for (term, ago) in &answer.elections {
+            self.replica.leader_status.elections.record(*term, *ago);
+        }
+        Some(answer)
+    }
+
+    /// Checks whether full disks leave the cluster without a majority that can store entries, and
+    /// returns the explanation if so. The leader finds out by asking all nodes; any other node asks
+    /// the leader.
+    pub async fn find_full_majority(&self) -> Option<Full> {
+        let leader = known_leader(&self.replica.raft)?;
+        if leader != self.replica.id() {
+            return match self.ask(leader).await {
+                Some(answer) => answer.majority_full,
+                None => self.replica.disk.full().majority,
+            };
+        }
+        let answers = self.ask_all().await;
+        for (id, _, answer) in &answers {
+            self.round_trips.record_answer(*id, answer.is_some());
+        }
+        let answers = answers.into_iter();
+        let full = self.replica.disk.find_full_nodes(
+            answers.map(|(id, _, answer)| (id, answer.map(|answer| answer.disk_full.is_some()))),
+        );
+        let why = self.replica.leader.blocked_by(&full)?;
+        let since_ms =
+            self.replica.disk.full().majority.map_or_else(wall_ms, |known| known.since_ms);
+        Some(Full { since_ms, why })
+    }
+}
