@@ -18,11 +18,11 @@ mod tests {
 
     #[test]
     fn a_typo_finds_its_name_and_another_word_finds_none() {
-        let names = ["listen", "log", "snapshot_catchup_entries"];
+        let names = ["listen", "log", "self_preservation_window"];
         let near = |given| nearest(given, names.into_iter());
         assert_eq!(near("lissten"), Some("listen"));
         assert_eq!(near("LISTNE"), Some("listen"));
-        assert_eq!(near("snapshot_catchup_entres"), Some("snapshot_catchup_entries"));
+        assert_eq!(near("self_preservation_windw"), Some("self_preservation_window"));
         assert_eq!(near("port"), None);
         assert_eq!(near(""), None);
     }
