@@ -549,7 +549,7 @@ pub struct ClusterStatus {
     pub alarms: Vec<Alarm>,
     /// Heartbeats that the leader processed in the last second; `None` if it did not answer.
     pub heartbeats_per_second: Option<u64>,
-    /// The target number of Raft voters. Any further nodes are standbys (Raft learners).
+    /// The target number of Raft voters. Any further nodes are standbys.
     pub voters: usize,
 }
 
@@ -572,7 +572,7 @@ pub struct ClusterNode {
     pub id: NodeId,
     pub api: String,
     pub peer: String,
-    /// True for a Raft voter; false for a standby (a Raft learner).
+    /// True for a Raft voter; false for a standby.
     pub votes: bool,
     /// True if the leader knows that the node stores its entries, and the node applies them.
     pub keeps_up: bool,

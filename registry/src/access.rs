@@ -405,8 +405,7 @@ impl Access {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub tokens: BTreeMap<TokenName, Arc<Token>>,
-    /// The key that signs session ids. `None` while the cluster level (the version of the commands
-    /// that all nodes can read) is 0: such a cluster does not sign session ids.
+    /// The key that signs session ids. `None` in a backup, and on a node that has no state yet.
     pub session_key: Option<SessionKey>,
 }
 

@@ -789,8 +789,7 @@ pub enum Reply {
         created: bool,
     },
     TokenDeleted,
-    /// The cluster's format version ([`LEVEL`]) after the command, whether or not the command
-    /// changed it.
+    /// The cluster's level after the command, whether or not the command changed it.
     LevelRaised {
         level: u32,
     },
@@ -1109,8 +1108,7 @@ impl EncodedCommand {
     }
 }
 
-/// Returns the message that this binary is too old for a cluster whose format version is `level`,
-/// see [`LEVEL`].
+/// Returns the message that this binary is too old for a cluster of this `level`.
 pub(crate) fn newer_level(level: u32) -> impl fmt::Display {
     fmt::from_fn(move |f| {
         write!(

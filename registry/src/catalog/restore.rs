@@ -126,7 +126,7 @@ impl Restorer {
     /// Returns the restored state. To detect missing records, call [`Catalog::verify_records`].
     ///
     /// # Errors
-    /// Fails if the backup's format version (`Clock::level`) is newer than this binary supports.
+    /// Fails if the backup's level is newer than this binary supports.
     pub fn finish(mut self) -> Result<Catalog, Inconsistent> {
         let Restore { began_after, session_key, grace_ms, .. } = self.restore;
         let last_session = began_after.0 + self.sessions.len() as u64;

@@ -1,5 +1,4 @@
-//! Applies the commands that change access tokens, and the command that raises the cluster level
-//! (the version of the commands and records that all nodes can read).
+//! Applies the commands that change access tokens, and the command that raises the cluster's level.
 
 use std::sync::Arc;
 

@@ -295,16 +295,22 @@ fn parse_bool(text: &str) -> Result<bool, String> {
 }
 
 fn at_least(least: u64) -> impl Fn(u64) -> Result<u64, String> {
-    move |value| match value < least {
-        true => Err(format!("{value} is too low; the minimum is {least}")),
-        false => Ok(value.min(COUNT_MAX)),
+    move |value| {
+        if value < least {
+            Err(format!("{value} is too low; the minimum is {least}"))
+        } else {
+            Ok(value.min(COUNT_MAX))
+        }
     }
 }
 
 fn between(least: u64, most: u64) -> impl Fn(u64) -> Result<u64, String> {
-    move |value| match value > most {
-        true => Err(format!("{value} is too high; the maximum is {most}")),
-        false => at_least(least)(value),
+    move |value| {
+        if value > most {
+            Err(format!("{value} is too high; the maximum is {most}"))
+        } else {
+            at_least(least)(value)
+        }
     }
 }
 

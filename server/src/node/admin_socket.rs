@@ -98,9 +98,10 @@ fn listen(path: &Path) -> io::Result<StdListener> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let folder = File::open(folder.unwrap_or(Path::new(".")))?;
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-    let address = match path.as_os_str().len() > ADDRESS_BYTES_MAX {
-        true => Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name),
-        false => path.to_owned(),
+    let address = if path.as_os_str().len() > ADDRESS_BYTES_MAX {
+        Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name)
+    } else {
+        path.to_owned()
     };
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     let refuses = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;

@@ -498,16 +498,17 @@ pub async fn serve_http(
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEP_ALIVE_EVERY)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-        match is_peer {
-            true => builder
+        if is_peer {
+            builder
                 .initial_stream_window_size(4 << 20)
                 .initial_connection_window_size(8 << 20)
-                .max_frame_size(256 << 10),
-            false => builder
+                .max_frame_size(256 << 10)
+        } else {
+            builder
                 .initial_stream_window_size(CLIENT_WINDOW_BYTES)
                 .initial_connection_window_size(CLIENT_WINDOW_BYTES)
                 .max_concurrent_streams(CLIENT_STREAMS_MAX)
-                .max_send_buf_size(CLIENT_STREAM_BUFFER_BYTES),
+                .max_send_buf_size(CLIENT_STREAM_BUFFER_BYTES)
         };
         // Boxed, so that the large HTTP/2 future does not enlarge the task of every HTTP/1
         // connection.

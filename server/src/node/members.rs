@@ -30,7 +30,7 @@ use crate::raft::voters::{MemberStatus, Members, VoterLimits};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
 /// Interval at which the leader checks whether the set of voters must change, for example to
-/// replace a lost voter with a standby (a Raft learner).
+/// replace a lost voter with a standby.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Time limit for a node that is joining to answer at its address.
@@ -196,7 +196,7 @@ impl MemberChanges {
         changing.await.map_err(|e| e.to_string())?.map_err(why_unchanged)
     }
 
-    /// Adds a node as a standby (a Raft learner). If the node is already a member with another
+    /// Adds a node as a standby. If the node is already a member with another
     /// disk, the new disk replaces the old one. The node becomes a voter once it has caught up, if
     /// the cluster has too few voters.
     pub async fn add_member(&self, add: AddMember, counts: &Counts) -> Result<(), String> {
@@ -405,8 +405,8 @@ impl MemberChanges {
         }
     }
 
-    /// Returns the membership change that removes a node for good. If the node votes, a standby (a
-    /// Raft learner) takes its place. `shrink` allows a result with so few voters that the loss of
+    /// Returns the membership change that removes a node for good. If the node votes, a standby
+    /// takes its place. `shrink` allows a result with so few voters that the loss of
     /// one stops the cluster.
     fn plan_removal(
         &self,

@@ -154,11 +154,10 @@ impl Node {
     /// Returns the nodes known before Raft runs: the `--cluster` list or, if this node joins an
     /// existing cluster, the members that another node reported.
     pub fn cluster_list(&self) -> ClusterList {
-        let joined = match self.config.join.is_empty() {
-            true => None,
-            false => {
-                self.identity.borrow().cluster.as_ref().map(|cluster| cluster.made_from.clone())
-            }
+        let joined = if self.config.join.is_empty() {
+            None
+        } else {
+            self.identity.borrow().cluster.as_ref().map(|cluster| cluster.made_from.clone())
         };
         let former = self.identity.borrow().returns_to.clone().map(|former| former.members);
         let known = joined.or_else(|| self.learned_list.lock().clone()).or(former);

@@ -56,7 +56,7 @@ impl Replica {
         self.raft.server_metrics().borrow_watched().membership_config.clone()
     }
 
-    /// Returns the members known to this node, both voters and standbys (Raft learners).
+    /// Returns the members known to this node, both voters and standbys.
     pub fn members(&self) -> BTreeMap<NodeId, PeerNode> {
         self.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
     }

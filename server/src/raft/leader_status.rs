@@ -126,9 +126,10 @@ impl LeaderStatus {
     /// counts only if it answered this node's last periodic check.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = known_leader(&self.raft)?;
-        let serves = match leader == *self.raft.node_id() {
-            true => self.own.has_quorum(),
-            false => self.service.read().answered.is_ok(),
+        let serves = if leader == *self.raft.node_id() {
+            self.own.has_quorum()
+        } else {
+            self.service.read().answered.is_ok()
         };
         serves.then_some(leader)
     }
@@ -213,18 +214,15 @@ impl LeaderStatus {
                         // Right after a restart, Raft reports the leader from this node's stored
                         // vote. That node may not lead any more, so the log line only calls it the
                         // last known leader.
-                        match is_start && leader != *self.raft.node_id() {
-                            true => {
-                                tracing::info!(
-                                    leader,
-                                    term,
-                                    revision = applied,
-                                    "last known leader before this node restarted"
-                                );
-                            }
-                            false => {
-                                tracing::info!(leader, term, revision = applied, "leader elected");
-                            }
+                        if is_start && leader != *self.raft.node_id() {
+                            tracing::info!(
+                                leader,
+                                term,
+                                revision = applied,
+                                "last known leader before this node restarted"
+                            );
+                        } else {
+                            tracing::info!(leader, term, revision = applied, "leader elected");
                         }
                     }
                     None => {

@@ -262,11 +262,10 @@ impl Link {
             }
             _ => {}
         }
-        match is_refusal(status) {
-            true => CallError::Refused(format!("{self}: {why}")),
-            false => {
-                CallError::Unanswered(format!("{self} failed with HTTP status {status}: {why}"))
-            }
+        if is_refusal(status) {
+            CallError::Refused(format!("{self}: {why}"))
+        } else {
+            CallError::Unanswered(format!("{self} failed with HTTP status {status}: {why}"))
         }
     }
 

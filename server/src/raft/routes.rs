@@ -135,9 +135,10 @@ async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next:
 /// Refuses requests from web pages, to which browsers always add an `Origin` header. Otherwise any
 /// page could call the peer port of a node that runs without TLS on the user's machine.
 async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> Response {
-    match request.headers().contains_key(ORIGIN) {
-        true => not_the_api(&peer.node).into_response(),
-        false => next.run(request).await,
+    if request.headers().contains_key(ORIGIN) {
+        not_the_api(&peer.node).into_response()
+    } else {
+        next.run(request).await
     }
 }
 

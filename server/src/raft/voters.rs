@@ -25,7 +25,7 @@ pub struct MemberStatus {
 pub struct VoterLimits {
     /// Time without an answer after which a member does not count as running.
     pub lease: Duration,
-    /// Time without an answer from a voter after which a standby (a non-voting member) replaces it.
+    /// Time without an answer from a voter after which a standby replaces it.
     pub replace_after: Duration,
 }
 
@@ -47,7 +47,7 @@ impl Members {
         member.is_some_and(|member| member.silent_for < limits.lease && member.lag < LAG_MAX)
     }
 
-    /// Returns the standbys (non-voting members) that are running and caught up, so that they can
+    /// Returns the standbys that are running and caught up, so that they can
     /// become voters. The one with the smallest lag comes first.
     fn ready_standbys(&self, limits: VoterLimits) -> Vec<NodeId> {
         let standbys = self.all.iter().filter(|(id, m)| !m.votes && self.is_up(**id, limits));
@@ -61,7 +61,7 @@ impl Members {
         voters.iter().filter(|id| self.is_up(**id, limits)).count() * 2 > voters.len()
     }
 
-    /// Returns the voters without `removed`. A standby (a non-voting member) takes its place, if
+    /// Returns the voters without `removed`. A standby takes its place, if
     /// one is running and caught up.
     pub fn voters_without(&self, removed: NodeId, limits: VoterLimits) -> BTreeSet<NodeId> {
         let mut voters = self.voters();

@@ -94,8 +94,8 @@ struct Header {
     /// Set in the first snapshot of a restored cluster. Its records are an unchanged copy of the
     /// backup's, so the reader must convert them again, with these restore parameters.
     restored: Option<Restored>,
-    /// The cluster's level: the version of the commands and records that it uses. A binary with a
-    /// lower [`LEVEL`] cannot read the records and rejects the file.
+    /// The cluster's level. A binary with a lower [`LEVEL`] cannot read the records and rejects the
+    /// file.
     level: u32,
 }
 
