@@ -192,8 +192,7 @@ async fn recent_events(survey: &Survey) -> Result<Vec<Event>, Error> {
 /// Returns an event as JSON without its `value` field. That field holds the changed object, such as
 /// an instance or a document, which may contain secrets.
 fn without_value(event: &Event) -> Value {
-    let event = serde_json::from_str(&event.line).ok();
-    json!(event.map(|event| EventView { value: None, ..event }))
+    json!(EventView { value: None, ..event.view.clone() })
 }
 
 /// Returns the possible causes of a problem, the most likely one first, each with advice on what to
@@ -247,7 +246,7 @@ fn unstable(events: &[Event]) -> Option<String> {
         event.kind == "instance" && event.action == Action::Delete && is_eviction
     };
     for event in events.iter().filter(evicted) {
-        *evictions.entry((&event.app, &event.id)).or_default() += 1;
+        *evictions.entry((event.app.as_deref().unwrap_or_default(), &event.id)).or_default() += 1;
     }
     let ((app, id), times) = evictions.into_iter().max_by_key(|(_, times)| *times)?;
     (times >= EVICTIONS_MIN).then(|| {

@@ -29,7 +29,7 @@ pub(super) fn row(event: &Event, is_listed: bool) -> Line<'static> {
         Action::Put => "put     ".green(),
         Action::Delete => "delete  ".red(),
     };
-    let time = escaped(event.time.as_deref().unwrap_or("-"));
+    let time = event.time.map_or_else(|| "-".into(), |time| time.to_string());
     let (kind, name) = (escaped(&event.kind), escaped(&name(event)));
     let space = " ".repeat(NAME_WIDTH.saturating_sub(name.width()));
     Line::from(vec![
@@ -42,12 +42,13 @@ pub(super) fn row(event: &Event, is_listed: bool) -> Line<'static> {
 /// The name of a changed object: the app for apps and rings; the id for shards, locks, elections
 /// and tokens; otherwise `app/id`. The id of a shard already begins with its app.
 pub(super) fn name(event: &Event) -> Cow<'_, str> {
+    let app = event.app.as_deref().unwrap_or_default();
     match event.kind.as_str() {
-        "app" | "ring" => Cow::Borrowed(&event.app),
+        "app" | "ring" => Cow::Borrowed(app),
         "shard" => Cow::Borrowed(&event.id),
         "lock" | "election" | "token" | "audit" => Cow::Borrowed(&event.id),
-        _ if event.id.is_empty() => Cow::Borrowed(&event.app),
-        _ => Cow::Owned(format!("{}/{}", event.app, event.id)),
+        _ if event.id.is_empty() => Cow::Borrowed(app),
+        _ => Cow::Owned(format!("{app}/{}", event.id)),
     }
 }
 

@@ -381,7 +381,9 @@ impl List {
         }
         match self.target.output {
             Output::Json => print_json(&event.value_as::<Value>().unwrap_or_default().to_string()),
-            Output::Name => print_name(&qualified(&event.app, &event.id)),
+            Output::Name => {
+                print_name(&qualified(event.app.as_deref().unwrap_or_default(), &event.id))
+            }
             Output::Table | Output::Wide => {
                 let unreadable = || format!("the event at {} has no instance", event.revision);
                 row(table, &event.value_as().ok_or_else(unreadable)?);
@@ -393,7 +395,8 @@ impl List {
     /// Shows a placeholder for an instance that was deleted or no longer matches the filter. Its
     /// state says why the instance is gone.
     fn show_gone(&self, table: &mut Table, event: &Event) -> Result<(), CommandError> {
-        let Event { app, id, incarnation, reason, .. } = event;
+        let (app, id) = (event.app.as_deref().unwrap_or_default(), &event.id);
+        let (incarnation, reason) = (event.incarnation, &event.reason);
         let state = format!("deleted, {}", reason.as_deref().unwrap_or("deleted"));
         match self.target.output {
             Output::Json => {
@@ -405,10 +408,10 @@ impl List {
             }
             Output::Name => Ok(()),
             Output::Table | Output::Wide => {
-                let incarnation = or_dash(*incarnation);
+                let incarnation = or_dash(incarnation);
                 let cells = COLUMNS.map(|column| -> &dyn Display {
                     match column {
-                        "APP" => app,
+                        "APP" => &app,
                         "ID" => id,
                         "STATE" => &state,
                         "+>INCARNATION" => &incarnation,
@@ -449,7 +452,7 @@ impl Show {
             let Some(event) = page.events.first() else { continue };
             if event.action == Action::Delete {
                 let name = self.which.name()?;
-                let time = event.time.as_deref().unwrap_or("an unknown time");
+                let time = event.time.map_or_else(|| "an unknown time".into(), |at| at.to_string());
                 note(&format!("instance {name} left at {time}, {}", cause(event)));
                 return Ok(CommandError::AlreadyPrinted(error));
             }

@@ -229,7 +229,7 @@ impl Acquire {
             Some(session) => (session.clone(), self.acquire(&client, session).await?),
             None => self.acquire_with_own(&client).await?,
         };
-        let AcquiredLock { fencing_token, revision, mode } = acquired;
+        let AcquiredLock { fencing_token, revision, mode, .. } = acquired;
         match self.target.output {
             Output::Json => {
                 let name = &self.name;

@@ -161,7 +161,7 @@ fn print_opened(output: Output, id: &str, ttl: Duration, more: &str) -> Result<(
 impl Create {
     async fn run(self) -> Result<(), CommandError> {
         let opened = self.target.client()?.open_session(&self.options.settings()).await?;
-        print_opened(self.target.output, &opened.session, opened.ttl, "")
+        print_opened(self.target.output, &opened.session, opened.ttl.duration(), "")
     }
 }
 

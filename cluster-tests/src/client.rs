@@ -8,14 +8,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::header::{AUTHORIZATION, HeaderMap};
+use reqwest::header::{AUTHORIZATION, AsHeaderName, HeaderMap};
 use reqwest::{Method, RequestBuilder, Response};
+use roster_client::Incarnation;
+use roster_wire::cluster::NodeView;
+use roster_wire::event::EventList;
+use roster_wire::headers::{CONSISTENCY, IDEMPOTENCY_KEY, REVISION};
+use roster_wire::instance::{InstanceBody, InstanceView, RegisteredView};
+use roster_wire::list::{InstanceList, ShardList};
+use roster_wire::scalar::{Integer, Millis, parse_millis};
+use roster_wire::shard::ShardView;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 /// Default request timeout. It is longer than a node's `--request-timeout`, so that the client sees
 /// the node's own timeout error.
@@ -118,50 +126,6 @@ impl fmt::Display for CallError {
 }
 
 pub type CallResult = Result<Answer, CallError>;
-
-/// Answer to a registration.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Registered {
-    pub app: String,
-    pub id: String,
-    pub incarnation: u64,
-    pub session: String,
-    pub ttl: String,
-    pub revision: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Listed {
-    pub app: String,
-    pub id: String,
-    pub incarnation: u64,
-    pub revision: u64,
-    pub port: u16,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Shard {
-    pub shard: String,
-    pub app: String,
-    pub instance: String,
-    pub revision: u64,
-}
-
-/// Answer of `GET /v1/node`.
-#[derive(Clone, Debug, Deserialize)]
-pub struct NodeStatus {
-    pub id: String,
-    pub cluster_id: Option<String>,
-    pub role: String,
-    pub leader: Option<String>,
-    pub term: u64,
-    pub commit: u64,
-    pub applied: u64,
-    pub state_hash: String,
-    pub state_hashes: Vec<(u64, String)>,
-    /// Resident memory of the process.
-    pub memory_bytes: u64,
-}
 
 /// A client for all nodes of a cluster. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -282,8 +246,8 @@ impl NodeClient<'_> {
         }
         Ok(Answer {
             status: status.as_u16(),
-            revision: header(&headers, "roster-revision").and_then(|r| r.parse().ok()).unwrap_or(0),
-            consistency: header(&headers, "roster-consistency"),
+            revision: header(&headers, REVISION).and_then(|r| r.parse().ok()).unwrap_or(0),
+            consistency: header(&headers, CONSISTENCY),
             etag: header(&headers, "etag"),
             text,
         })
@@ -298,54 +262,54 @@ impl NodeClient<'_> {
     }
 
     /// Sends a PUT that succeeds only if the object's version is still `tag`.
-    pub async fn put_if(&self, path: &str, tag: &str, body: &Value) -> CallResult {
+    pub async fn put_if(&self, path: &str, tag: &str, body: &impl Serialize) -> CallResult {
         self.send(self.request(Method::PUT, path).header("if-match", tag).json(body)).await
     }
 
-    pub async fn put(&self, path: &str, body: &Value) -> CallResult {
+    pub async fn put(&self, path: &str, body: &impl Serialize) -> CallResult {
         self.send(self.request(Method::PUT, path).json(body)).await
     }
 
     /// Sends a POST with an idempotency key, so that it takes effect at most once per key.
-    pub async fn post_once(&self, path: &str, key: &str, body: &Value) -> CallResult {
-        let request = self.request(Method::POST, path).header("idempotency-key", key);
+    pub async fn post_once(&self, path: &str, key: &str, body: &impl Serialize) -> CallResult {
+        let request = self.request(Method::POST, path).header(IDEMPOTENCY_KEY, key);
         self.send(request.json(body)).await
     }
 
-    pub async fn register(&self, app: &str, id: &str, ttl: &str) -> Result<Registered, CallError> {
-        let body = json!({"ip": "192.0.2.1", "port": 8719, "ttl": ttl});
+    pub async fn register(
+        &self,
+        app: &str,
+        id: &str,
+        ttl: &str,
+    ) -> Result<RegisteredView, CallError> {
+        let body = InstanceBody {
+            ip: Some("192.0.2.1".into()),
+            port: Some(Integer(8719)),
+            ttl: Some(millis(ttl)),
+            ..InstanceBody::default()
+        };
         Ok(self.put(&instance(app, id), &body).await?.parse())
     }
 
-    pub async fn heartbeat(&self, app: &str, id: &str, incarnation: u64) -> CallResult {
+    pub async fn heartbeat(&self, app: &str, id: &str, incarnation: Incarnation) -> CallResult {
         let path = format!("{}/heartbeat?incarnation={incarnation}", instance(app, id));
         self.send(self.request(Method::PUT, &path)).await
     }
 
     /// Lists all instances of an app (a linearizable read).
-    pub async fn list(&self, app: &str) -> Result<(u64, Vec<Listed>), CallError> {
-        #[derive(Deserialize)]
-        struct List {
-            instances: Vec<Listed>,
-            next_cursor: Option<String>,
-        }
+    pub async fn list(&self, app: &str) -> Result<(u64, Vec<InstanceView>), CallError> {
         let answer = self.get(&format!("/v1/apps/{app}/instances?limit=10000")).await?;
-        let list: List = answer.parse();
+        let list: InstanceList = answer.parse();
         assert_eq!(list.next_cursor, None, "one page should do");
         Ok((answer.revision, list.instances))
     }
 
     /// Lists all instances of all apps (a linearizable read), page by page at one revision.
-    pub async fn list_all(&self) -> Result<(u64, Vec<Listed>), CallError> {
-        #[derive(Deserialize)]
-        struct List {
-            instances: Vec<Listed>,
-            next_cursor: Option<String>,
-        }
+    pub async fn list_all(&self) -> Result<(u64, Vec<InstanceView>), CallError> {
         let (mut listed, mut cursor) = (Vec::new(), String::new());
         loop {
             let answer = self.get(&format!("/v1/instances?limit=1000{cursor}")).await?;
-            let list: List = answer.parse();
+            let list: InstanceList = answer.parse();
             listed.extend(list.instances);
             match list.next_cursor {
                 Some(next) => cursor = format!("&cursor={next}"),
@@ -354,28 +318,19 @@ impl NodeClient<'_> {
         }
     }
 
-    pub async fn shards(&self, app: &str) -> Result<(u64, Vec<Shard>), CallError> {
-        #[derive(Deserialize)]
-        struct List {
-            shards: Vec<Shard>,
-        }
+    pub async fn shards(&self, app: &str) -> Result<(u64, Vec<ShardView>), CallError> {
         let answer = self.get(&format!("/v1/shards?app={app}&limit=10000")).await?;
-        let list: List = answer.parse();
+        let list: ShardList = answer.parse();
         Ok((answer.revision, list.shards))
     }
 
     /// Reads all events that match `query`, the oldest first. A busy node can need many pages for
     /// few events.
     pub async fn events(&self, query: &str) -> Result<Vec<Value>, CallError> {
-        #[derive(Deserialize)]
-        struct Page {
-            events: Vec<Value>,
-            next_cursor: Option<String>,
-        }
         let (mut events, mut cursor) = (Vec::new(), String::new());
         loop {
             let path = format!("/v1/events?{query}&order=asc&limit=1000{cursor}");
-            let page: Page = self.get(&path).await?.parse();
+            let page: EventList<Value> = self.get(&path).await?.parse();
             events.extend(page.events);
             match page.next_cursor {
                 Some(next) => cursor = format!("&cursor={next}"),
@@ -384,7 +339,7 @@ impl NodeClient<'_> {
         }
     }
 
-    pub async fn node(&self) -> Result<NodeStatus, CallError> {
+    pub async fn node(&self) -> Result<NodeView, CallError> {
         Ok(self.get("/v1/node").await?.parse())
     }
 
@@ -393,8 +348,13 @@ impl NodeClient<'_> {
     }
 }
 
-fn header(headers: &HeaderMap, name: &str) -> Option<String> {
+fn header(headers: &HeaderMap, name: impl AsHeaderName) -> Option<String> {
     headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
+}
+
+/// Parses a duration such as `10s`.
+pub(crate) fn millis(text: &str) -> Millis {
+    parse_millis(text).expect("a duration")
 }
 
 pub fn instance(app: &str, id: &str) -> String {

@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
+use roster_wire::cluster::{NodeView, Role};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use rustls::RootCertStore;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::client::{Client, Credentials, NodeStatus, tls_config};
+use crate::client::{Client, Credentials, tls_config};
 use crate::faults::{slow_syncs, stall_file, stalls};
 use crate::network::{self, Network};
 use crate::ports;
@@ -535,8 +536,9 @@ impl Cluster {
                 known.push((status.leader.clone(), status.role, status.id));
             }
             let leader = known.first().and_then(|(leader, ..)| leader.clone());
-            let leads =
-                known.iter().any(|(_, role, id)| role == "leader" && Some(id) == leader.as_ref());
+            let leads = known
+                .iter()
+                .any(|(_, role, id)| *role == Role::Leader && Some(id) == leader.as_ref());
             match leader.and_then(|id| id.parse().ok()) {
                 Some(id) if leads && known.iter().all(|(l, ..)| *l == known[0].0) => Ok(id),
                 _ => Err(format!("{known:?}")),
@@ -556,7 +558,7 @@ impl Cluster {
     }
 
     /// Waits until all running nodes have applied the same index; returns their statuses.
-    pub async fn converged(&self) -> Vec<NodeStatus> {
+    pub async fn converged(&self) -> Vec<NodeView> {
         let client = self.client();
         let running: Vec<_> = self.ids().into_iter().filter(|id| self.runs(*id)).collect();
         until("all nodes have applied the same index", READY_WITHIN, async || {

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, stream};
 use reqwest::Method;
 use roster_client::HeartbeatSchedule;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use roster_wire::heartbeat::RenewedView;
+use roster_wire::session::{SessionBody, SessionOpened};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::client::{CallError, Client};
+use crate::client::{CallError, Client, millis};
 use crate::seed::Seed;
 
 /// Maximum number of concurrent requests, each on its own connection. With a lower limit,
@@ -50,31 +50,10 @@ struct Shared {
     calls: Vec<AtomicU64>,
     acknowledged: AtomicU64,
     /// TTL and interval from the latest answer to a heartbeat.
-    terms: Mutex<Option<LeaseTerms>>,
+    terms: Mutex<Option<RenewedView>>,
     /// Errors of sessions that have expired.
     lost: Mutex<Vec<String>>,
     stop: AtomicBool,
-}
-
-/// TTL and heartbeat interval, from the answer to a heartbeat or a new session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(from = "RawLeaseTerms")]
-pub struct LeaseTerms {
-    pub ttl: Duration,
-    pub heartbeat_interval: Duration,
-}
-
-#[derive(Deserialize)]
-struct RawLeaseTerms {
-    ttl: String,
-    heartbeat_interval: String,
-}
-
-impl From<RawLeaseTerms> for LeaseTerms {
-    fn from(raw: RawLeaseTerms) -> Self {
-        let span = |text: &str| humantime::parse_duration(text).expect("a duration");
-        Self { ttl: span(&raw.ttl), heartbeat_interval: span(&raw.heartbeat_interval) }
-    }
 }
 
 impl Fleet {
@@ -106,8 +85,8 @@ impl Fleet {
     }
 
     /// Returns the TTL and interval from the latest answer to a heartbeat.
-    pub fn lease_terms(&self) -> Option<LeaseTerms> {
-        *self.shared.terms.lock().expect("no panic meanwhile")
+    pub fn lease_terms(&self) -> Option<RenewedView> {
+        self.shared.terms.lock().expect("no panic meanwhile").clone()
     }
 
     /// Returns the errors of sessions that expired although they kept sending heartbeats.
@@ -158,26 +137,21 @@ struct HeartbeatLoad {
 
 impl HeartbeatLoad {
     async fn open(shared: Arc<Shared>, mut seed: Seed, ttl: &str) -> Self {
-        #[derive(Deserialize)]
-        struct Opened {
-            session: String,
-            #[serde(flatten)]
-            terms: LeaseTerms,
-        }
+        let body = SessionBody { ttl: Some(millis(ttl)), name: None };
         loop {
             let permit = shared.connections.acquire().await.expect("never closed");
             let sent = Instant::now();
             let at = shared.client.at(any_node(&shared.client, &mut seed));
-            let request = at.request(Method::POST, "/v1/sessions").json(&json!({ "ttl": ttl }));
+            let request = at.request(Method::POST, "/v1/sessions").json(&body);
             if let Ok(answer) = at.send(request).await {
                 drop(permit);
-                let Opened { session, terms } = answer.parse();
+                let SessionOpened { session, ttl, heartbeat_interval, .. } = answer.parse();
                 return Self {
                     shared,
                     seed,
                     path: format!("/v1/sessions/{session}/heartbeat"),
-                    schedule: HeartbeatSchedule::new(terms.heartbeat_interval),
-                    ttl: terms.ttl,
+                    schedule: HeartbeatSchedule::new(heartbeat_interval.duration()),
+                    ttl: ttl.duration(),
                     renewed_at: sent,
                 };
             }
@@ -194,8 +168,8 @@ impl HeartbeatLoad {
             let sent = Instant::now();
             match self.heartbeat().await {
                 Ok(terms) => {
-                    self.schedule.answered(terms.heartbeat_interval, sent.elapsed());
-                    (self.ttl, self.renewed_at) = (terms.ttl, sent);
+                    self.schedule.answered(terms.heartbeat_interval.duration(), sent.elapsed());
+                    (self.ttl, self.renewed_at) = (terms.ttl.duration(), sent);
                 }
                 Err(failed) if failed.status() == Some(404) => {
                     let lost = format!("{}: {failed}", self.path);
@@ -206,13 +180,13 @@ impl HeartbeatLoad {
         }
     }
 
-    async fn heartbeat(&mut self) -> Result<LeaseTerms, CallError> {
+    async fn heartbeat(&mut self) -> Result<RenewedView, CallError> {
         let _permit = self.shared.connections.acquire().await.expect("never closed");
         let at = self.shared.client.at(any_node(&self.shared.client, &mut self.seed));
         self.shared.count_call();
-        let terms: LeaseTerms = at.send(at.request(Method::PUT, &self.path)).await?.parse();
+        let terms: RenewedView = at.send(at.request(Method::PUT, &self.path)).await?.parse();
         self.shared.acknowledged.fetch_add(1, Ordering::Relaxed);
-        *self.shared.terms.lock().expect("no panic meanwhile") = Some(terms);
+        *self.shared.terms.lock().expect("no panic meanwhile") = Some(terms.clone());
         Ok(terms)
     }
 }
@@ -220,12 +194,4 @@ impl HeartbeatLoad {
 fn any_node(client: &Client, seed: &mut Seed) -> u64 {
     let ids = client.ids();
     ids[seed.below(ids.len())]
-}
-
-/// Returns the factors, in percent, by which the cluster lengthens all TTLs while it gets too many
-/// heartbeats: the factor advertised to clients, and the factor that the leader enforces. `cluster`
-/// is an answer of `GET /v1/cluster`.
-pub fn ttl_scale(cluster: &Value) -> (u64, u64) {
-    let percent = |name: &str| cluster["ttl_scale"][name].as_u64().expect("a percentage");
-    (percent("advertised"), percent("enforced"))
 }

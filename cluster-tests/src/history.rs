@@ -8,9 +8,12 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
+use roster_wire::cluster::NodeView;
+use roster_wire::instance::{InstanceView, RegisteredView};
+use roster_wire::scalar::Hex;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{CallError, Client, Listed, NodeStatus, Registered, instance};
+use crate::client::{CallError, Client, instance};
 use crate::cluster::{Cluster, READY_WITHIN};
 use crate::wait::until;
 
@@ -21,6 +24,13 @@ pub struct Incarnation {
     pub app: String,
     pub id: String,
     pub incarnation: u64,
+}
+
+impl Incarnation {
+    /// Returns the number by which the API identifies the registration.
+    pub fn number(&self) -> roster_client::Incarnation {
+        roster_client::Incarnation(self.incarnation)
+    }
 }
 
 /// A node's log line about an instance that was evicted, deregistered or replaced.
@@ -52,7 +62,7 @@ struct Inner {
     /// Times during which clients held locks, by lock and fencing token.
     held: BTreeMap<(String, u64), Range<Instant>>,
     /// By log index: the first hash of the replicated state that any node reported, and that node.
-    hashes: BTreeMap<u64, (String, String)>,
+    hashes: BTreeMap<u64, (Hex, String)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +85,7 @@ struct Read {
     /// Highest revision that was acknowledged before the read.
     acknowledged: u64,
     /// `None` if the answer was 404.
-    found: Option<Listed>,
+    found: Option<InstanceView>,
 }
 
 /// The time at which a request was sent, on two clocks: the monotonic `at` is for durations, and
@@ -102,19 +112,19 @@ impl History {
     }
 
     /// Records that a registration sent at `sent` was acknowledged now.
-    pub fn registered(&self, registered: &Registered, sent: Sent) -> Incarnation {
+    pub fn registered(&self, registered: &RegisteredView, sent: Sent) -> Incarnation {
         let incarnation = Incarnation {
             app: registered.app.clone(),
             id: registered.id.clone(),
-            incarnation: registered.incarnation,
+            incarnation: registered.incarnation.0,
         };
-        let ttl = humantime::parse_duration(&registered.ttl).expect("a TTL");
+        let ttl = registered.ttl.duration();
         let mut inner = self.lock();
         inner.writes.push(Instant::now());
         // `incarnation` is the revision that created the instance, and `revision` is that of the
         // acknowledged attempt. They differ if an earlier attempt took effect but got no answer, so
         // record both writes.
-        for revision in [registered.incarnation, registered.revision] {
+        for revision in [registered.incarnation.0, registered.revision.0] {
             inner.written.insert(revision, incarnation.clone());
         }
         inner.incarnations.insert(incarnation.clone(), Lease { ttl, sent, deregistering: false });
@@ -182,10 +192,10 @@ impl History {
 
     /// Checks that a node's hashes of its state equal those of other nodes at the same log index
     /// (invariant S9).
-    pub fn saw_state(&self, status: &NodeStatus) {
-        let now = (status.applied, status.state_hash.clone());
+    pub fn saw_state(&self, status: &NodeView) {
+        let now = (status.applied, status.state_hash);
         let mut inner = self.lock();
-        for (index, hash) in status.state_hashes.iter().cloned().chain([now]) {
+        for (index, hash) in status.state_hashes.iter().copied().chain([now]) {
             let reported = (hash, status.id.clone());
             let first = inner.hashes.entry(index).or_insert_with(|| reported.clone());
             assert_eq!(
@@ -250,7 +260,7 @@ impl History {
             let known = changes.get(&(read.app.as_str(), read.id.as_str()));
             let last = known.and_then(|known| known.range(..=read.revision).next_back());
             let expected = last.and_then(|(_, incarnation)| *incarnation);
-            let found = read.found.as_ref().map(|found| found.incarnation);
+            let found = read.found.as_ref().map(|found| found.incarnation.0);
             // A registration can take effect although its client never got an answer. Such a
             // registration is not in `written`, so a read that finds it cannot be checked.
             let is_known = found.is_none_or(|found| inner.written.contains_key(&found));
@@ -281,13 +291,13 @@ impl History {
 
     /// Checks that a node lists every instance whose registration was acknowledged, unless it was
     /// evicted or deregistered (invariant S7).
-    fn check_kept(&self, node: u64, listed: &[Listed], removals: &[Removal]) {
+    fn check_kept(&self, node: u64, listed: &[InstanceView], removals: &[Removal]) {
         let present: BTreeSet<_> = listed
             .iter()
             .map(|i| Incarnation {
-                app: i.app.clone(),
-                id: i.id.clone(),
-                incarnation: i.incarnation,
+                app: i.app.to_string(),
+                id: i.id.to_string(),
+                incarnation: i.incarnation.0,
             })
             .collect();
         let removed: BTreeSet<_> = removals.iter().map(|removal| &removal.incarnation).collect();
@@ -301,9 +311,9 @@ impl History {
     }
 
     /// Returns the instances whose registration was acknowledged, but that are not in `listed`.
-    pub fn missing(&self, listed: &[Listed]) -> Vec<Incarnation> {
+    pub fn missing(&self, listed: &[InstanceView]) -> Vec<Incarnation> {
         let present: BTreeSet<_> =
-            listed.iter().map(|i| (i.app.as_str(), i.id.as_str(), i.incarnation)).collect();
+            listed.iter().map(|i| (i.app.as_str(), i.id.as_str(), i.incarnation.0)).collect();
         let inner = self.lock();
         let is_present =
             |l: &&Incarnation| present.contains(&(l.app.as_str(), l.id.as_str(), l.incarnation));

@@ -203,7 +203,7 @@ impl LoadClient {
             match self
                 .client
                 .at(node)
-                .heartbeat(&incarnation.app, &incarnation.id, incarnation.incarnation)
+                .heartbeat(&incarnation.app, &incarnation.id, incarnation.number())
                 .await
             {
                 Ok(_) => {

@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use roster_wire::lock::{AcquireBody, AcquiredView, CheckView, ReleaseBody, ResignBody};
+use roster_wire::scalar::Integer;
+use roster_wire::session::{SessionBody, SessionOpened};
+use serde::Serialize;
+use serde_json::Value;
 
-use crate::client::{CallError, CallResult, Client, NodeClient};
+use crate::client::{CallError, CallResult, Client, NodeClient, millis};
 use crate::cluster::Cluster;
 use crate::wait::until;
 
@@ -13,13 +17,12 @@ const SEEN_WITHIN: Duration = Duration::from_secs(20);
 
 /// Opens a session and returns its id. Sends no heartbeats, so the session expires after `ttl`.
 pub async fn session(at: &NodeClient<'_>, name: &str, ttl: &str) -> String {
-    let body = json!({"name": name, "ttl": ttl});
+    let body = SessionBody { name: Some(name.into()), ttl: Some(millis(ttl)) };
     let opened = at.post_once("/v1/sessions", &format!("session {name}"), &body).await;
-    let opened = opened.unwrap_or_else(|e| panic!("{name}: {e}")).json();
-    opened["session"].as_str().expect("a session").to_owned()
+    opened.unwrap_or_else(|e| panic!("{name}: {e}")).parse::<SessionOpened>().session
 }
 
-async fn post(at: &NodeClient<'_>, path: &str, body: &Value) -> CallResult {
+async fn post(at: &NodeClient<'_>, path: &str, body: &impl Serialize) -> CallResult {
     at.send(at.request(reqwest::Method::POST, path).json(body)).await
 }
 
@@ -30,26 +33,29 @@ pub async fn acquire(
     session: &str,
     wait: &str,
 ) -> Result<u64, CallError> {
-    let body = json!({"session": session, "wait": wait});
+    let body =
+        AcquireBody { session: session.into(), owner: None, mode: None, wait: Some(millis(wait)) };
     let answer = post(at, &format!("/v1/locks/{lock}/acquire"), &body).await?;
-    Ok(answer.json()["fencing_token"].as_u64().expect("a fencing_token"))
+    Ok(answer.parse::<AcquiredView>().fencing_token.0)
 }
 
 /// Releases the lock held under a fencing token.
 pub async fn release(at: &NodeClient<'_>, lock: &str, fencing_token: u64) -> CallResult {
-    post(at, &format!("/v1/locks/{lock}/release"), &json!({"fencing_token": fencing_token})).await
+    let body =
+        ReleaseBody { fencing_token: Some(Integer(fencing_token)), session: None, owner: None };
+    post(at, &format!("/v1/locks/{lock}/release"), &body).await
 }
 
 /// Resigns as the leader elected under a fencing token.
 pub async fn resign(at: &NodeClient<'_>, election: &str, fencing_token: u64) -> CallResult {
-    post(at, &format!("/v1/elections/{election}/resign"), &json!({"fencing_token": fencing_token}))
-        .await
+    let body = ResignBody { fencing_token: Some(Integer(fencing_token)), session: None };
+    post(at, &format!("/v1/elections/{election}/resign"), &body).await
 }
 
 /// Returns whether a lock is held under a fencing token.
 pub async fn holds(at: &NodeClient<'_>, lock: &str, fencing_token: u64) -> Result<bool, CallError> {
     let answer = at.get(&format!("/v1/locks/{lock}/check?fencing_token={fencing_token}")).await?;
-    Ok(answer.json()["holds"].as_bool().expect("an answer"))
+    Ok(answer.parse::<CheckView>().holds)
 }
 
 /// Waits until `count` clients are queued for the lock or election at `path`.

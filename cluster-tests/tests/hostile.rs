@@ -209,7 +209,7 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
             let client = decent.reconnected();
             let (at, id) = (client.at(id), round.to_string());
             let new = at.register("b-new", &id, "1h").await.expect("registered");
-            let query = format!("app=b-new&filter=id!=%22%22&from={}", new.incarnation - 1);
+            let query = format!("app=b-new&filter=id!=%22%22&from={}", new.incarnation.0 - 1);
             let mut watch = Stream::open(&at, &query, Form::Lines).await.expect("it begins");
             while !matches!(watch.next().await.expect("a line"), Line::Event(_)) {}
             let list = at.get("/v1/apps/b-new/instances?filter=id!=%22%22").await.expect("listed");

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::scripted::{Action, HungServer, Scripted, Then, endpoints, problem, stream, within};
+use scripted_node::{Action, HungServer, Scripted, Then, endpoints, problem, stream, within};
 
 const BEGIN: &str = r#"{"event":"initial-state-begin","revision":4}"#;
 const LISTED: &str = r#"{"event":"put","kind":"instance","revision":3,"time":"2026-11-21T20:36:17.350Z","app":"pay","id":"a","incarnation":3,"value":{"app":"pay","id":"a","incarnation":3,"ip":"10.0.0.1","port":8719,"hostname":"","version":"","zone":"z\u001b[2J","weight":2,"metadata":{},"payload":"","state":"up","ttl":"30s","session":"1","registered_at":"2026-11-21T20:36:17.350Z","revision":3}}"#;
@@ -180,8 +180,10 @@ async fn an_idle_watch_notices_at_a_bookmark_that_its_output_is_closed() {
 
 #[tokio::test]
 async fn a_watch_from_a_compacted_revision_fails_and_names_the_revision_to_restart_from() {
-    let deleted =
-        Action::Answer(410, json!({"code": "compacted", "detail": "old", "restart_from": 90}));
+    let deleted = Action::Answer(
+        410,
+        json!({"code": "compacted", "detail": "old", "outcome": "none", "retryable": false, "restart_from": 90}),
+    );
     let node = Scripted::start([deleted]).await;
     let (code, _, error) = output(&["watch", "--from", "7"], &[&node]).await;
     assert_eq!(code, Some(1));

@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 
 use crate::answers;
 use crate::run::{Cluster, Running, within};
-use crate::scripted::{Action, Scripted, endpoints};
+use scripted_node::{Action, Scripted, endpoints};
 
 /// Generous limit: the demo takes up to 30 s on an idle machine.
 const LIMIT: Duration = Duration::from_secs(90);

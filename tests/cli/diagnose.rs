@@ -5,7 +5,7 @@ use tempfile::TempDir;
 
 use crate::answers;
 use crate::run::{Cluster, Ended, ended, out};
-use crate::scripted::{Action, Scripted, endpoints, unused_address};
+use scripted_node::{Action, Scripted, endpoints, unused_address};
 
 /// Runs `roster diagnose`. Returns its exit code and output, and the content of the file it writes.
 async fn diagnosed(nodes: &str) -> (Ended, Value) {

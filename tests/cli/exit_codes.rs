@@ -6,7 +6,7 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::run::{Cluster, Running, ended, out};
-use crate::scripted::{Action, Scripted, endpoints, unused_address};
+use scripted_node::{Action, Scripted, endpoints, unused_address};
 
 /// All client commands, with valid arguments.
 const COMMANDS: &[&str] = &[

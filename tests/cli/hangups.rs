@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::Terminal;
 use crate::run::{roster, within};
-use crate::scripted::{Action, Scripted, Then, endpoints, stream};
+use scripted_node::{Action, Scripted, Then, endpoints, stream};
 
 /// Makes child processes react to SIGHUP even if the tests run under `nohup`, which ignores it.
 /// Children inherit "ignore", but not a handler, so installing one gives them the default action.

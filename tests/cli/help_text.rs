@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::scripted::{Action, Scripted, endpoints, problem, unused_address, within};
+use scripted_node::{Action, Scripted, endpoints, problem, unused_address, within};
 
 async fn roster(arguments: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));

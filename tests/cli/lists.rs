@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::answers;
 use crate::run::{Running, ended, out};
-use crate::scripted::{Action, Scripted, Then, endpoints, stream};
+use scripted_node::{Action, Scripted, Then, endpoints, stream};
 
 fn instance(id: &str, state: &str) -> Value {
     answers::instance(json!({"app": "a/b", "id": id, "state": state, "metadata": {"build": "47"}}))
@@ -203,7 +203,8 @@ async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
         ("disk: it is full; in_service: this node is drained", 5, "\nwrites fail: disk: "),
     ] {
         let cluster = answers::cluster(json!({}));
-        let refusal = json!({"code": "not-ready", "detail": failed, "outcome": "none"});
+        let refusal =
+            json!({"code": "not-ready", "detail": failed, "outcome": "none", "retryable": true});
         let node = Scripted::on([
             ("/v1/cluster", vec![Action::Answer(200, cluster)]),
             ("/v1/node", vec![Action::Answer(200, answers::node("3", json!({})))]),

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use crate::answers;
 use crate::commands::{Running, Terminal, output};
-use crate::scripted::{
+use scripted_node::{
     Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream, within,
 };
 

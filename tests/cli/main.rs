@@ -17,9 +17,6 @@ mod locks;
 mod registering;
 mod rings_and_shards;
 mod run;
-#[allow(dead_code, reason = "tests of the client use the rest of it")]
-#[path = "../../clients/rust/tests/client/scripted.rs"]
-mod scripted;
 mod secured;
 mod sessions;
 mod settings;

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::run::{Running, ended, out};
-use crate::scripted::{Action, Scripted, endpoints};
+use scripted_node::{Action, Scripted, endpoints};
 
 fn registered() -> Action {
     let answer = json!({

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::commands::output;
-use crate::scripted::{Action, Scripted, problem};
+use scripted_node::{Action, Scripted, problem};
 
 fn ring() -> Value {
     json!({

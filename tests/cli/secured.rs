@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 
 use crate::answers;
 use crate::run::{Ended, ended, roster, within};
-use crate::scripted::{Action, Scripted, endpoints, problem};
+use scripted_node::{Action, Scripted, endpoints, problem};
 
 /// A secured cluster of one node.
 struct Secured {

@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::commands::{Running, output};
-use crate::scripted::{Action, Scripted, problem};
+use scripted_node::{Action, Scripted, problem};
 
 const OPEN: &str = "POST /v1/sessions";
 const HEARTBEAT: &str = "PUT /v1/sessions/4/heartbeat";

@@ -13,7 +13,7 @@ use tokio::process::Child;
 use tokio::sync::mpsc;
 
 use crate::run::{Cluster, out, roster, within};
-use crate::scripted::{Action, Scripted, endpoints};
+use scripted_node::{Action, Scripted, endpoints};
 
 /// A pseudo-terminal with a simulated user.
 struct Terminal {
@@ -171,7 +171,7 @@ async fn top_switches_nodes_when_one_dies_and_restores_the_terminal() {
 
 #[tokio::test]
 async fn ctrl_c_and_q_quit_even_if_no_node_answers() {
-    let nobody = crate::scripted::unused_address().to_string();
+    let nobody = scripted_node::unused_address().to_string();
     for key in ["\x03", "q"] {
         let mut terminal = Terminal::open(80, 24);
         let mut top = start(&terminal, &nobody);
@@ -214,7 +214,7 @@ async fn arrows_and_tab_select_a_section_on_a_terminal_that_reports_no_size() {
     let mut terminal = Terminal::open(80, 24);
     let no_size = Winsize { ws_col: 0, ws_row: 0, ws_xpixel: 0, ws_ypixel: 0 };
     tcsetwinsize(&terminal.keys, no_size).expect("a size");
-    let _top = start(&terminal, &crate::scripted::unused_address().to_string());
+    let _top = start(&terminal, &scripted_node::unused_address().to_string());
     terminal.picture("the first section", |p| p.contains("> Apps")).await;
     for (key, selected) in [
         ("\t", "> Shard sets"),

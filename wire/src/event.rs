@@ -26,8 +26,9 @@ use crate::shard::ShardView;
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct EventView {
     /// `put` or `delete`.
+    #[serde(rename = "event")]
     #[schema(value_type = String)]
-    pub event: Action,
+    pub action: Action,
     #[schema(value_type = EventKind)]
     pub kind: String,
     #[schema(value_type = u64)]

@@ -36,7 +36,7 @@ fn event_view(
     event: &Event,
 ) -> Option<EventView> {
     let mut view = EventView {
-        event: action(event),
+        action: action(event),
         kind: kind.as_str().into(),
         revision,
         time: wall_ms.map(Moment),
@@ -292,7 +292,7 @@ impl Frames {
     /// The event gets no SSE id, because clients cannot resume in the middle of the initial state.
     pub fn initial_event(&mut self, revision: Revision, kind: Kind, put: &Event) {
         if let Some(view) = event_view(revision, None, kind, put) {
-            self.frame(view.event.as_str(), Id::Keep, &json(&view));
+            self.frame(view.action.as_str(), Id::Keep, &json(&view));
         }
     }
 
@@ -309,8 +309,8 @@ impl Frames {
         } else if let Some(view) = view() {
             let reason = Some("unmatched".into());
             let detail = Some("no longer matches the filter".into());
-            let view = EventView { event: Action::Delete, value: None, reason, detail, ..view };
-            self.frame(view.event.as_str(), id, &json(&view));
+            let view = EventView { action: Action::Delete, value: None, reason, detail, ..view };
+            self.frame(view.action.as_str(), id, &json(&view));
         }
     }
 

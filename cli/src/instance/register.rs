@@ -220,7 +220,7 @@ impl Register {
         match self.target.output {
             Output::Name => print_name(&qualified(app, id)),
             Output::Json => {
-                let ttl = String::from(Span(*ttl));
+                let ttl = String::from(Span(ttl.duration()));
                 let description = json!({
                     "app": app, "id": id, "incarnation": incarnation, "session": session,
                     "ttl": ttl, "revision": revision,
@@ -288,7 +288,7 @@ impl Register {
 
 fn description(registered: &Registered, was: &str) -> String {
     let Registered { app, id, incarnation, session, ttl, .. } = registered;
-    let (name, ttl) = (escaped(&qualified(app, id)), humantime::format_duration(*ttl));
+    let (name, ttl) = (escaped(&qualified(app, id)), humantime::format_duration(ttl.duration()));
     let session = escaped(session);
     format!("instance {name} is {was}: incarnation {incarnation}, session {session}, TTL {ttl}")
 }

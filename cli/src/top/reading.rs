@@ -243,7 +243,7 @@ impl Poller {
         if let Some(newest) = self.newest_counted {
             let new = events.iter().filter(|event| event.revision.0 > newest);
             let of_instances = new.filter(|event| event.kind == "instance");
-            self.changes.extend(of_instances.map(|event| (now, event.app.clone())));
+            self.changes.extend(of_instances.filter_map(|event| Some((now, event.app.clone()?))));
         }
         let newest = events.iter().map(|event| event.revision.0).max();
         self.newest_counted = newest.max(self.newest_counted).or(Some(0));

@@ -140,8 +140,5 @@ pub(super) fn read_cas(file: &Path) -> Result<RootCertStore, Error> {
     for certificate in CertificateDer::pem_slice_iter(&pem) {
         roots.add(certificate.map_err(|e| invalid(&e))?).map_err(|e| invalid(&e))?;
     }
-    match roots.is_empty() {
-        true => Err(invalid(&"it has no certificate in PEM format")),
-        false => Ok(roots),
-    }
+    if roots.is_empty() { Err(invalid(&"it has no certificate in PEM format")) } else { Ok(roots) }
 }

@@ -78,10 +78,8 @@ impl fmt::Display for Endpoint {
 /// Adds `https://` to those addresses in a list that have no scheme.
 pub fn with_tls(endpoints: &str) -> String {
     let nodes = endpoints.split(',').map(str::trim).filter(|node| !node.is_empty());
-    let with_scheme = |node: &str| match node.contains("://") {
-        true => node.to_owned(),
-        false => format!("https://{node}"),
-    };
+    let with_scheme =
+        |node: &str| if node.contains("://") { node.to_owned() } else { format!("https://{node}") };
     nodes.map(with_scheme).collect::<Vec<_>>().join(",")
 }
 

@@ -6,17 +6,9 @@ use std::time::Duration;
 
 use http::StatusCode;
 use roster_registry::names::{Incarnation, Revision};
+pub(super) use roster_wire::error::Outcome;
+use roster_wire::error::{Code, ProblemDocument};
 use rustls::CertificateError;
-use serde::Deserialize;
-
-/// The effect that a failed call may have had.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The call has not taken effect and never will.
-    Nothing,
-    /// The call may have taken effect, or may still do so.
-    Unknown,
-}
 
 /// The failure of a call or a watch.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -114,7 +106,7 @@ impl Error {
     pub fn code(&self) -> &str {
         match self {
             Self::Refused(problem) => &problem.code,
-            Self::Compacted { .. } => "compacted",
+            Self::Compacted { .. } => Code::Compacted.as_str(),
             _ => "",
         }
     }
@@ -161,8 +153,8 @@ impl Error {
 
     /// Creates the error for a watch that a node ended because of missing rights.
     pub(super) fn forbidden(detail: &str) -> Self {
-        let body = serde_json::json!({ "code": "forbidden", "detail": detail }).to_string();
-        Self::Refused(Box::new(Problem::parse(StatusCode::FORBIDDEN, None, body.as_bytes())))
+        let problem = Problem::of_status(StatusCode::FORBIDDEN, detail.into());
+        Self::Refused(Box::new(Problem { code: Code::Forbidden.as_str().into(), ..problem }))
     }
 
     pub(super) fn no_response(endpoint: &dyn std::fmt::Display, e: &reqwest::Error) -> Self {
@@ -178,9 +170,10 @@ pub(super) const NO_CONNECTION: &str = "connection refused or closed";
 
 /// Describes an error in the middle of an answer's body.
 pub(super) fn broken_connection(e: &reqwest::Error) -> String {
-    match has_no_connection(e) {
-        true => "the connection broke".into(),
-        false => format!("the connection broke: {}", root_cause(e)),
+    if has_no_connection(e) {
+        "the connection broke".into()
+    } else {
+        format!("the connection broke: {}", root_cause(e))
     }
 }
 
@@ -281,44 +274,41 @@ fn unknown_note(outcome: Outcome) -> &'static str {
     }
 }
 
-/// The problem document on the wire. Missing fields are derived from the HTTP status.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Document {
-    code: Option<String>,
-    detail: Option<String>,
-    outcome: Option<String>,
-    retryable: Option<bool>,
-    revision: Option<Revision>,
-    incarnation: Option<Incarnation>,
-    restart_from: Option<Revision>,
-}
-
 /// Maximum length of the excerpt that is shown of a response without a problem document.
 const EXCERPT_CHARS_MAX: usize = 200;
 
 impl Problem {
     pub(super) fn parse(status: StatusCode, retry_after: Option<Duration>, body: &[u8]) -> Self {
-        let document: Document = serde_json::from_slice(body).unwrap_or_default();
-        let nothing = match document.outcome.as_deref() {
-            Some(word) => word == "none",
-            None => status.is_client_error(),
+        let Ok(document) = serde_json::from_slice::<ProblemDocument>(body) else {
+            let excerpt = String::from_utf8_lossy(body).chars().take(EXCERPT_CHARS_MAX).collect();
+            return Self { retry_after, ..Self::of_status(status, excerpt) };
         };
-        let passing = [429, 502, 503, 504].contains(&status.as_u16());
-        let code = document.code.unwrap_or_else(|| format!("http-{}", status.as_u16()));
-        let detail = document.detail.unwrap_or_else(|| {
-            String::from_utf8_lossy(body).chars().take(EXCERPT_CHARS_MAX).collect()
-        });
         Self {
             status: status.as_u16(),
-            code,
-            detail,
-            outcome: if nothing { Outcome::Nothing } else { Outcome::Unknown },
-            retryable: document.retryable.unwrap_or(passing),
-            revision: document.revision,
+            code: document.code,
+            detail: document.detail,
+            outcome: document.outcome,
+            retryable: document.retryable,
+            revision: Some(document.revision),
             incarnation: document.incarnation,
             restart_from: document.restart_from,
             retry_after,
+        }
+    }
+
+    /// Derives a refusal from the HTTP status alone, for a response without a problem document,
+    /// such as that of a proxy.
+    fn of_status(status: StatusCode, detail: String) -> Self {
+        Self {
+            status: status.as_u16(),
+            code: format!("http-{}", status.as_u16()),
+            detail,
+            outcome: if status.is_client_error() { Outcome::Nothing } else { Outcome::Unknown },
+            retryable: [429, 502, 503, 504].contains(&status.as_u16()),
+            revision: None,
+            incarnation: None,
+            restart_from: None,
+            retry_after: None,
         }
     }
 }

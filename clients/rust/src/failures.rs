@@ -171,7 +171,8 @@ mod tests {
     }
 
     fn no_leader() -> Error {
-        let body = br#"{"code": "no-leader", "detail": "no leader is known", "outcome": "none"}"#;
+        let body = br#"{"code": "no-leader", "detail": "no leader is known", "outcome": "none",
+            "retryable": true}"#;
         let status = http::StatusCode::SERVICE_UNAVAILABLE;
         Error::Refused(Box::new(Problem::parse(status, None, body)))
     }

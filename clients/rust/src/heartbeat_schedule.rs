@@ -141,10 +141,12 @@ impl HeartbeatSchedule {
         let asked = self.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
         let pause = asked + limit.mul_f64(chance);
         let most = self.interval / 2 * FAILING_HALVES_MAX;
-        match safe_for.is_zero() {
-            true if pause > most => spread_below(most, chance),
-            true => pause,
-            false => pause.min(safe_for / SAFE_PARTS),
+        if !safe_for.is_zero() {
+            pause.min(safe_for / SAFE_PARTS)
+        } else if pause > most {
+            spread_below(most, chance)
+        } else {
+            pause
         }
     }
 }

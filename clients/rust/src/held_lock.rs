@@ -6,13 +6,14 @@ use std::future::pending;
 use std::time::Duration;
 
 use roster_registry::names::Revision;
-use serde::Deserialize;
+use roster_wire::event::Action;
+use roster_wire::lock::{LockMode, LockRequestView};
 
 use crate::Client;
 use crate::error::Error;
-use crate::event::{Action, Event};
+use crate::event::Event;
 use crate::lease::Lease;
-use crate::locks::{LockMode, checked_wait};
+use crate::locks::checked_wait;
 use crate::ring::LONG_POLL_WAIT;
 use crate::session::{KeptSession, SessionSettings, session_number};
 use crate::watch::{Item, Watch, WatchRequest};
@@ -111,14 +112,9 @@ async fn wait_for_end(
     fencing_token: Revision,
 ) -> String {
     let is_own_request = |event: &Event| {
-        #[derive(Deserialize)]
-        struct LockRequest {
-            session: String,
-            fencing_token: Option<Revision>,
-        }
-        let lock_request = event.value_as::<LockRequest>();
+        let lock_request = event.value_as::<LockRequestView>();
         lock_request.is_some_and(|lock_request| {
-            lock_request.session == session_number(session)
+            lock_request.session.to_string() == session_number(session)
                 && lock_request.fencing_token == Some(fencing_token)
         })
     };
@@ -130,7 +126,7 @@ async fn wait_for_end(
             Ok(Item::Changed(event))
                 if event.action == Action::Delete && is_own_request(&event) =>
             {
-                return event.reason.unwrap_or_default();
+                return event.view.reason.unwrap_or_default();
             }
             Ok(_) => {}
             Err(_) => pending().await,

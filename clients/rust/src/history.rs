@@ -1,7 +1,7 @@
 //! Past events, read page by page.
 
 use roster_registry::names::Revision;
-use serde::Deserialize;
+use roster_wire::event::EventList;
 use serde_json::value::RawValue;
 
 use crate::Client;
@@ -77,17 +77,6 @@ pub struct Events {
     over: bool,
 }
 
-#[derive(Deserialize)]
-struct Wire {
-    events: Vec<Box<RawValue>>,
-    next_cursor: Option<String>,
-    #[serde(default)]
-    covered: Vec<(Revision, Revision)>,
-    /// The cluster's first revision.
-    #[serde(default)]
-    first_revision: Revision,
-}
-
 impl Client {
     /// Creates a cursor over past events. Sends nothing before [`Events::next_page`] is called.
     pub fn events(&self, request: EventsRequest) -> Events {
@@ -102,15 +91,13 @@ impl Events {
     /// # Errors
     /// See [`Client::send`]. Call this again to retry the same page.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
-        match self.over {
-            true => Ok(None),
-            false => self.read().await.map(Some),
-        }
+        if self.over { Ok(None) } else { self.read().await.map(Some) }
     }
 
     async fn read(&mut self) -> Result<Page, Error> {
         let answer = self.client.send(self.call()).await?;
-        let Wire { events, next_cursor, covered, first_revision } = answer.json()?;
+        let EventList::<Box<RawValue>> { events, next_cursor, covered, first_revision } =
+            answer.json()?;
         let mut events = events
             .iter()
             .map(|event| Event::parse(event.get()))

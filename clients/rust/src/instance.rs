@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use roster_registry::names::{Incarnation, Revision};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use roster_wire::heartbeat::RenewedView;
+use roster_wire::instance::InstanceBody;
+use roster_wire::list::InstanceList;
+use roster_wire::scalar::{Base64, Integer, Millis};
 
-use crate::Client;
 use crate::error::Error;
 use crate::request::{Call, path};
 use crate::timeouts::Timeouts;
+use crate::{Client, Instance, Registered};
 
 /// The data of an instance. Nodes refuse values over the limits below.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default)]
 pub struct Registration {
     /// The address that the instance listens on. Any text of at most 1,024 bytes; the same limit
     /// applies to `hostname`, `version` and `zone`.
@@ -28,122 +29,24 @@ pub struct Registration {
     /// The location of the instance, such as a data centre.
     pub zone: String,
     /// Weight in rings and shard sets, 1 to 1,024; default 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
     /// Labels; all keys and values together at most 16 KiB.
     pub metadata: BTreeMap<String, String>,
     /// Opaque data for clients, at most 64 KiB.
-    #[serde(serialize_with = "as_base64")]
     pub payload: Vec<u8>,
     /// Time without a heartbeat after which the instance expires, 1 s to 24 h in whole
     /// milliseconds. Defaults to the app's TTL. Cannot be combined with `session`.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub ttl: Option<Duration>,
     /// The session that keeps the instance alive; by default the instance gets one of its own.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
     /// Replaces a live instance of the same id immediately. [`Client::keep_alive`] does so by
     /// default. The request is not retried if it may have taken effect.
-    #[serde(skip)]
     pub takeover: bool,
     /// Fails with `instance-exists`, naming the live instance, if the id is in use. The request is
     /// not retried if it may have taken effect.
-    #[serde(skip)]
     pub only_if_absent: bool,
     /// Fails with `unknown-app` instead of creating the app.
-    #[serde(skip)]
     pub only_in_known_app: bool,
-}
-
-fn as_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(&base64::display::Base64Display::new(bytes, &STANDARD))
-}
-
-fn as_text<S: Serializer>(span: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
-    match span {
-        Some(span) => serializer.collect_str(&format_args!("{}ms", span.as_millis())),
-        None => serializer.serialize_none(),
-    }
-}
-
-pub(super) fn span<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    roster_registry::duration::parse(&text).map_err(serde::de::Error::custom)
-}
-
-/// The response to a registration.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Registered {
-    /// The app of the instance.
-    pub app: String,
-    /// The id of the instance.
-    pub id: String,
-    /// Identifies this lifetime of the instance: the revision at which it began. A registration
-    /// that only updates a live instance keeps the incarnation.
-    pub incarnation: Incarnation,
-    /// The session that keeps the instance alive.
-    pub session: String,
-    /// Time without a heartbeat after which the instance expires.
-    #[serde(deserialize_with = "span")]
-    pub ttl: Duration,
-    /// Interval at which to send heartbeats, a third of the TTL.
-    #[serde(deserialize_with = "span")]
-    pub heartbeat_interval: Duration,
-    /// The cluster's revision at which the registration was applied.
-    pub revision: Revision,
-}
-
-/// The response to a heartbeat.
-#[derive(Clone, Debug, Deserialize)]
-pub(super) struct Renewed {
-    #[serde(deserialize_with = "span")]
-    pub ttl: Duration,
-    #[serde(deserialize_with = "span")]
-    pub heartbeat_interval: Duration,
-    /// For each app, the newest epoch (version) of its ring that all instances on the ring have
-    /// acknowledged. Empty unless the heartbeat itself acknowledged an epoch.
-    #[serde(default)]
-    pub stable_epochs: BTreeMap<String, Revision>,
-    /// The revision at which the instance's record last changed. 0 if the answering node did not
-    /// know it, or if the heartbeat was sent for a session instead of an instance.
-    #[serde(default)]
-    pub record_revision: Revision,
-}
-
-/// A live instance. The fields that [`Registration`] also has are described there.
-#[derive(Clone, Debug, Deserialize)]
-pub struct Instance {
-    /// The app of the instance.
-    pub app: String,
-    /// The id of the instance.
-    pub id: String,
-    /// `up`, `suspect`, `draining` or `maintenance`.
-    pub state: String,
-    /// Identifies this lifetime of the instance. A later process that registers the same id anew
-    /// gets a higher incarnation.
-    pub incarnation: Incarnation,
-    /// The revision of the instance's last change.
-    pub revision: Revision,
-    pub ip: String,
-    pub port: u16,
-    pub hostname: String,
-    pub version: String,
-    pub zone: String,
-    pub weight: u16,
-    pub metadata: BTreeMap<String, String>,
-    #[serde(deserialize_with = "from_base64")]
-    pub payload: Vec<u8>,
-}
-
-/// A page of a list of instances.
-#[derive(Deserialize)]
-struct InstancePage {
-    instances: Vec<Instance>,
-    next_cursor: Option<String>,
-}
-
-fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-    STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 
 /// The page size of lists.
@@ -165,7 +68,7 @@ impl Registration {
     /// # Errors
     /// See [`path`].
     pub fn call(&self, app: &str, id: &str) -> Result<Call, Error> {
-        let mut call = Call::put(instance(app, id)?).json(self)?;
+        let mut call = Call::put(instance(app, id)?).json(&self.body())?;
         if self.takeover {
             call = call.query("takeover", true).not_idempotent();
         }
@@ -178,20 +81,35 @@ impl Registration {
         Ok(call)
     }
 
+    /// Returns the instance's record, without the options of the request.
+    pub fn body(&self) -> InstanceBody {
+        InstanceBody {
+            ip: Some(self.ip.as_str().into()),
+            port: Some(Integer(self.port)),
+            hostname: Some(self.hostname.as_str().into()),
+            version: Some(self.version.as_str().into()),
+            zone: Some(self.zone.as_str().into()),
+            weight: self.weight.map(|weight| Integer(weight.into())),
+            metadata: Some(self.metadata.iter().collect()),
+            payload: Some(Base64(self.payload.clone()).to_string()),
+            ttl: self.ttl.map(Millis::from),
+            session: self.session.as_deref().map(Into::into),
+        }
+    }
+
     /// Copies the address, metadata and other data from `record`, the instance as the cluster
     /// stores it. TTL, session and options stay as they are.
     pub(super) fn update(&mut self, record: Instance) {
-        let Instance { ip, port, hostname, version, zone, weight, metadata, payload, .. } = record;
-        let weight = Some(weight);
         *self = Self {
-            ip,
-            port,
-            hostname,
-            version,
-            zone,
-            weight,
-            metadata,
-            payload,
+            ip: record.ip.into(),
+            // Only Sentinel's clients can register a larger number.
+            port: record.port.try_into().unwrap_or(self.port),
+            hostname: record.hostname.into(),
+            version: record.version.into(),
+            zone: record.zone.into(),
+            weight: Some(record.weight),
+            metadata: record.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect(),
+            payload: record.payload.0,
             ..std::mem::take(self)
         };
     }
@@ -284,7 +202,7 @@ impl Client {
     async fn all_pages(&self, first: &Call) -> Result<Vec<Instance>, Error> {
         let (mut instances, mut call) = (Vec::new(), first.clone());
         loop {
-            let page: InstancePage = self.send(call).await?.json()?;
+            let page: InstanceList = self.send(call).await?.json()?;
             instances.extend(page.instances);
             match page.next_cursor {
                 Some(cursor) => call = first.clone().query("cursor", cursor),
@@ -329,7 +247,7 @@ impl Client {
         registered: &Registered,
         acked_epoch: Revision,
         timeouts: Timeouts,
-    ) -> Result<Renewed, Error> {
+    ) -> Result<RenewedView, Error> {
         let path =
             path(&["v1", "apps", &registered.app, "instances", &registered.id, "heartbeat"])?;
         let call = Call::put(path).query("incarnation", registered.incarnation).within(timeouts);
@@ -355,8 +273,8 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            serde_json::to_string(&registration).expect("JSON"),
-            r#"{"ip":"10.0.0.1","port":8719,"hostname":"","version":"","zone":"","metadata":{},"payload":"AQL/","ttl":"1500ms"}"#
+            serde_json::to_string(&registration.body()).expect("JSON"),
+            r#"{"ip":"10.0.0.1","port":8719,"hostname":"","version":"","zone":"","metadata":{},"payload":"AQL/","ttl":"1s500ms"}"#
         );
     }
 }

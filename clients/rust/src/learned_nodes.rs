@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use serde::Deserialize;
+use roster_wire::cluster::{ClusterView, MemberView, NodeView};
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::endpoints::{Endpoint, Endpoints};
@@ -60,24 +61,6 @@ impl MemberRefreshTimer {
     }
 }
 
-#[derive(Deserialize)]
-struct Cluster {
-    cluster_id: Option<String>,
-    nodes: Vec<Member>,
-}
-
-#[derive(Deserialize)]
-struct Member {
-    id: String,
-    api: String,
-}
-
-#[derive(Deserialize)]
-struct Node {
-    cluster_id: Option<String>,
-    id: String,
-}
-
 impl Client {
     /// Converts `api`, an address from the cluster's member list, to an endpoint. Use it to query
     /// individual nodes with the credentials of this client.
@@ -96,9 +79,10 @@ impl Client {
                 "it would get the token unencrypted; use https://, or add it to the endpoints",
             ));
         }
-        match self.endpoints.uses_tls() || self.options.token.is_some() {
-            true => Ok(endpoint.url("")),
-            false => Ok(endpoint.to_string()),
+        if self.endpoints.uses_tls() || self.options.token.is_some() {
+            Ok(endpoint.url(""))
+        } else {
+            Ok(endpoint.to_string())
         }
     }
 
@@ -125,7 +109,7 @@ impl Client {
     async fn read_members(&self, source: Endpoint) {
         // The endpoints that were learned earlier are kept if the list cannot be read or yields no
         // reachable member.
-        if let Ok(cluster) = self.read::<Cluster>(&source, "/v1/cluster").await {
+        if let Ok(cluster) = self.read::<ClusterView>(&source, "/v1/cluster").await {
             let found = cluster.nodes.iter().map(|member| self.reach(&cluster, member));
             let mut found: Vec<_> = join_all(found).await.into_iter().flatten().collect();
             // Shuffle, so that clients do not all fall back to the same node when their configured
@@ -137,7 +121,7 @@ impl Client {
         }
         if self.endpoints.asks_learned() {
             let configured = self.endpoints.configured().iter();
-            let answers = configured.map(|one| self.read::<Node>(one, "/v1/node"));
+            let answers = configured.map(|one| self.read::<NodeView>(one, "/v1/node"));
             if let Some(index) = join_all(answers).await.iter().position(Result::is_ok) {
                 self.endpoints.return_to(index);
             }
@@ -147,21 +131,17 @@ impl Client {
     /// Returns the endpoint of a member after checking that this member answers there. Returns
     /// `None` if it does not, or if the endpoint is already configured. The check matters behind a
     /// proxy, where the addresses of members may be unreachable or lead to another cluster.
-    async fn reach(&self, cluster: &Cluster, member: &Member) -> Option<Endpoint> {
+    async fn reach(&self, cluster: &ClusterView, member: &MemberView) -> Option<Endpoint> {
         let endpoint = self.endpoints.parse_reported(&member.api)?;
         if self.endpoints.configured().contains(&endpoint) {
             return None;
         }
-        let node: Node = self.read(&endpoint, "/v1/node").await.ok()?;
+        let node: NodeView = self.read(&endpoint, "/v1/node").await.ok()?;
         (node.cluster_id == cluster.cluster_id && node.id == member.id).then_some(endpoint)
     }
 
     /// Reads an object from one endpoint only.
-    async fn read<T: for<'a> Deserialize<'a>>(
-        &self,
-        endpoint: &Endpoint,
-        path: &str,
-    ) -> Result<T, Error> {
+    async fn read<T: DeserializeOwned>(&self, endpoint: &Endpoint, path: &str) -> Result<T, Error> {
         let only = Self {
             endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),
             member_refresh: Arc::new(MemberRefreshTimer::new(false)),

@@ -36,6 +36,9 @@
 //! [`Client::lead_unless`] runs for election. Both return a [`HeldLock`], which has a fencing token
 //! that grows with each holder, and reports when it is lost.
 //!
+//! The messages of the API are in [`wire`]. For an operation that has no method here, pass a
+//! [`Call`] to [`Client::send`], and read the answer with [`Answer::json`].
+//!
 //! Three modules contain only logic, without sockets or clocks: `watch_state` orders the events of
 //! a watch and keeps its position, `ring_handover` says on which keys a ring member may start,
 //! `shard_assignment` says which shards a worker starts, stops and releases.
@@ -76,22 +79,27 @@ use std::time::Duration;
 pub use credentials::{Token, tls_config};
 pub use download::Download;
 pub use endpoints::with_tls;
-pub use error::{Error, Outcome, Problem};
-pub use event::{Action, Event, FormerHolder};
+pub use error::{Error, Problem};
+pub use event::Event;
 pub use heartbeat_schedule::HeartbeatSchedule;
 pub use held_lock::{HeldLock, LockSettings, Loss};
 pub use history::{Events, EventsRequest, Order, Page};
-pub use instance::{Instance, Registered, Registration};
+pub use instance::Registration;
 pub use lease::Lease;
-pub use locks::{AcquiredLock, LockMode};
 pub use registration::{Ended, KeepAlive, Status};
 pub use request::{Answer, Call, path};
 pub use ring::RingFollower;
 pub use ring_member::{RingMember, RingWork};
 pub use roster_registry::names::{Incarnation, Revision};
 pub use roster_registry::ring::{Description as RingDescription, View as RingView};
+pub use roster_wire as wire;
+pub use roster_wire::error::Outcome;
+pub use roster_wire::event::Action;
+pub use roster_wire::instance::{InstanceView as Instance, RegisteredView as Registered};
+pub use roster_wire::lock::{AcquiredView as AcquiredLock, LockMode};
+pub use roster_wire::session::SessionOpened as OpenedSession;
 pub use session::{HeartbeatStatus, new_idempotency_key, session_number};
-pub use session::{KeptSession, OpenedSession, SessionSettings};
+pub use session::{KeptSession, SessionSettings};
 pub use shard_worker::{ShardWork, ShardWorker, ShardWorkerSettings};
 pub use shards::ShardToken;
 pub use watch::{Item, Watch, WatchRequest};
@@ -155,9 +163,10 @@ impl Options {
     /// Adds `https://` to the endpoints that have no scheme, if a token or a CA file is set.
     /// [`Client::with`] calls this, so that no token is sent in the clear by mistake.
     pub fn with_schemes(&self, endpoints: &str) -> String {
-        match self.token.is_some() || self.ca_file.is_some() {
-            true => with_tls(endpoints),
-            false => endpoints.to_owned(),
+        if self.token.is_some() || self.ca_file.is_some() {
+            with_tls(endpoints)
+        } else {
+            endpoints.to_owned()
         }
     }
 

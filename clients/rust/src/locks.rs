@@ -3,45 +3,14 @@
 use std::time::Duration;
 
 use roster_registry::names::Revision;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use roster_wire::lock::{AcquireBody, CampaignBody, CampaignView, LockMode};
+use roster_wire::scalar::WAIT_MAX;
 
-use crate::Client;
 use crate::error::Error;
 use crate::request::{Call, path};
 use crate::ring::LONG_POLL_WAIT;
-use crate::watch::wait_text;
-
-/// Longest wait that a node accepts for a lock.
-const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
-
-/// The mode of a lock request: exclusive, or shared with other holders.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LockMode {
-    /// One holder.
-    #[default]
-    Exclusive,
-    /// Any number of holders that all use this mode.
-    Shared,
-}
-
-/// A lock that was acquired.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct AcquiredLock {
-    /// The revision in which the lock was acquired, which is its fencing token: later holders have
-    /// a larger one. Send it along with every external side effect.
-    pub fencing_token: Revision,
-    /// The mode in which it is held.
-    pub mode: LockMode,
-    /// The cluster's revision at which the node found the lock to be held by the caller.
-    pub revision: Revision,
-}
-
-#[derive(Deserialize)]
-struct Campaigned {
-    fencing_token: Option<Revision>,
-}
+use crate::watch::wait_millis;
+use crate::{AcquiredLock, Client};
 
 impl Client {
     /// Acquires a lock for a session, and waits up to `wait` for it, at most 10 minutes. Waiters
@@ -69,9 +38,12 @@ impl Client {
     ) -> Result<AcquiredLock, Error> {
         let path = path(&["v1", "locks", name, "acquire"])?;
         let call = |left: Duration| {
-            Call::post(path.clone()).json(&json!({
-                "session": session, "owner": owner, "mode": mode, "wait": wait_text(left),
-            }))
+            Call::post(path.clone()).json(&AcquireBody {
+                session: session.into(),
+                owner: Some(owner.into()),
+                mode: Some(mode),
+                wait: Some(wait_millis(left)),
+            })
         };
         self.send_waiting(checked_wait(wait)?, true, call).await?.json()
     }
@@ -92,21 +64,25 @@ impl Client {
     ) -> Result<Option<Revision>, Error> {
         let path = path(&["v1", "elections", name, "campaign"])?;
         let call = |left| {
-            let body = json!({"session": session, "value": value, "wait": wait_text(left)});
+            let body = CampaignBody {
+                session: session.into(),
+                value: Some(value.into()),
+                wait: Some(wait_millis(left)),
+            };
             Call::post(path.clone()).json(&body)
         };
         let answer = self.send_waiting(wait.min(LONG_POLL_WAIT), false, call).await?;
-        Ok(answer.json::<Campaigned>()?.fencing_token)
+        Ok(answer.json::<CampaignView>()?.fencing_token)
     }
 }
 
 /// Returns an error if `wait` is longer than a node accepts. The client cannot split a long wait
 /// into several requests, because it would lose its place in the lock's queue between them.
 pub(super) fn checked_wait(wait: Duration) -> Result<Duration, Error> {
-    if wait <= WAIT_MAX {
+    if wait <= WAIT_MAX.duration() {
         return Ok(wait);
     }
-    let [asked, most] = [wait, WAIT_MAX].map(humantime::format_duration);
+    let [asked, most] = [wait, WAIT_MAX.duration()].map(humantime::format_duration);
     Err(Error::Invalid(format!(
         "invalid-wait: {asked} exceeds the longest wait for a lock, {most}"
     )))

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use roster_registry::names::{Incarnation, Revision};
+use roster_wire::heartbeat::RenewedView;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -10,10 +11,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::{Error, Outcome};
 use crate::heartbeat_schedule::HeartbeatSchedule;
-use crate::instance::{Registered, Registration, Renewed};
+use crate::instance::Registration;
 use crate::lease::{BootTime, Lease, LeaseState};
 use crate::timeouts::Timeouts;
-use crate::{Client, Options};
+use crate::{Client, Options, Registered};
 
 /// Heartbeat interval while this instance waits for the other workers to acknowledge a ring epoch
 /// (a version of the ring). It is short because only heartbeat responses report that all have done
@@ -105,13 +106,17 @@ impl Client {
         registration: Registration,
     ) -> Result<KeepAlive, Error> {
         let sent = BootTime::now();
-        let registered = match registration.only_if_absent {
-            true => self.register(app, id, &registration).await?,
-            false => self.take_over(app, id, &registration).await?,
+        let registered = if registration.only_if_absent {
+            self.register(app, id, &registration).await?
+        } else {
+            self.take_over(app, id, &registration).await?
         };
         let (status_sender, status) = watch::channel(Status::Alive(registered.clone()));
-        let (lease_sender, state) =
-            watch::channel(LeaseState::new(registered.incarnation, sent, registered.ttl));
+        let (lease_sender, state) = watch::channel(LeaseState::new(
+            registered.incarnation,
+            sent,
+            registered.ttl.duration(),
+        ));
         let (acked_epoch, to_ack) = watch::channel(Revision(0));
         let stop = CancellationToken::new();
         let heartbeat_task = HeartbeatTask {
@@ -123,7 +128,7 @@ impl Client {
             lease_sender,
             acked_epoch: to_ack,
             acked_at: None,
-            schedule: HeartbeatSchedule::new(registered.heartbeat_interval),
+            schedule: HeartbeatSchedule::new(registered.heartbeat_interval.duration()),
             unregistered: false,
             registered,
             stop: stop.clone(),
@@ -273,7 +278,7 @@ impl HeartbeatTask {
     /// still waits for the other workers to acknowledge it. See [`UNSTABLE_EPOCH_INTERVAL`].
     fn waits_for_stable_epoch(&self) -> bool {
         self.acked_at.is_some_and(|at| {
-            at.elapsed() < self.registered.ttl * TTLS_UNTIL_EVICTED
+            at.elapsed() < self.registered.ttl.duration() * TTLS_UNTIL_EVICTED
                 && *self.acked_epoch.borrow() > self.lease_sender.borrow().stable_epoch
         })
     }
@@ -289,7 +294,7 @@ impl HeartbeatTask {
         match self.client.heartbeat(&self.registered, acked_epoch, timeouts).await {
             Ok(renewed) => {
                 self.renewed(sent, &renewed);
-                if renewed.record_revision > self.record_revision {
+                if renewed.record_revision > Some(self.record_revision) {
                     self.read_record().await;
                 }
                 Ok(())
@@ -303,19 +308,20 @@ impl HeartbeatTask {
         }
     }
 
-    fn renewed(&mut self, sent: BootTime, renewed: &Renewed) {
+    fn renewed(&mut self, sent: BootTime, renewed: &RenewedView) {
         let Registered { app, incarnation, .. } = &self.registered;
         // Keep the highest stable epoch (the newest version of the ring that all workers have
         // acknowledged), because a new leader may report an older one for a while.
-        let stable_epoch = renewed.stable_epochs.get(app).copied().unwrap_or_default();
+        let reported = renewed.stable_epochs.as_ref().and_then(|epochs| epochs.get(app.as_str()));
+        let stable_epoch = reported.copied().unwrap_or_default();
         let stable_epoch = stable_epoch.max(self.lease_sender.borrow().stable_epoch);
         self.lease_sender.send_replace(LeaseState {
             stable_epoch,
-            ..LeaseState::new(*incarnation, sent, renewed.ttl)
+            ..LeaseState::new(*incarnation, sent, renewed.ttl.duration())
         });
         self.registered.ttl = renewed.ttl;
         self.registered.heartbeat_interval = renewed.heartbeat_interval;
-        self.schedule.answered(renewed.heartbeat_interval, sent.elapsed());
+        self.schedule.answered(renewed.heartbeat_interval.duration(), sent.elapsed());
         self.report_alive();
     }
 
@@ -347,9 +353,9 @@ impl HeartbeatTask {
                 self.lease_sender.send_replace(LeaseState::new(
                     registered.incarnation,
                     sent,
-                    registered.ttl,
+                    registered.ttl.duration(),
                 ));
-                self.schedule = HeartbeatSchedule::new(registered.heartbeat_interval);
+                self.schedule = HeartbeatSchedule::new(registered.heartbeat_interval.duration());
                 self.record_revision = registered.revision;
                 self.registered = registered;
                 self.unknown_outcome_until = None;
@@ -360,7 +366,8 @@ impl HeartbeatTask {
             Err(error) if error.code() == "instance-exists" => self.handle_existing_instance(error),
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {
-                    let gone_after = self.registered.ttl * TTLS_UNTIL_EVICTED + ELECTION_TIME_MAX;
+                    let gone_after =
+                        self.registered.ttl.duration() * TTLS_UNTIL_EVICTED + ELECTION_TIME_MAX;
                     self.unknown_outcome_until = Some(Instant::now() + gone_after);
                 }
                 self.not_renewed(error)

@@ -6,11 +6,11 @@ use bytes::{Bytes, BytesMut};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Response;
 use reqwest::header::{
-    AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
-    RETRY_AFTER,
+    AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH, RETRY_AFTER,
 };
 use reqwest::{Method, StatusCode};
 use roster_registry::names::Revision;
+use roster_wire::headers::{IDEMPOTENCY_KEY, REVISION};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
@@ -167,7 +167,7 @@ impl Call {
         let key = HeaderValue::from_str(key).map_err(|_| {
             Error::Invalid(format!("idempotency key {key:?} is not a valid header value"))
         })?;
-        self.headers.insert(HeaderName::from_static("idempotency-key"), key);
+        self.headers.insert(IDEMPOTENCY_KEY, key);
         self.idempotent = true;
         Ok(self)
     }
@@ -232,10 +232,11 @@ impl Answer {
 
     /// Parses the body as MessagePack or JSON, according to its content type.
     pub(super) fn json_or_msgpack<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        match self.is_msgpack {
-            true => rmp_serde::from_slice(&self.body)
-                .map_err(|e| self.invalid_response(format!("invalid MessagePack: {e}"))),
-            false => self.json(),
+        if self.is_msgpack {
+            rmp_serde::from_slice(&self.body)
+                .map_err(|e| self.invalid_response(format!("invalid MessagePack: {e}")))
+        } else {
+            self.json()
         }
     }
 
@@ -370,10 +371,7 @@ impl Client {
     /// sent, so the shorter failover timeout does not apply to it.
     fn timeouts_of(&self, call: &Call) -> Timeouts {
         let timeouts = call.timeouts.unwrap_or_else(|| self.timeouts());
-        match call.idempotent {
-            true => timeouts,
-            false => Timeouts { failover: timeouts.attempt, ..timeouts },
-        }
+        if call.idempotent { timeouts } else { Timeouts { failover: timeouts.attempt, ..timeouts } }
     }
 
     /// Sends a call to one node. `begin` is the timeout for the response headers, `limit` the
@@ -389,7 +387,7 @@ impl Client {
         let answered = async {
             let response = self.open_within(begin, at, call).await?;
             let status = response.status().as_u16();
-            let revision = number(response.headers(), "roster-revision").map(Revision);
+            let revision = number(response.headers(), REVISION.as_str()).map(Revision);
             let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
             let is_msgpack = kind.is_some_and(|kind| kind.starts_with(MSGPACK));
             let body = read(endpoint, response, ANSWER_BYTES_MAX).await?;
@@ -453,10 +451,8 @@ impl Client {
         call: &Call,
         token: Option<HeaderValue>,
     ) -> Result<Response, Error> {
-        let http = match call.idempotent && !call.new_connection {
-            true => &http.pooled,
-            false => &http.unpooled,
-        };
+        let http =
+            if call.idempotent && !call.new_connection { &http.pooled } else { &http.unpooled };
         let mut request = http
             .request(call.method.clone(), endpoint.url(&call.path))
             .query(&call.query)
@@ -536,17 +532,16 @@ impl<'a> Failover<'a> {
             endpoints.fail_over_from(self.at);
         }
         let pause = self.backoff.next(error.retry_after());
-        let error = match may_retry {
-            true if !self.retry_timeout.is_over(Instant::now() + pause)
-                && !self.failures.are_all_untrusted() =>
-            {
-                sleep(pause).await;
-                self.at = endpoints.after(self.at);
-                return Ok(());
-            }
-            true => self.failures.most_informative(endpoints, error),
-            false => error,
-        };
+        if may_retry
+            && !self.retry_timeout.is_over(Instant::now() + pause)
+            && !self.failures.are_all_untrusted()
+        {
+            sleep(pause).await;
+            self.at = endpoints.after(self.at);
+            return Ok(());
+        }
+        let error =
+            if may_retry { self.failures.most_informative(endpoints, error) } else { error };
         Err(match (&call.method, self.unknown) {
             (&Method::GET, _) => error.with_outcome(Outcome::Nothing),
             (_, true) => error.with_outcome(Outcome::Unknown),

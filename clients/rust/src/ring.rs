@@ -14,7 +14,7 @@ use crate::Client;
 use crate::backoff::Backoff;
 use crate::error::Error;
 use crate::request::{Answer, Call, MSGPACK, path};
-use crate::watch::wait_text;
+use crate::watch::wait_millis;
 
 /// Maximum duration of one long poll. A call that has to wait longer is sent again after this time,
 /// so that the client soon notices a node that hangs or a connection that has died silently.
@@ -34,7 +34,7 @@ impl Client {
     /// the current ring.
     async fn next_ring(&self, app: &str, epoch: Revision) -> Result<View, Error> {
         let poll = ring_request(app)?.query("index", epoch);
-        let call = |left| Ok(poll.clone().query("wait", wait_text(left)));
+        let call = |left| Ok(poll.clone().query("wait", wait_millis(left)));
         parse_ring(&self.send_waiting(LONG_POLL_WAIT, false, call).await?, app)
     }
 

@@ -5,19 +5,20 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use roster_registry::names::{Incarnation, Revision};
-use serde::{Deserialize, Serialize};
+use roster_registry::names::Incarnation;
+use roster_wire::heartbeat::RenewedView;
+use roster_wire::scalar::Millis;
+use roster_wire::session::SessionBody;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::Client;
 use crate::error::Error;
 use crate::heartbeat_schedule::HeartbeatSchedule;
-use crate::instance::{Renewed, span};
 use crate::lease::{BootTime, Lease, LeaseState};
 use crate::registration::heartbeat_timeouts;
 use crate::request::{Call, path};
+use crate::{Client, OpenedSession};
 
 /// Maximum time for closing a session when the caller must stop. If the cluster does not answer in
 /// time, the session is left to expire.
@@ -31,30 +32,6 @@ pub struct SessionSettings {
     /// Time without a heartbeat after which the session expires, 1 s to 24 h in whole milliseconds;
     /// default 15 s.
     pub ttl: Option<Duration>,
-}
-
-/// The response to opening a session.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct OpenedSession {
-    /// The session's id, which no other session ever gets. It contains a secret, see
-    /// [`session_number`].
-    pub session: String,
-    /// Time without a heartbeat after which the session expires, with everything that belongs to
-    /// it.
-    #[serde(deserialize_with = "span")]
-    pub ttl: Duration,
-    /// Interval at which to send heartbeats, a third of the TTL.
-    #[serde(deserialize_with = "span")]
-    pub heartbeat_interval: Duration,
-    /// The revision in which the session was opened.
-    pub revision: Revision,
-}
-
-#[derive(Serialize)]
-struct OpenBody<'a> {
-    name: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<String>,
 }
 
 /// Returns the number of a session, as lists and events show it. The whole id of a session also has
@@ -74,8 +51,8 @@ impl Client {
     /// # Errors
     /// See [`Client::send`].
     pub async fn open_session(&self, settings: &SessionSettings) -> Result<OpenedSession, Error> {
-        let ttl = settings.ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
-        let body = OpenBody { name: &settings.name, ttl };
+        let name = Some(settings.name.as_str().into());
+        let body = SessionBody { name, ttl: settings.ttl.map(Millis::from) };
         let call = Call::post(path(&["v1", "sessions"])?)
             .json(&body)?
             .idempotency_key(&new_idempotency_key())?;
@@ -105,12 +82,13 @@ impl Client {
         // one registration. Sessions have none, so use the revision at which the session was
         // opened.
         let incarnation = Incarnation(opened.revision.0);
-        let (lease_sender, state) = watch::channel(LeaseState::new(incarnation, sent, opened.ttl));
+        let (lease_sender, state) =
+            watch::channel(LeaseState::new(incarnation, sent, opened.ttl.duration()));
         let id = opened.session.clone();
         let ended = Arc::new(OnceLock::new());
         let heartbeat_task = HeartbeatTask {
             client: self.clone(),
-            schedule: HeartbeatSchedule::new(opened.heartbeat_interval),
+            schedule: HeartbeatSchedule::new(opened.heartbeat_interval.duration()),
             session: opened.session,
             incarnation,
             lease_sender,
@@ -278,9 +256,13 @@ impl HeartbeatTask {
             sleep(self.schedule.pause(safe_for, fastrand::f64())).await;
             let sent = BootTime::now();
             match self.heartbeat().await {
-                Ok(Renewed { ttl, heartbeat_interval, .. }) => {
-                    self.schedule.answered(heartbeat_interval, sent.elapsed());
-                    self.lease_sender.send_replace(LeaseState::new(self.incarnation, sent, ttl));
+                Ok(RenewedView { ttl, heartbeat_interval, .. }) => {
+                    self.schedule.answered(heartbeat_interval.duration(), sent.elapsed());
+                    self.lease_sender.send_replace(LeaseState::new(
+                        self.incarnation,
+                        sent,
+                        ttl.duration(),
+                    ));
                 }
                 Err(error) if error.is_retryable() || error.is_about_access() => {
                     self.schedule.failed(error.retry_after());
@@ -297,7 +279,7 @@ impl HeartbeatTask {
         }
     }
 
-    async fn heartbeat(&self) -> Result<Renewed, Error> {
+    async fn heartbeat(&self) -> Result<RenewedView, Error> {
         let path = path(&["v1", "sessions", &self.session, "heartbeat"])?;
         let timeouts = heartbeat_timeouts(self.schedule.interval(), &self.client.options);
         self.client.send(Call::put(path).within(timeouts)).await?.json()

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::names::Revision;
+use roster_wire::assignment::WorkerView;
 
-use crate::shards::{ShardToken, WorkerView};
+use crate::shards::ShardToken;
 
 /// Shards that this worker is busy with, and those that it has released.
 #[derive(Debug, Default)]
@@ -39,18 +40,18 @@ impl AssignmentState {
         let mut steps = Steps::default();
         let mut kept = BTreeSet::new();
         for shard in &view.shards {
-            let held = &shard.held;
-            match (self.released_shards.get(held), self.running.get(&held.shard)) {
+            let held = ShardToken::of(shard);
+            match (self.released_shards.get(&held), self.running.get(&held.shard)) {
                 (Some(true), _) => {}
-                (Some(false), _) => steps.release.push(held.clone()),
+                (Some(false), _) => steps.release.push(held),
                 (None, Some(fencing_token))
                     if *fencing_token == held.fencing_token && !shard.revoking =>
                 {
-                    kept.insert(&held.shard);
+                    kept.insert(&shard.shard);
                 }
                 (None, Some(_)) => {}
-                (None, None) if shard.revoking => steps.release.push(held.clone()),
-                (None, None) => steps.start.push(held.clone()),
+                (None, None) if shard.revoking => steps.release.push(held),
+                (None, None) => steps.start.push(held),
             }
         }
         steps.stop =
@@ -103,8 +104,7 @@ impl AssignmentState {
     /// Forgets the released shards that the cluster no longer lists as assigned to this worker.
     pub fn prune_released(&mut self, view: &WorkerView) {
         if !self.released_shards.is_empty() {
-            let listed: BTreeSet<&ShardToken> =
-                view.shards.iter().map(|shard| &shard.held).collect();
+            let listed: BTreeSet<_> = view.shards.iter().map(ShardToken::of).collect();
             self.released_shards.retain(|shard_token, _| listed.contains(shard_token));
         }
     }
@@ -112,8 +112,9 @@ impl AssignmentState {
 
 #[cfg(test)]
 mod tests {
+    use roster_wire::assignment::HeldShard;
+
     use super::*;
-    use crate::shards::WorkerShard;
 
     fn shard_token(shard: &str, fencing_token: u64) -> ShardToken {
         ShardToken { shard: shard.into(), fencing_token: Revision(fencing_token) }
@@ -122,11 +123,16 @@ mod tests {
     /// Builds a view from shards and their fencing tokens. A `!` marks a shard that is being
     /// revoked.
     fn view(shards: &[(&str, u64)]) -> WorkerView {
-        let shards = shards.iter().map(|(name, token)| WorkerShard {
-            held: shard_token(name.trim_end_matches('!'), *token),
+        let shards = shards.iter().map(|(name, token)| HeldShard {
+            shard: name.trim_end_matches('!').into(),
+            app: None,
+            instance: None,
+            ip: None,
+            port: None,
+            fencing_token: Revision(*token),
             revoking: name.ends_with('!'),
         });
-        WorkerView { epoch: Revision(9), shards: shards.collect() }
+        WorkerView { epoch: Revision(9), worker: "f1".into(), shards: shards.collect() }
     }
 
     fn working_on(shards: &[(&str, u64)]) -> AssignmentState {

@@ -10,6 +10,7 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use roster_registry::limits::RELEASES_MAX;
 use roster_registry::names::Incarnation;
+use roster_wire::assignment::{ReleasedView, WorkerView};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ use crate::instance::Registration;
 use crate::lease::Lease;
 use crate::registration::{KeepAlive, Status};
 use crate::shard_assignment::AssignmentState;
-use crate::shards::{Released, ShardToken, WorkerView};
+use crate::shards::{ShardToken, is_done};
 
 /// Time for which the worker, after work on one shard has stopped, waits for more shards to stop
 /// before it releases them. One release of many shards is cheaper for the cluster than many
@@ -187,7 +188,10 @@ impl ShardSetClient {
                 // The cluster does not know this worker, so it holds no shards. Clearing `index`
                 // makes the next request a plain read instead of a long poll.
                 let epoch = index.take().unwrap_or_default();
-                publish_if_changed(&views, WorkerView { epoch, shards: Vec::new() });
+                publish_if_changed(
+                    &views,
+                    WorkerView { epoch, worker: self.id.clone(), shards: Vec::new() },
+                );
             }
             let pause = backoff.next(error.retry_after());
             self.error.send_replace(Some(error));
@@ -201,9 +205,9 @@ impl ShardSetClient {
     async fn release(self: Arc<Self>, shard_tokens: Vec<ShardToken>) -> Vec<ShardToken> {
         match self.client.release_shards(&self.set, &self.id, &shard_tokens).await {
             Ok(results) => {
-                let done = results.iter().filter(|one| one.is_done()).map(|one| &one.shard);
+                let done = results.iter().filter(|one| is_done(one)).map(|one| &one.shard);
                 let done: BTreeSet<&String> = done.collect();
-                if let Some(refused) = results.iter().find(|one| !one.is_done()) {
+                if let Some(refused) = results.iter().find(|one| !is_done(one)) {
                     self.error.send_replace(Some(not_released(refused)));
                     sleep(self.backoff().next(None)).await;
                 }
@@ -242,9 +246,10 @@ fn is_no_worker(error: &Error) -> bool {
     codes.contains(&error.code())
 }
 
-fn not_released(one: &Released) -> Error {
+fn not_released(one: &ReleasedView) -> Error {
     let code = one.code.as_deref().unwrap_or_default();
-    Error::Background(format!("shard {} was not released: {code}: {}", one.shard, one.detail))
+    let detail = one.detail.as_deref().unwrap_or_default();
+    Error::Background(format!("shard {} was not released: {code}: {detail}", one.shard))
 }
 
 fn not_stopped(late: &BTreeSet<ShardToken>) -> Option<Error> {

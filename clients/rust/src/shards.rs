@@ -2,17 +2,21 @@
 
 use roster_registry::limits::RELEASES_MAX;
 use roster_registry::names::{Incarnation, Revision};
-use serde::{Deserialize, Serialize};
+use roster_wire::assignment::{
+    HeldShard, ReleaseBody, ReleaseView, ReleasedView, Releasing, WorkerView,
+};
+use roster_wire::error::Code;
+use roster_wire::scalar::Integer;
 
 use crate::Client;
 use crate::error::Error;
 use crate::request::{Call, path};
 use crate::ring::LONG_POLL_WAIT;
-use crate::watch::wait_text;
+use crate::watch::wait_millis;
 
 /// The assignment of a shard to a worker. The fencing token grows with each assignment, so shard
 /// and token together identify one holder. Send the token along with every external side effect.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardToken {
     /// The shard, `<app>/<instance>`.
     pub shard: String,
@@ -20,55 +24,21 @@ pub struct ShardToken {
     pub fencing_token: Revision,
 }
 
-/// A shard that is assigned to a worker.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(super) struct WorkerShard {
-    /// The shard and its fencing token.
-    #[serde(flatten)]
-    pub held: ShardToken,
-    /// True if the shard is being revoked: the worker must stop work on it and release it.
-    #[serde(default)]
-    pub revoking: bool,
-}
+impl ShardToken {
+    pub(super) fn of(held: &HeldShard) -> Self {
+        Self { shard: held.shard.clone(), fencing_token: held.fencing_token }
+    }
 
-/// The shards that are assigned to a worker.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(super) struct WorkerView {
-    /// The revision of the last change of any assignment in the shard set. `shards` shows the state
-    /// at this revision or a later one.
-    pub epoch: Revision,
-    /// The shards in the order of their names.
-    pub shards: Vec<WorkerShard>,
-}
-
-/// The result of releasing one shard.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub(super) struct Released {
-    /// The name of the shard.
-    pub shard: String,
-    /// The error code, `None` after a success. `stale-fencing-token` means that the worker no
-    /// longer holds the shard under that token.
-    pub code: Option<String>,
-    /// An explanation of the error, for people.
-    #[serde(default)]
-    pub detail: String,
-}
-
-impl Released {
-    /// Returns whether the worker no longer holds the shard under that fencing token.
-    pub fn is_done(&self) -> bool {
-        self.code.as_deref().is_none_or(|code| code == "stale-fencing-token")
+    fn releasing(&self) -> Result<Releasing, Error> {
+        let invalid = |why| Error::Invalid(format!("the id of shard {:?} {why}", self.shard));
+        let shard = self.shard.parse().map_err(invalid)?;
+        Ok(Releasing { shard, fencing_token: Integer(self.fencing_token.0) })
     }
 }
 
-#[derive(Serialize)]
-struct ReleaseBody<'a> {
-    shards: &'a [ShardToken],
-}
-
-#[derive(Deserialize)]
-struct ReleaseAnswer {
-    results: Vec<Released>,
+/// Returns whether the worker no longer holds the shard under the fencing token that it released.
+pub(super) fn is_done(released: &ReleasedView) -> bool {
+    released.code.as_deref().is_none_or(|code| code == Code::StaleToken.as_str())
 }
 
 fn worker_path(set: &str, worker: &str, more: &[&str]) -> Result<String, Error> {
@@ -94,7 +64,7 @@ impl Client {
         let of = |call: Call| call.query("incarnation", incarnation);
         let Some(index) = index else { return self.send(of(read)).await?.json() };
         let poll = read.query("index", index);
-        let call = |left| Ok(of(poll.clone().query("wait", wait_text(left))));
+        let call = |left| Ok(of(poll.clone().query("wait", wait_millis(left))));
         self.send_waiting(LONG_POLL_WAIT, false, call).await?.json()
     }
 
@@ -108,14 +78,15 @@ impl Client {
         set: &str,
         worker: &str,
         shards: &[ShardToken],
-    ) -> Result<Vec<Released>, Error> {
+    ) -> Result<Vec<ReleasedView>, Error> {
         if shards.len() > RELEASES_MAX {
             let (count, max) = (shards.len(), RELEASES_MAX);
             return Err(Error::Invalid(format!("{count} shards exceed the limit of {max}")));
         }
+        let shards = shards.iter().map(ShardToken::releasing).collect::<Result<_, _>>()?;
         let call = Call::post(worker_path(set, worker, &["release"])?);
         let call = call.json(&ReleaseBody { shards })?.idempotent();
-        let ReleaseAnswer { results } = self.send(call).await?.json()?;
+        let ReleaseView { results, .. } = self.send(call).await?.json()?;
         Ok(results)
     }
 }
@@ -126,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_stale_fencing_token_counts_as_released() {
-        let is_done = |json: &str| serde_json::from_str::<Released>(json).expect(json).is_done();
+        let is_done = |json: &str| is_done(&serde_json::from_str(json).expect(json));
         assert!(is_done(r#"{"shard":"a/1"}"#));
         assert!(is_done(
             r#"{"shard":"a/1","code":"stale-fencing-token","detail":"","outcome":"none"}"#

@@ -52,9 +52,10 @@ impl RetryTimeout {
     /// without a leader run into its own timeout and answer with the reason.
     pub fn begin_attempt(&mut self, now: Instant, is_alone: bool) -> Duration {
         self.unasked = self.unasked.saturating_sub(1);
-        match is_alone || self.is_over(now + self.timeouts.failover) {
-            true => self.timeouts.attempt,
-            false => self.timeouts.failover,
+        if is_alone || self.is_over(now + self.timeouts.failover) {
+            self.timeouts.attempt
+        } else {
+            self.timeouts.failover
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use reqwest::header::CONTENT_TYPE;
 use roster_registry::names::Revision;
+use roster_wire::scalar::Millis;
 use tokio::time::{Instant, sleep};
 
 use crate::Client;
@@ -194,13 +195,10 @@ impl fmt::Debug for Watch {
     }
 }
 
-/// Formats a duration for the API: `5s`, `1500ms`. Rounds up to whole milliseconds, since 0 would
-/// mean no wait at all.
-pub(super) fn wait_text(wait: Duration) -> String {
-    match wait.as_micros().div_ceil(1_000) {
-        millis if millis % 1_000 == 0 => format!("{}s", millis / 1_000),
-        millis => format!("{millis}ms"),
-    }
+/// Converts a time to wait for the API. Rounds up to whole milliseconds, since 0 would mean no wait
+/// at all.
+pub(super) fn wait_millis(wait: Duration) -> Millis {
+    Millis(u64::try_from(wait.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX))
 }
 
 /// The state of a watch across connections.
@@ -367,7 +365,7 @@ impl WatchConnection {
             call = call.query("filter", filter);
         }
         if let Some(from) = self.state.position() {
-            call = call.query("from", from).query("wait", wait_text(self.wait()));
+            call = call.query("from", from).query("wait", wait_millis(self.wait()));
         }
         if self.request.restart {
             call = call.query("restart", "initial-state");

@@ -166,7 +166,7 @@ impl WatchState {
 
     fn release(&mut self, out: &mut VecDeque<Item>) {
         let Some(last) = self.buffered.last_mut() else { return };
-        last.more = false;
+        last.view.more = false;
         self.position = Some(last.revision);
         out.extend(self.buffered.drain(..).map(Item::Changed));
         self.clear_buffer();

@@ -82,7 +82,7 @@ async fn hashes_are_equal(cluster: &Cluster) {
 /// Returns the ids of an app's instances.
 async fn ids(client: &Client, app: &str) -> Vec<String> {
     let (_, listed) = client.at(3).list(app).await.expect("listed");
-    listed.into_iter().map(|instance| instance.id).collect()
+    listed.into_iter().map(|instance| instance.id.into()).collect()
 }
 
 #[tokio::test]
@@ -416,7 +416,7 @@ async fn the_last_disk_of_a_cluster_is_backed_up_and_restored() {
         restore(&mut cluster, &backup).await;
         let (_, listed) = client.at(3).list("pay").await.expect("listed");
         let [restored] = &listed[..] else { panic!("{listed:?}") };
-        assert!(restored.id == "a" && restored.incarnation > newest, "{newest}, then {listed:?}");
+        assert!(restored.id == "a" && restored.incarnation.0 > newest, "{newest}, then {listed:?}");
         newest = cluster.converged().await[0].applied;
     }
 }

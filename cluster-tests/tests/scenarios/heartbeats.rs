@@ -42,7 +42,7 @@ async fn every_node_answers_a_batch_alike_in_both_encodings() {
     let body = json!({"sessions": [session, "77"], "instances": [
         {"app": "pay", "id": "a"},
         {"app": "pay \"eu\"", "id": "b", "incarnation": null},
-        {"app": "pay", "id": "a", "incarnation": incarnation + 1},
+        {"app": "pay", "id": "a", "incarnation": incarnation.0 + 1},
         {"app": "pay", "id": "z"},
         {"app": "none", "id": "z"},
     ]});

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::wait::until;
+use roster_client::Incarnation;
 
 use crate::{operate, three_nodes};
 
@@ -13,7 +14,7 @@ const SHORT: [&str; 2] = ["--election-timeout", "500ms"];
 
 /// Starts three nodes with these settings, and cuts node 1 off while it leads. Returns the
 /// incarnation of the instance that it has registered last.
-async fn cut_off_leader(settings: [[&str; 2]; 3]) -> (Cluster, u64) {
+async fn cut_off_leader(settings: [[&str; 2]; 3]) -> (Cluster, Incarnation) {
     let mut cluster = three_nodes().apart(Duration::ZERO).prepare();
     (1..).zip(&settings).for_each(|(id, setting)| cluster.start(id, setting));
     cluster.ready().await;
@@ -25,7 +26,7 @@ async fn cut_off_leader(settings: [[&str; 2]; 3]) -> (Cluster, u64) {
     (cluster, registered.incarnation)
 }
 
-async fn is_silent_once_another_node_leads(cluster: &Cluster, incarnation: u64) {
+async fn is_silent_once_another_node_leads(cluster: &Cluster, incarnation: Incarnation) {
     let client = cluster.client();
     let impatient = client.with_timeout(Duration::from_millis(500));
     until("another node leads", READY_WITHIN, async || {

@@ -70,7 +70,7 @@ async fn the_access_log_has_a_line_for_each_request() {
     assert_eq!(heartbeat[0]["route"], "/v1/apps/{app}/instances/{id}/heartbeat");
     assert_eq!((&heartbeat[0]["method"], &heartbeat[0]["status"]), (&json!("PUT"), &json!(200)));
     assert!(heartbeat[0]["seconds"].as_f64().is_some_and(|seconds| seconds > 0.0));
-    assert!(heartbeat[0]["revision"].as_u64() >= Some(registered.incarnation));
+    assert!(heartbeat[0]["revision"].as_u64() >= Some(registered.incarnation.0));
     assert_eq!(of_request(&lines, "nowhere")[0]["route"], "unmatched");
 }
 

@@ -7,6 +7,7 @@ use cluster_tests::client::{CallError, CallResult};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
+use roster_client::Incarnation;
 use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
 use serde_json::{Value, json};
 
@@ -106,7 +107,7 @@ async fn wait_for_no_leader(cluster: &Cluster, alone: u64, role: &str) {
     until("the node reports no leader", WITHIN, async || {
         let node = at.node().await.map_err(|e| e.to_string())?;
         if (node.leader.as_deref(), node.role.as_str()) != (None, role) {
-            return Err(format!("role {}, leader {:?}", node.role, node.leader));
+            return Err(format!("role {}, leader {:?}", node.role.as_str(), node.leader));
         }
         let view = at.get("/v1/cluster").await.map_err(|e| e.to_string())?.json();
         if !view["leader"].is_null() || view["alarms"][0]["code"] != "no-quorum" {
@@ -132,8 +133,10 @@ async fn serves_only_stale_reads(cluster: &mut Cluster, alone: u64) {
         Some(504) => assert!(write.is_unknown() && write.code() == "timeout", "{write}"),
         _ => panic!("{write}"),
     }
-    let heartbeat =
-        at.heartbeat("pay", "a", 0).await.expect_err("the leadership cannot be confirmed");
+    let heartbeat = at
+        .heartbeat("pay", "a", Incarnation(0))
+        .await
+        .expect_err("the leadership cannot be confirmed");
     assert_eq!((heartbeat.status(), heartbeat.code()), (Some(503), "no-leader"), "{heartbeat}");
     let read = at.list("pay").await.expect_err("the leadership cannot be confirmed");
     assert_eq!((read.status(), read.code()), (Some(503), "no-leader"), "{read}");

@@ -61,7 +61,7 @@ impl Numbers {
         let session = at.post_once("/v1/sessions", "open", &json!({"ttl": "1m"})).await;
         let session =
             session.expect("opened").json()["session"].as_str().expect("an id").to_owned();
-        let incarnation = at.register("pay", "a", "1m").await.expect("registered").incarnation;
+        let incarnation = at.register("pay", "a", "1m").await.expect("registered").incarnation.0;
         let ring = at.put("/v1/apps/pay/ring", &json!({})).await.expect("switched on");
         let lock = json!({"session": session});
         let lock = at.send(at.request(Method::POST, "/v1/locks/db/acquire").json(&lock)).await;

@@ -111,7 +111,7 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
         let Some((revision, ids)) = answer.expect("it read") else { continue };
         served += 1;
         assert!(
-            revision >= marker.revision,
+            revision >= marker.revision.0,
             "S3: a read at {revision}, before {}",
             marker.revision
         );
@@ -147,7 +147,7 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
 async fn heartbeat(client: Client, history: History, node: u64, incarnation: Incarnation) -> bool {
     let sent = Sent::now();
     let response =
-        client.at(node).heartbeat(&incarnation.app, &incarnation.id, incarnation.incarnation).await;
+        client.at(node).heartbeat(&incarnation.app, &incarnation.id, incarnation.number()).await;
     if response.is_ok() {
         history.renewed(&incarnation, sent);
     }
@@ -157,7 +157,7 @@ async fn heartbeat(client: Client, history: History, node: u64, incarnation: Inc
 /// Lists the instances at a node (a linearizable read); returns `None` if the node refuses.
 async fn read(client: Client, node: u64) -> Option<(u64, Vec<String>)> {
     let (revision, listed) = client.at(node).list("pay").await.ok()?;
-    Some((revision, listed.into_iter().map(|instance| instance.id).collect()))
+    Some((revision, listed.into_iter().map(|instance| instance.id.into()).collect()))
 }
 
 /// Checks that a paused node answers none of these requests during `span`.

@@ -237,6 +237,6 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     let (_, alive) = client.at(leader).list("beating").await.expect("it is listed");
     heartbeat_load.stop().await;
     assert_eq!(alive.len(), SINGLE + TOGETHER);
-    let kept = alive.iter().all(|instance| instance.incarnation <= before.applied);
+    let kept = alive.iter().all(|instance| instance.incarnation.0 <= before.applied);
     assert!(kept, "an instance was evicted and registered again");
 }

@@ -24,8 +24,8 @@ async fn a_registration_is_readable_on_all_nodes_at_once() {
             let id = format!("{writer}-{round}");
             let registered =
                 client.at(writer).register("pay", &id, "1m").await.expect("registered");
-            assert!(registered.revision > revision, "a later write has a higher revision");
-            revision = registered.revision;
+            assert!(registered.revision.0 > revision, "a later write has a higher revision");
+            revision = registered.revision.0;
             for reader in cluster.ids() {
                 let (read_at, listed) = client.at(reader).list("pay").await.expect("listed");
                 let found = listed.iter().find(|instance| instance.id == id);

@@ -6,6 +6,7 @@ use cluster_tests::client::Client;
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::{holds_throughout, until};
+use roster_wire::cluster::Role;
 
 use crate::{three_nodes, wait_until_voter};
 
@@ -50,7 +51,7 @@ async fn a_node_with_an_empty_disk_does_not_vote_and_reports_why() {
     .await;
     assert_eq!((why.status(), why.code()), (Some(503), "not-ready"));
     let status = client.at(wiped).node().await.expect("its status");
-    assert_eq!(status.role, "outside");
+    assert_eq!(status.role, Role::Outside);
     let refused = client.at(wiped).list("pay").await.expect_err("it has nothing to read");
     assert_eq!(refused.code(), "not-ready");
     let refused =
@@ -66,7 +67,7 @@ async fn a_node_with_an_empty_disk_does_not_vote_and_reports_why() {
     let client = client.with_timeout(Duration::from_secs(1));
     holds_throughout("no node becomes the leader", Duration::from_secs(3), async || {
         let status = client.at(other).node().await.map_err(|e| e.to_string())?;
-        if status.role == "leader" { Err(format!("{status:?}")) } else { Ok(()) }
+        if status.role == Role::Leader { Err(format!("{status:?}")) } else { Ok(()) }
     })
     .await;
     cluster.start(leader, &[]);

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use cluster_tests::client::{CallError, Client, Registered};
+use cluster_tests::client::{CallError, Client};
 use cluster_tests::cluster::Cluster;
 use cluster_tests::history::{History, Sent, wait_for_removals};
 use cluster_tests::wait::{holds_throughout, until};
 use futures::future::join_all;
+use roster_wire::instance::RegisteredView;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -25,7 +26,7 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
     let client = cluster.client();
     let history = History::new();
     // Register all instances at the same time, so that none expires before the crash.
-    let registered: Vec<Registered> = join_all((0..INSTANCES).map(async |i| {
+    let registered: Vec<RegisteredView> = join_all((0..INSTANCES).map(async |i| {
         let (at, sent) = (client.at(cluster.ids()[i % 3]), Sent::now());
         let one = at.register("pay", &format!("i{i}"), "3s").await.expect("registered");
         history.registered(&one, sent);
@@ -52,7 +53,7 @@ async fn instances_survive_a_crash_of_all_nodes_and_get_a_full_ttl() {
         assert!(missing.is_empty(), "S7: node {node} has lost {missing:?}");
     }
     let write = client.at(3).register("pay", "after", "1m").await.expect("registered");
-    assert!(write.revision > revision, "S2: a write went back");
+    assert!(write.revision.0 > revision, "S2: a write went back");
 
     // One half resumes its heartbeats, the other stays silent.
     let (live, silent) = registered.split_at(INSTANCES / 2);
@@ -87,13 +88,13 @@ fn first_leader_at(cluster: &Cluster) -> SystemTime {
     leads.map(time).min().expect("a node leads")
 }
 
-async fn heartbeat_all(client: &Client, history: &History, instances: &[Registered]) {
+async fn heartbeat_all(client: &Client, history: &History, instances: &[RegisteredView]) {
     for (i, one) in instances.iter().enumerate() {
         let node = 1 + i as u64 % 3;
         let incarnation = cluster_tests::history::Incarnation {
             app: one.app.clone(),
             id: one.id.clone(),
-            incarnation: one.incarnation,
+            incarnation: one.incarnation.0,
         };
         let sent = Sent::now();
         let response = client.at(node).heartbeat(&one.app, &one.id, one.incarnation).await;

@@ -9,25 +9,27 @@ use std::time::Duration;
 
 use cluster_tests::client::NodeClient;
 use cluster_tests::cluster::READY_WITHIN;
-use cluster_tests::sets::{Counts, SetShard, counts, shards};
+use cluster_tests::sets::{counts, shards};
 use cluster_tests::wait::until;
+use roster_wire::assignment::SetShardView;
 
 /// Time limit for shards to be assigned and moved, on a busy machine.
 const PLANNED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Waits until every shard has a holder, and no handover or release is pending.
 async fn wait_until_assigned(at: &NodeClient<'_>, set: &str, shards: usize, workers: usize) {
-    let wanted =
-        Counts { shards, assigned: shards, pending: 0, unassigned: 0, deleted: 0, workers };
     until("all shards are assigned", PLANNED_WITHIN, async || {
         let now = counts(at, set).await.map_err(|e| e.to_string())?;
-        if now == wanted { Ok(()) } else { Err(format!("{now:?}")) }
+        let moving = now.pending + now.unassigned + now.deleted;
+        let is_done =
+            (now.shards, now.assigned, now.workers, moving) == (shards, shards, workers, 0);
+        if is_done { Ok(()) } else { Err(format!("{now:?}")) }
     })
     .await;
 }
 
 /// Counts the shards of each worker.
-fn loads(shards: &[SetShard]) -> BTreeMap<&str, usize> {
+fn loads(shards: &[SetShardView]) -> BTreeMap<&str, usize> {
     let mut loads = BTreeMap::new();
     for holder in shards.iter().filter_map(|shard| shard.holder.as_deref()) {
         *loads.entry(holder).or_default() += 1;
@@ -36,14 +38,14 @@ fn loads(shards: &[SetShard]) -> BTreeMap<&str, usize> {
 }
 
 /// Returns true if all workers hold the same number of shards, give or take one.
-fn are_balanced(shards: &[SetShard], workers: usize) -> bool {
+fn are_balanced(shards: &[SetShardView], workers: usize) -> bool {
     let loads = loads(shards);
     let (least, most) = (shards.len() / workers, shards.len().div_ceil(workers));
     loads.len() == workers && loads.values().all(|load| (least..=most).contains(load))
 }
 
 /// Returns the shards of a set by id. Waits for a leader if there is none.
-async fn by_id(at: &NodeClient<'_>, set: &str) -> BTreeMap<String, SetShard> {
+async fn by_id(at: &NodeClient<'_>, set: &str) -> BTreeMap<String, SetShardView> {
     let shards = until("the shards are listed", READY_WITHIN, async || shards(at, set).await).await;
     shards.into_iter().map(|shard| (shard.shard.clone(), shard)).collect()
 }

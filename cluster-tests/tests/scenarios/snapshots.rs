@@ -5,10 +5,11 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use cluster_tests::client::{Registered, instance};
+use cluster_tests::client::instance;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::faults::flip_a_bit;
 use cluster_tests::wait::until;
+use roster_wire::instance::RegisteredView;
 use serde_json::{Value, json};
 
 use crate::{newest_snapshot, newest_snapshot_file, three_nodes};
@@ -48,7 +49,7 @@ async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
     let body = json!({"ip": "192.0.2.1", "port": 1, "ttl": "10m", "metadata": {"build": build}});
     let register = async |i: u64| {
         let registered = client.at(1).put(&instance("pay", &format!("i{i}")), &body).await;
-        registered.expect("registered").parse::<Registered>().revision
+        registered.expect("registered").parse::<RegisteredView>().revision.0
     };
     // Only writes make a snapshot due, so this wait writes without a pause.
     let write_until_snapshot_after = async |revision: u64| loop {

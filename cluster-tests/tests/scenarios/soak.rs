@@ -29,11 +29,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use cluster_tests::client::{Client, Listed, NodeClient};
+use cluster_tests::client::{Client, NodeClient};
 use cluster_tests::cluster::{Cluster, Plan};
 use cluster_tests::history::Incarnation;
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::until;
+use roster_wire::instance::InstanceView;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until};
 
@@ -367,7 +368,7 @@ async fn no_self_preservation_is_left(
 }
 
 /// Lists all instances at one node. Starts again after an error.
-async fn list_all(at: &NodeClient<'_>) -> (u64, Vec<Listed>) {
+async fn list_all(at: &NodeClient<'_>) -> (u64, Vec<InstanceView>) {
     until("all instances are listed", LISTED_WITHIN, async || at.list_all().await).await
 }
 
@@ -437,11 +438,11 @@ impl<'a> SoakReport<'a> {
         assert_eq!(first.revision, revision, "S6: {incarnation:?} was evicted at two revisions");
     }
 
-    fn check_list(&self, node: u64, listed: &[Listed]) {
-        let incarnation = |l: &Listed| Incarnation {
-            app: l.app.clone(),
-            id: l.id.clone(),
-            incarnation: l.incarnation,
+    fn check_list(&self, node: u64, listed: &[InstanceView]) {
+        let incarnation = |l: &InstanceView| Incarnation {
+            app: l.app.to_string(),
+            id: l.id.to_string(),
+            incarnation: l.incarnation.0,
         };
         let incarnations: Vec<_> = listed.iter().map(incarnation).collect();
         let distinct: BTreeSet<_> = incarnations.iter().collect();

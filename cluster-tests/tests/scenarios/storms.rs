@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::client::Client;
 use cluster_tests::cluster::Cluster;
-use cluster_tests::fleet::{Fleet, SLOT, ttl_scale};
+use cluster_tests::fleet::{Fleet, SLOT};
 use cluster_tests::history::{History, Sent, logged_removals};
 use cluster_tests::seed::Seed;
 use cluster_tests::wait::{holds_throughout, until};
+use roster_wire::cluster::ClusterView;
 use tokio::task::JoinSet;
 
 use crate::three_nodes;
@@ -131,10 +132,11 @@ async fn scaled_ttls_are_respected_across_a_leader_change() {
     let mut fleet = Fleet::start(&client, BUSY_SESSIONS, BUSY_TTL, &mut seed).await;
     until("the advertised TTL grows", Duration::from_secs(60), async || {
         match fleet.lease_terms() {
-            Some(advertised) if advertised.ttl > asked => {
-                let third = advertised.ttl / 3;
+            Some(advertised) if advertised.ttl.duration() > asked => {
+                let third = advertised.ttl.duration() / 3;
                 assert_eq!(
-                    advertised.heartbeat_interval, third,
+                    advertised.heartbeat_interval.duration(),
+                    third,
                     "the interval is scaled with the TTL"
                 );
                 Ok(())
@@ -200,11 +202,15 @@ async fn silent(client: &Client, history: &History, app: &str) -> Duration {
     })
     .await;
     history.registered(&registered, sent);
-    humantime::parse_duration(&registered.ttl).expect("a TTL")
+    registered.ttl.duration()
 }
 
-async fn ttl_scale_at(client: &Client, node: u64) -> (u64, u64) {
-    ttl_scale(&client.at(node).get("/v1/cluster").await.expect("the cluster").json())
+/// Returns the factors, in percent, by which the cluster lengthens all TTLs while it gets too many
+/// heartbeats: the factor advertised to clients, and the factor that the leader enforces.
+async fn ttl_scale_at(client: &Client, node: u64) -> (u32, u32) {
+    let cluster: ClusterView =
+        client.at(node).get("/v1/cluster").await.expect("the cluster").parse();
+    (cluster.ttl_scale.advertised, cluster.ttl_scale.enforced)
 }
 
 async fn wait_for_evictions(cluster: &Cluster, apps: &[&str]) {

@@ -11,6 +11,7 @@ use cluster_tests::history::logged_removals;
 use cluster_tests::sets::{put_set, shards};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::workers::{TTL, WorkerSettings};
+use roster_client::Incarnation;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -28,14 +29,18 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
     let taken = client.at(followers[1]).put(&format!("{path}?takeover=true"), &record(2)).await;
     let second = taken.expect("taken over").json();
     let second_incarnation = second["incarnation"].as_u64().expect("an incarnation");
-    assert!(second_incarnation > first.incarnation);
+    assert!(second_incarnation > first.incarnation.0);
     for node in cluster.ids() {
         let (_, listed) = client.at(node).list("pay").await.expect("listed");
         assert_eq!(listed.len(), 1);
-        assert_eq!((listed[0].incarnation, listed[0].port), (second_incarnation, 2), "node {node}");
+        assert_eq!(
+            (listed[0].incarnation.0, listed[0].port),
+            (second_incarnation, 2),
+            "node {node}"
+        );
         let (_, shards) = client.at(node).shards("pay").await.expect("shards");
         assert_eq!(shards.len(), 1);
-        assert_eq!(shards[0].revision, second_incarnation);
+        assert_eq!(shards[0].revision.0, second_incarnation);
         let old = client.at(node).heartbeat("pay", "a", first.incarnation).await;
         let old = old.expect_err("the old incarnation is refused");
         assert_eq!((old.status(), old.code()), (Some(409), "stale-incarnation"));
@@ -46,7 +51,7 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
         );
         client
             .at(node)
-            .heartbeat("pay", "a", second_incarnation)
+            .heartbeat("pay", "a", Incarnation(second_incarnation))
             .await
             .expect("the new incarnation is alive");
     }
@@ -60,7 +65,7 @@ async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
     let record = json!({"ip": "192.0.2.1", "port": 3, "session": session});
     let third = client.at(followers[0]).put(&path, &record).await.expect("taken over").json();
     assert!(third["incarnation"].as_u64() > Some(second_incarnation));
-    let old = client.at(followers[1]).heartbeat("pay", "a", second_incarnation).await;
+    let old = client.at(followers[1]).heartbeat("pay", "a", Incarnation(second_incarnation)).await;
     assert_eq!(old.expect_err("the old incarnation is refused").code(), "stale-incarnation");
 
     let expected = 2 * cluster.ids().len();
@@ -121,7 +126,7 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
     let is_as_before = async || {
         let now = at.get(&instance("fetchers", "w")).await.map_err(|e| e.to_string())?.json();
         let assigned = shards(&at, "poll").await.map_err(|e| e.to_string())?;
-        let assigned = assigned.into_iter().map(|shard| (shard.shard, shard.fencing_token));
+        let assigned = assigned.into_iter().map(|shard| (shard.shard, shard.fencing_token.0));
         match now["incarnation"] == worker["incarnation"] && assigned.eq(held.clone()) {
             true => Ok(()),
             false => Err(format!("{now}")),

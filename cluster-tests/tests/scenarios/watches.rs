@@ -193,7 +193,7 @@ async fn put_many(
 
 /// Registers an instance; returns the revision.
 async fn register(client: &Client, node: u64, app: &str, id: &str) -> u64 {
-    client.at(node).register(app, id, "10m").await.expect("registered").revision
+    client.at(node).register(app, id, "10m").await.expect("registered").revision.0
 }
 
 async fn deregister(client: &Client, node: u64, app: &str, id: &str) -> u64 {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::faults::{copy_folder, files_in};
 use cluster_tests::wait::{holds_throughout, until};
+use roster_wire::cluster::Role;
 
 use crate::{three_nodes, wait_for_reason, wait_until_voter};
 
@@ -19,7 +20,7 @@ async fn does_not_vote(cluster: &mut Cluster, wrong: u64) {
     holds_throughout("no node becomes the leader", Duration::from_secs(3), async || {
         for node in [other, wrong] {
             let status = client.at(node).node().await.map_err(|e| e.to_string())?;
-            if status.role == "leader" {
+            if status.role == Role::Leader {
                 return Err(format!("{status:?}"));
             }
         }

@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::scripted::{
+use scripted_node::{
     Action, HungServer, Scripted, client, endpoints, fast_options, problem, unused_address, within,
 };
 
@@ -238,8 +238,7 @@ async fn an_answer_of_another_program_is_reported_as_such() {
     assert!(matches!(error, Error::NotRoster { .. }), "{error}");
 
     let node = Scripted::start([done()]).await;
-    let result =
-        crate::scripted::client(&[&node]).register("a", "b", &Registration::default()).await;
+    let result = scripted_node::client(&[&node]).register("a", "b", &Registration::default()).await;
     let error = result.expect_err("an answer of another shape");
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
 }

@@ -14,7 +14,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::json;
 
-use crate::scripted::{Action, Scripted, Then, endpoints, fast_options, problem, stream, within};
+use scripted_node::{Action, Scripted, Then, endpoints, fast_options, problem, stream, within};
 
 const BEGIN: &str = r#"{"event":"initial-state-begin","revision":4}"#;
 const END: &str = r#"{"event":"initial-state-end","revision":4}"#;

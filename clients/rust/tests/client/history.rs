@@ -3,14 +3,17 @@
 use roster_client::{Event, EventsRequest, Order, Page, Revision};
 use serde_json::json;
 
-use crate::scripted::{Action, Scripted, client, problem};
+use scripted_node::{Action, Scripted, client, problem};
 
 fn page(revisions: &[u64], next: Option<&str>) -> Action {
     let events: Vec<_> = revisions
         .iter()
-        .map(|revision| json!({"event": "put", "kind": "app", "revision": revision, "app": "pay"}))
+        .map(|revision| json!({"event": "put", "kind": "app", "revision": revision, "app": "pay", "id": "pay"}))
         .collect();
-    Action::Answer(200, json!({"events": events, "next_cursor": next, "covered": [[1, 4], [6, 9]]}))
+    Action::Answer(
+        200,
+        json!({"events": events, "next_cursor": next, "covered": [[1, 4], [6, 9]], "first_revision": 1}),
+    )
 }
 
 fn revisions(page: &Page) -> Vec<u64> {

@@ -5,6 +5,5 @@ mod credentials;
 mod history;
 mod registration;
 mod rings;
-mod scripted;
 mod shards;
 mod watch;

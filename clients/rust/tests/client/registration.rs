@@ -7,7 +7,7 @@ use roster_client::{Ended, Incarnation, Options, Outcome, Registration, Status};
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::scripted::{Action, Scripted, client, endpoints, fast_options, problem, within};
+use scripted_node::{Action, Scripted, client, endpoints, fast_options, problem, within};
 
 /// Builds the response to a registration, with a heartbeat interval that is short enough for tests.
 fn registered(incarnation: u64) -> Action {
@@ -107,11 +107,15 @@ fn record(incarnation: u64, revision: u64) -> serde_json::Value {
         "app": "pay", "id": "a", "incarnation": incarnation, "ip": "10.0.0.1", "port": 8719,
         "hostname": "h", "version": "2", "zone": "z", "weight": 5, "metadata": {"built": "later"},
         "payload": "AAE=", "state": "up", "ttl": "30ms", "session": "1", "revision": revision,
+        "registered_at": "2026-11-21T20:36:17.351Z",
     })
 }
 
 fn page(revision: u64, next: Option<&str>) -> Action {
-    Action::Answer(200, json!({"instances": [record(7, revision)], "next_cursor": next}))
+    Action::Answer(
+        200,
+        json!({"instances": [record(7, revision)], "next_cursor": next, "revision": revision}),
+    )
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use roster_client::{
 use serde_json::{Value, json};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::scripted::{Action, Scripted, client, endpoints, fast_options, problem, within};
+use scripted_node::{Action, Scripted, client, endpoints, fast_options, problem, within};
 
 /// Text by which the fake node recognizes long polls for a ring. List it before [`READS`] in
 /// `Scripted::on`: the first match wins, and `READS` matches long polls too.

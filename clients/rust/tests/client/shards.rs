@@ -12,7 +12,7 @@ use roster_client::{
 use serde_json::{Value, json};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::scripted::{Action, Scripted, endpoints, fast_options, problem, within};
+use scripted_node::{Action, Scripted, endpoints, fast_options, problem, within};
 
 const HEARTBEATS: &str = "heartbeat";
 const REGISTRATIONS: &str = "PUT /v1/apps/fetchers/instances/f1";

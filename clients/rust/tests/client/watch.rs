@@ -5,7 +5,7 @@ use std::time::Duration;
 use roster_client::{Client, Error, Item, Options, Revision, Watch, WatchRequest};
 use serde_json::json;
 
-use crate::scripted::{
+use scripted_node::{
     Action, HungServer, Scripted, Then, client, endpoints, fast_options, problem, stream,
     unused_address, within,
 };
@@ -172,7 +172,12 @@ async fn a_watch_survives_nodes_that_are_down_or_cannot_serve() {
 
 #[tokio::test]
 async fn changes_compacted_on_one_node_are_read_from_another() {
-    let gone = || Action::Answer(410, json!({"code": "compacted", "restart_from": 90}));
+    let gone = || {
+        Action::Answer(
+            410,
+            json!({"code": "compacted", "outcome": "none", "retryable": false, "restart_from": 90}),
+        )
+    };
     let first = Scripted::start([gone()]).await;
     let second = Scripted::start([stream(&[&put(5, "a")], Then::Stay)]).await;
     let mut watch = client(&[&first, &second]).watch(from(4));
@@ -183,8 +188,10 @@ async fn changes_compacted_on_one_node_are_read_from_another() {
 async fn changes_compacted_on_every_node_end_the_watch() {
     let line = r#"{"event":"compacted","restart_from":90,"detail":"too old"}"#;
     let first = Scripted::start([stream(&[line], Then::Close)]).await;
-    let gone =
-        Action::Answer(410, json!({"code": "compacted", "detail": "gone", "restart_from": 95}));
+    let gone = Action::Answer(
+        410,
+        json!({"code": "compacted", "detail": "gone", "outcome": "none", "retryable": false, "restart_from": 95}),
+    );
     let second = Scripted::start([gone]).await;
     let mut watch = client(&[&first, &second]).watch(from(4));
     let error = loop {
@@ -306,7 +313,7 @@ async fn a_watch_sends_all_request_parameters() {
     assert_eq!(
         node.lines(),
         ["GET /v1/watch?app=a%26b&app=c+d&kind=instance%2Cshard&filter=zone+%3D%3D+%22a%22\
-          &from=7&wait=1500ms&consistency=stale"]
+          &from=7&wait=1s500ms&consistency=stale"]
     );
     assert_eq!(node.received()[0].headers["accept"], "application/x-ndjson");
 }

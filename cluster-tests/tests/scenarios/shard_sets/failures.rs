@@ -11,11 +11,12 @@ use cluster_tests::client::{Client, instance};
 use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::exclusive_work::{LockEntry, LockFiles};
 use cluster_tests::seed::Seed;
-use cluster_tests::sets::{SetShard, put_set, shards};
+use cluster_tests::sets::{put_set, shards};
 use cluster_tests::wait::until;
 use cluster_tests::work_log::{self, Entry, ProcessLog};
 use cluster_tests::workers::{TTL, Worker, WorkerSettings};
 use roster_client::{Client as Registering, KeepAlive, Registration};
+use roster_wire::assignment::SetShardView;
 use tempfile::TempDir;
 
 use super::{PLANNED_WITHIN, are_balanced, by_id, loads};
@@ -358,12 +359,13 @@ impl Scenario {
         until("all shards are assigned", PLANNED_WITHIN * 2, async || {
             let now = shards(&at, SET).await.map_err(|e| e.to_string())?;
             let is_stable =
-                |shard: &SetShard| shard.holder.is_some() && shard.next.is_none() && !shard.deleted;
+                |shard: &SetShardView| shard.holder.is_some() && shard.next.is_none() && !shard.deleted;
             if now.len() == wanted && now.iter().all(is_stable) && are_balanced(&now, workers) {
                 return Ok(());
             }
-            let is_known = |shard: &SetShard| {
-                self.transports.contains_key(&(shard.app.clone(), shard.instance.clone()))
+            let is_known = |shard: &SetShardView| {
+                let key = shard.app.clone().zip(shard.instance.clone());
+                key.is_some_and(|key| self.transports.contains_key(&key))
             };
             let wrong: Vec<_> = now.iter().filter(|shard| !is_stable(shard) || !is_known(shard)).collect();
             let count = now.len();
@@ -387,7 +389,7 @@ impl Scenario {
                 .into_iter()
                 .map(|(id, shard)| {
                     let holder = shard.holder.expect("all is held");
-                    (id, LockEntry { pid: pids[&holder], fencing_token: shard.fencing_token })
+                    (id, LockEntry { pid: pids[&holder], fencing_token: shard.fencing_token.0 })
                 })
                 .collect();
             let locks: BTreeMap<_, _> = self

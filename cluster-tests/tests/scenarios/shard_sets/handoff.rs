@@ -2,8 +2,10 @@
 
 use cluster_tests::client::{Client, NodeClient, instance};
 use cluster_tests::cluster::Cluster;
-use cluster_tests::sets::{Held, put_set, release, shards, view};
+use cluster_tests::sets::{put_set, release, shards, view};
 use cluster_tests::wait::{holds_throughout, until};
+use roster_client::Revision;
+use roster_wire::assignment::HeldShard;
 use std::time::Duration;
 
 use super::{PLANNED_WITHIN, wait_until_assigned};
@@ -13,7 +15,7 @@ const SET: &str = "poll";
 const SHARDS: usize = 4;
 
 /// Creates a set with one worker that holds all shards.
-async fn one_worker(cluster: &Cluster, client: &Client) -> Vec<Held> {
+async fn one_worker(cluster: &Cluster, client: &Client) -> Vec<HeldShard> {
     let at = client.at(cluster.leader().await);
     at.register("fetchers", "old", "10m").await.expect("registered");
     put_set(&at, SET, "fetchers", &["pay"]).await;
@@ -25,7 +27,7 @@ async fn one_worker(cluster: &Cluster, client: &Client) -> Vec<Held> {
 }
 
 /// Waits until a worker is asked to release exactly `count` of its shards; returns these shards.
-async fn wait_for_revocation(at: &NodeClient<'_>, worker: &str, count: usize) -> Vec<Held> {
+async fn wait_for_revocation(at: &NodeClient<'_>, worker: &str, count: usize) -> Vec<HeldShard> {
     until("shards are being revoked", PLANNED_WITHIN, async || {
         let view = view(at, SET, worker).await.map_err(|e| e.to_string())?;
         let asked: Vec<_> = view.shards.iter().filter(|held| held.revoking).cloned().collect();
@@ -57,17 +59,17 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
     // one with its valid fencing token.
     let [good, late] = [&asked[0], &asked[1]];
     let releases = [
-        (&*late.shard, late.fencing_token - 1),
-        ("pay/none", 1),
+        (&*late.shard, Revision(late.fencing_token.0 - 1)),
+        ("pay/none", Revision(1)),
         (&*good.shard, good.fencing_token),
     ];
     let results = release(&client.at(followers[1]), SET, "old", &releases).await.expect("results");
     assert_eq!(results.len(), 3, "{results:?}");
-    assert_eq!(results[0]["code"], "stale-fencing-token", "{results:?}");
-    assert_eq!(results[0]["holder"], "old", "{results:?}");
-    assert_eq!(results[0]["fencing_token"], late.fencing_token, "{results:?}");
-    assert!(results[1]["code"].is_string(), "{results:?}");
-    assert!(results[2]["code"].is_null(), "{results:?}");
+    assert_eq!(results[0].code.as_deref(), Some("stale-fencing-token"), "{results:?}");
+    assert_eq!(results[0].holder, Some(Some("old".into())), "{results:?}");
+    assert_eq!(results[0].fencing_token, Some(late.fencing_token), "{results:?}");
+    assert!(results[1].code.is_some(), "{results:?}");
+    assert!(results[2].code.is_none(), "{results:?}");
     for node in cluster.ids() {
         let at = client.at(node);
         let new = view(&at, SET, "new").await.expect("a view").shards;
@@ -82,8 +84,8 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
     // Repeating the release changes nothing: the shard has a new holder.
     let again =
         release(&at, SET, "old", &[(&good.shard, good.fencing_token)]).await.expect("results");
-    assert_eq!(again[0]["code"], "stale-fencing-token", "{again:?}");
-    assert_eq!(again[0]["holder"], "new", "{again:?}");
+    assert_eq!(again[0].code.as_deref(), Some("stale-fencing-token"), "{again:?}");
+    assert_eq!(again[0].holder, Some(Some("new".into())), "{again:?}");
 }
 
 #[tokio::test]

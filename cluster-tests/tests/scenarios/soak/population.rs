@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cluster_tests::client::{CallError, Client, Registered};
+use cluster_tests::client::{CallError, Client};
 use cluster_tests::history::Incarnation;
 use cluster_tests::seed::Seed;
 use reqwest::Method;
 use roster_client::HeartbeatSchedule;
+use roster_wire::instance::RegisteredView;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -41,11 +42,11 @@ pub struct Member {
 }
 
 impl Member {
-    fn new(registered: Registered, begun: Instant, sent: Instant) -> Self {
-        let Registered { app, id, incarnation, session, ttl, .. } = registered;
+    fn new(registered: RegisteredView, begun: Instant, sent: Instant) -> Self {
+        let RegisteredView { app, id, incarnation, session, ttl, .. } = registered;
         let member = Self {
-            incarnation: Incarnation { app, id, incarnation },
-            ttl: humantime::parse_duration(&ttl).expect("a TTL"),
+            incarnation: Incarnation { app, id, incarnation: incarnation.0 },
+            ttl: ttl.duration(),
             session,
             begun,
             heard_us: AtomicU64::new(0),
@@ -373,10 +374,10 @@ impl Encoding {
     }
 }
 
-fn registered(answer: &Value) -> Vec<Registered> {
+fn registered(answer: &Value) -> Vec<RegisteredView> {
     let results = answer["results"].as_array().expect("results");
     let read = |result: &Value| {
-        Registered::deserialize(result).unwrap_or_else(|e| panic!("{e}: {result}"))
+        RegisteredView::deserialize(result).unwrap_or_else(|e| panic!("{e}: {result}"))
     };
     results.iter().map(read).collect()
 }

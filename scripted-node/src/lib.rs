@@ -1,4 +1,5 @@
-//! A fake node that plays a script: each request gets the next action.
+//! A fake node that plays a script: each request gets the next action. For the tests of the Rust
+//! client and of the command line.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
