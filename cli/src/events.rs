@@ -102,8 +102,8 @@ impl Events {
             since: self.since.clone(),
             until: self.until.clone(),
             order: match self.order {
-                OrderArg::Asc => Order::Ascending,
-                OrderArg::Desc => Order::Descending,
+                OrderArg::Asc => Order::Asc,
+                OrderArg::Desc => Order::Desc,
             },
             limit: Some(self.limit),
         }

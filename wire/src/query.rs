@@ -125,6 +125,7 @@ pub struct ListAppsParams {
 #[into_params(parameter_in = Query)]
 pub struct DeleteAppParams {
     /// Also deletes the app's instances and documents.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub cascade: bool,
 }
@@ -156,6 +157,7 @@ pub struct SearchParams {
     #[param(value_type = StateList, inline)]
     pub state: Option<String>,
     /// Adds `last_heartbeat` and `observed` to each instance, which requires a call to the leader.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub heartbeats: bool,
 }
@@ -179,6 +181,7 @@ pub struct RegisterParams {
     #[param(value_type = Flag, inline)]
     pub create_app: Option<bool>,
     /// Replaces a live instance of the same id by a new incarnation.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub takeover: bool,
 }
@@ -200,6 +203,7 @@ pub struct HeartbeatParams {
     pub acked_epoch: Option<Revision>,
     /// Set by a client that sends the heartbeat for another process, because it could reach that
     /// process. Keeps the instance registered, but does not count as its `last_heartbeat`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub observed: bool,
 }
@@ -292,9 +296,11 @@ pub struct ListAssignmentsParams {
     #[param(value_type = ShardText)]
     pub shard: Option<ShardId>,
     /// Includes deleted shards that are still held.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub deleted: bool,
     /// Adds the standby workers of each shard, best first.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub standbys: bool,
 }
@@ -439,6 +445,7 @@ pub struct ScopeParams {
 #[into_params(parameter_in = Query)]
 pub struct ShrinkParams {
     /// Allows fewer than three voters, so that the loss of one more node can stop the cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub shrink: bool,
 }
@@ -449,6 +456,7 @@ pub struct ShrinkParams {
 #[into_params(parameter_in = Query)]
 pub struct DrainParams {
     /// Drains the node even if no majority of the voters remains available.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[param(value_type = Flag, inline)]
     pub force: bool,
 }

@@ -286,7 +286,7 @@ async fn newest_events(client: &Client) -> Result<Vec<Event>, Error> {
     let kinds = ["instance", "app", "ring", "lock", "election", "alarm", "document"];
     let mut pages = client.events(EventsRequest {
         kinds: kinds.map(String::from).to_vec(),
-        order: Order::Descending,
+        order: Order::Desc,
         limit: Some(EVENTS_MAX),
         ..EventsRequest::default()
     });

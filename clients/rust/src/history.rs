@@ -2,25 +2,16 @@
 
 use roster_registry::names::Revision;
 use roster_wire::event::EventList;
+use roster_wire::query::{HistoryParams, Order, PageParams};
 use serde_json::value::RawValue;
 
 use crate::Client;
 use crate::error::Error;
 use crate::event::Event;
-use crate::request::Call;
+use crate::request::{Call, event_filter, joined, name};
 
 /// Maximum number of events in a page.
 const PAGE_MAX: usize = 1_000;
-
-/// The order of past events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Order {
-    /// Oldest first.
-    Ascending,
-    /// Newest first.
-    #[default]
-    Descending,
-}
 
 /// Selects past events. The default is all of them, newest first.
 #[derive(Clone, Debug, Default)]
@@ -95,7 +86,7 @@ impl Events {
     }
 
     async fn read(&mut self) -> Result<Page, Error> {
-        let answer = self.client.send(self.call()).await?;
+        let answer = self.client.send(self.call()?).await?;
         let EventList::<Box<RawValue>> { events, next_cursor, covered, first_revision } =
             answer.json()?;
         let mut events = events
@@ -121,37 +112,25 @@ impl Events {
         self.request.limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.given))
     }
 
-    fn call(&self) -> Call {
+    fn call(&self) -> Result<Call, Error> {
         let request = &self.request;
-        let mut call =
-            Call::get("/v1/events".into()).query("limit", self.left().clamp(1, PAGE_MAX));
-        let texts = [
-            ("app", &request.app),
-            ("instance", &request.instance),
-            ("by", &request.by),
-            ("since", &request.since),
-            ("until", &request.until),
-            ("cursor", &self.cursor),
-        ];
-        for (name, text) in texts {
-            if let Some(text) = text {
-                call = call.query(name, text);
-            }
-        }
-        for (name, values) in [("lock", &request.locks), ("election", &request.elections)] {
-            for value in values {
-                call = call.query(name, value);
-            }
-        }
-        for (name, values) in [("kind", &request.kinds), ("reason", &request.reasons)] {
-            if !values.is_empty() {
-                call = call.query(name, values.join(","));
-            }
-        }
-        match request.order {
-            Order::Ascending => call.query("order", "asc"),
-            Order::Descending => call.query("order", "desc"),
-        }
+        let limit = self.left().clamp(1, PAGE_MAX) as u64;
+        let page = PageParams { limit: Some(limit), cursor: self.cursor.clone() };
+        let filter = event_filter(
+            request.app.as_slice(),
+            &request.kinds,
+            &request.locks,
+            &request.elections,
+        )?;
+        let part = HistoryParams {
+            instance: request.instance.as_deref().map(|id| name("instance", id)).transpose()?,
+            since: request.since.clone(),
+            until: request.until.clone(),
+            by: request.by.as_deref().map(|token| name("by", token)).transpose()?,
+            reason: joined(&request.reasons),
+            order: request.order,
+        };
+        Call::get("/v1/events".into()).params(&page)?.params(&filter)?.params(&part)
     }
 }
 

@@ -7,6 +7,9 @@ use roster_registry::names::{Incarnation, Revision};
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::InstanceBody;
 use roster_wire::list::InstanceList;
+use roster_wire::query::{
+    DeregisterParams, HeartbeatParams, PageParams, RegisterParams, SearchParams,
+};
 use roster_wire::scalar::{Base64, Integer, Millis};
 
 use crate::error::Error;
@@ -50,7 +53,7 @@ pub struct Registration {
 }
 
 /// The page size of lists.
-const PAGE: usize = 10_000;
+const PAGE: u64 = 10_000;
 
 /// Maximum number of attempts to read all pages of a list.
 const LIST_ATTEMPTS_MAX: usize = 4;
@@ -68,15 +71,14 @@ impl Registration {
     /// # Errors
     /// See [`path`].
     pub fn call(&self, app: &str, id: &str) -> Result<Call, Error> {
-        let mut call = Call::put(instance(app, id)?).json(&self.body())?;
+        let create_app = self.only_in_known_app.then_some(false);
+        let params = RegisterParams { create_app, takeover: self.takeover };
+        let mut call = Call::put(instance(app, id)?).params(&params)?.json(&self.body())?;
         if self.takeover {
-            call = call.query("takeover", true).not_idempotent();
+            call = call.not_idempotent();
         }
         if self.only_if_absent {
             call = call.if_absent();
-        }
-        if self.only_in_known_app {
-            call = call.query("create_app", false);
         }
         Ok(call)
     }
@@ -169,7 +171,9 @@ impl Client {
         let call = registration.call(app, id)?;
         let call = match replaces {
             None => call.if_absent(),
-            Some(revision) => call.query("takeover", true).if_unchanged_since(revision),
+            Some(revision) => call
+                .params(&RegisterParams { takeover: true, create_app: None })?
+                .if_unchanged_since(revision),
         };
         self.send(call.idempotent()).await?.json()
     }
@@ -184,29 +188,29 @@ impl Client {
     /// # Errors
     /// See [`Client::send`]. `unknown-app` if the app does not exist.
     pub async fn instances(&self, app: &str, states: &[&str]) -> Result<Vec<Instance>, Error> {
-        let mut first = Call::get(path(&["v1", "apps", app, "instances"])?).query("limit", PAGE);
-        if !states.is_empty() {
-            first = first.query("state", states.join(","));
-        }
+        let list = Call::get(path(&["v1", "apps", app, "instances"])?);
+        let state = (!states.is_empty()).then(|| states.join(","));
+        let search = SearchParams { state, ..SearchParams::default() };
         for _ in 1..LIST_ATTEMPTS_MAX {
-            match self.all_pages(&first).await {
+            match self.all_pages(&list, &search).await {
                 // The request for a later page went to another node, but only the node that sent
                 // the first page keeps the list at that revision. Start again.
                 Err(error) if error.code() == "compacted" => {}
                 result => return result,
             }
         }
-        self.all_pages(&first).await
+        self.all_pages(&list, &search).await
     }
 
-    async fn all_pages(&self, first: &Call) -> Result<Vec<Instance>, Error> {
-        let (mut instances, mut call) = (Vec::new(), first.clone());
+    async fn all_pages(&self, list: &Call, search: &SearchParams) -> Result<Vec<Instance>, Error> {
+        let (mut instances, mut cursor) = (Vec::new(), None);
         loop {
-            let page: InstanceList = self.send(call).await?.json()?;
+            let call = list.clone().params(&PageParams { limit: Some(PAGE), cursor })?;
+            let page: InstanceList = self.send(call.params(search)?).await?.json()?;
             instances.extend(page.instances);
-            match page.next_cursor {
-                Some(cursor) => call = first.clone().query("cursor", cursor),
-                None => return Ok(instances),
+            cursor = page.next_cursor;
+            if cursor.is_none() {
+                return Ok(instances);
             }
         }
     }
@@ -233,10 +237,8 @@ impl Client {
         id: &str,
         incarnation: Option<Incarnation>,
     ) -> Result<(), Error> {
-        let mut call = Call::delete(instance(app, id)?);
-        if let Some(incarnation) = incarnation {
-            call = call.query("incarnation", incarnation);
-        }
+        let params = DeregisterParams { incarnation, reason: None };
+        let call = Call::delete(instance(app, id)?).params(&params)?;
         self.delete(call, "unknown-instance").await
     }
 
@@ -250,12 +252,12 @@ impl Client {
     ) -> Result<RenewedView, Error> {
         let path =
             path(&["v1", "apps", &registered.app, "instances", &registered.id, "heartbeat"])?;
-        let call = Call::put(path).query("incarnation", registered.incarnation).within(timeouts);
-        let call = match acked_epoch {
-            Revision(0) => call,
-            epoch => call.query("acked_epoch", epoch),
+        let params = HeartbeatParams {
+            incarnation: Some(registered.incarnation),
+            acked_epoch: (acked_epoch > Revision(0)).then_some(acked_epoch),
+            ..HeartbeatParams::default()
         };
-        self.send(call).await?.json()
+        self.send(Call::put(path).params(&params)?.within(timeouts)).await?.json()
     }
 }
 

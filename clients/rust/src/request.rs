@@ -1,5 +1,6 @@
 //! API calls and their failover from node to node.
 
+use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -9,8 +10,9 @@ use reqwest::header::{
     AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH, RETRY_AFTER,
 };
 use reqwest::{Method, StatusCode};
-use roster_registry::names::Revision;
+use roster_registry::names::{InvalidName, Revision};
 use roster_wire::headers::{IDEMPOTENCY_KEY, REVISION};
+use roster_wire::query::{Consistency, EventFilterParams, ReadParams};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
@@ -63,6 +65,31 @@ pub fn path(segments: &[&str]) -> Result<String, Error> {
     Ok(path)
 }
 
+/// Parses the value of a query parameter as a name.
+pub(super) fn name<N: FromStr<Err = InvalidName>>(parameter: &str, text: &str) -> Result<N, Error> {
+    text.parse().map_err(|why| Error::Invalid(format!("invalid-{parameter}: {parameter} {why}")))
+}
+
+/// Joins words with commas to a single value of a query parameter; none if there are no words.
+pub(super) fn joined(words: &[String]) -> Vec<String> {
+    if words.is_empty() { Vec::new() } else { vec![words.join(",")] }
+}
+
+/// Returns the parameters that select the events of a watch or of the history.
+pub(super) fn event_filter(
+    apps: &[String],
+    kinds: &[String],
+    locks: &[String],
+    elections: &[String],
+) -> Result<EventFilterParams, Error> {
+    Ok(EventFilterParams {
+        app: apps.iter().map(|app| name("app", app)).collect::<Result<_, _>>()?,
+        kind: joined(kinds),
+        lock: locks.iter().map(|lock| name("lock", lock)).collect::<Result<_, _>>()?,
+        election: elections.iter().map(|one| name("election", one)).collect::<Result<_, _>>()?,
+    })
+}
+
 /// An API request. If an attempt may have taken effect, only an idempotent request is retried. GET
 /// is idempotent. So are PUT, PATCH and DELETE without a precondition, and POST with an idempotency
 /// key.
@@ -70,7 +97,7 @@ pub fn path(segments: &[&str]) -> Result<String, Error> {
 pub struct Call {
     method: Method,
     path: String,
-    query: Vec<(&'static str, String)>,
+    query: Vec<(String, String)>,
     headers: HeaderMap,
     body: Option<Bytes>,
     idempotent: bool,
@@ -122,8 +149,19 @@ impl Call {
     /// Adds a query parameter. The same name may be added more than once.
     #[must_use]
     pub fn query(mut self, name: &'static str, value: impl ToString) -> Self {
-        self.query.push((name, value.to_string()));
+        self.query.push((name.into(), value.to_string()));
         self
+    }
+
+    /// Adds a group of query parameters from [`wire::query`](roster_wire::query).
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the value is not a struct of strings, numbers and lists of them.
+    pub fn params(mut self, params: &impl Serialize) -> Result<Self, Error> {
+        let query = serde_html_form::to_string(params)
+            .map_err(|e| Error::Invalid(format!("cannot serialize the query: {e}")))?;
+        self.query.extend(form_urlencoded::parse(query.as_bytes()).into_owned());
+        Ok(self)
     }
 
     /// Sets a JSON body.
@@ -182,6 +220,11 @@ impl Call {
     pub fn not_idempotent(mut self) -> Self {
         self.idempotent = false;
         self
+    }
+
+    /// Lets the node answer from its own memory.
+    pub(super) fn stale(self) -> Result<Self, Error> {
+        self.params(&ReadParams { consistency: Consistency::Stale, min_revision: None })
     }
 
     pub(super) fn accept(mut self, kind: &'static str) -> Self {
@@ -257,8 +300,8 @@ impl Client {
     /// refusal ranks above a failed connection. [`Error::outcome`] covers all attempts.
     pub async fn send(&self, mut call: Call) -> Result<Answer, Error> {
         if self.is_stale {
-            call.query.retain(|(name, _)| !["consistency", "heartbeats"].contains(name));
-            call = call.query("consistency", "stale");
+            call.query.retain(|(name, _)| !["consistency", "heartbeats"].contains(&name.as_str()));
+            call = call.stale()?;
         }
         let timeouts = self.timeouts_of(&call);
         let mut failover = Failover::new(self, timeouts);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use roster_registry::names::Revision;
 use roster_registry::ring::{Description, View};
+use roster_wire::query::PollParams;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -20,6 +21,11 @@ use crate::watch::wait_millis;
 /// so that the client soon notices a node that hangs or a connection that has died silently.
 pub(super) const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 
+/// Returns the parameters of a long poll for a change after the revision `index`.
+pub(super) fn poll(index: Revision, wait: Duration) -> PollParams {
+    PollParams { index: Some(index), wait: Some(wait_millis(wait)) }
+}
+
 impl Client {
     /// Reads the ring of an app. Looking up keys in the returned ring sends no requests.
     ///
@@ -33,8 +39,8 @@ impl Client {
     /// Waits up to [`LONG_POLL_WAIT`] for the ring to differ from the version `epoch`, and returns
     /// the current ring.
     async fn next_ring(&self, app: &str, epoch: Revision) -> Result<View, Error> {
-        let poll = ring_request(app)?.query("index", epoch);
-        let call = |left| Ok(poll.clone().query("wait", wait_millis(left)));
+        let read = ring_request(app)?;
+        let call = |left| read.clone().params(&poll(epoch, left));
         parse_ring(&self.send_waiting(LONG_POLL_WAIT, false, call).await?, app)
     }
 

@@ -6,13 +6,13 @@ use roster_wire::assignment::{
     HeldShard, ReleaseBody, ReleaseView, ReleasedView, Releasing, WorkerView,
 };
 use roster_wire::error::Code;
+use roster_wire::query::IncarnationParams;
 use roster_wire::scalar::Integer;
 
 use crate::Client;
 use crate::error::Error;
 use crate::request::{Call, path};
-use crate::ring::LONG_POLL_WAIT;
-use crate::watch::wait_millis;
+use crate::ring::{LONG_POLL_WAIT, poll};
 
 /// The assignment of a shard to a worker. The fencing token grows with each assignment, so shard
 /// and token together identify one holder. Send the token along with every external side effect.
@@ -61,10 +61,9 @@ impl Client {
         index: Option<Revision>,
     ) -> Result<WorkerView, Error> {
         let read = Call::get(worker_path(set, worker, &[])?);
-        let of = |call: Call| call.query("incarnation", incarnation);
-        let Some(index) = index else { return self.send(of(read)).await?.json() };
-        let poll = read.query("index", index);
-        let call = |left| Ok(of(poll.clone().query("wait", wait_millis(left))));
+        let of = |call: Call| call.params(&IncarnationParams { incarnation: Some(incarnation) });
+        let Some(index) = index else { return self.send(of(read)?).await?.json() };
+        let call = |left| of(read.clone().params(&poll(index, left))?);
         self.send_waiting(LONG_POLL_WAIT, false, call).await?.json()
     }
 

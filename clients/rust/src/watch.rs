@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use reqwest::header::CONTENT_TYPE;
 use roster_registry::names::Revision;
+use roster_wire::query::{Restart, WatchParams};
 use roster_wire::scalar::Millis;
 use tokio::time::{Instant, sleep};
 
@@ -16,7 +17,7 @@ use crate::error::{Error, Outcome};
 use crate::event::{Event, Message};
 use crate::failures::Failures;
 use crate::line_stream::LineStream;
-use crate::request::{Call, HEALTHY_CONNECTION_MIN};
+use crate::request::{Call, HEALTHY_CONNECTION_MIN, event_filter};
 use crate::timeouts::{RetryTimeout, Timeouts};
 use crate::watch_state::{Next, Rejected, WatchState};
 
@@ -338,7 +339,7 @@ impl WatchConnection {
 
     async fn open(&self, limit: Duration) -> Result<LineStream, Error> {
         let endpoint = self.client.endpoints.get(self.at);
-        let response = self.client.open_within(limit, self.at, &self.call()).await?;
+        let response = self.client.open_within(limit, self.at, &self.call()?).await?;
         let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         if !kind.is_some_and(|kind| kind.starts_with(NDJSON)) {
             return Err(Error::NotRoster {
@@ -350,30 +351,20 @@ impl WatchConnection {
         Ok(LineStream::of(response, self.client.options.idle_timeout))
     }
 
-    fn call(&self) -> Call {
-        let mut call = Call::get("/v1/watch".into()).accept(NDJSON).on_new_connection();
-        let WatchRequest { apps, locks, elections, .. } = &self.request;
-        for (name, values) in [("app", apps), ("lock", locks), ("election", elections)] {
-            for value in values {
-                call = call.query(name, value);
-            }
-        }
-        if !self.request.kinds.is_empty() {
-            call = call.query("kind", self.request.kinds.join(","));
-        }
-        if let Some(filter) = &self.request.filter {
-            call = call.query("filter", filter);
-        }
-        if let Some(from) = self.state.position() {
-            call = call.query("from", from).query("wait", wait_millis(self.wait()));
-        }
-        if self.request.restart {
-            call = call.query("restart", "initial-state");
-        }
-        if self.request.stale || self.client.is_stale {
-            call = call.query("consistency", "stale");
-        }
-        call
+    fn call(&self) -> Result<Call, Error> {
+        let WatchRequest { apps, kinds, locks, elections, filter, restart, stale, .. } =
+            &self.request;
+        let from = self.state.position();
+        let options = WatchParams {
+            filter: filter.clone(),
+            from,
+            wait: from.map(|_| wait_millis(self.wait())),
+            restart: restart.then_some(Restart::InitialState),
+            ..WatchParams::default()
+        };
+        let call = Call::get("/v1/watch".into()).accept(NDJSON).on_new_connection();
+        let call = call.params(&event_filter(apps, kinds, locks, elections)?)?.params(&options)?;
+        if *stale || self.client.is_stale { call.stale() } else { Ok(call) }
     }
 
     fn wait(&self) -> Duration {

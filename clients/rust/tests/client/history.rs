@@ -34,7 +34,7 @@ async fn pages_follow_one_another_up_to_the_limit() {
         since: Some("2".into()),
         until: Some("2026-11-21T20:36:17Z".into()),
         limit: Some(3),
-        order: Order::Ascending,
+        order: Order::Asc,
     });
     let first = events.next_page().await.expect("a page").expect("a first one");
     assert_eq!(revisions(&first), [9, 8]);
@@ -44,8 +44,9 @@ async fn pages_follow_one_another_up_to_the_limit() {
     assert!(events.next_page().await.expect("the end").is_none());
     let received = |limit, cursor| {
         format!(
-            "GET /v1/events?limit={limit}&app=pay&instance=a+b&by=ops&since=2&until=2026-11-21T20%3A36%3A17Z\
-             {cursor}&lock=a%2Fb&election=e&kind=app%2Clock&reason=expired%2Coperator&order=asc"
+            "GET /v1/events?limit={limit}{cursor}&app=pay&kind=app%2Clock&lock=a%2Fb&election=e\
+             &instance=a+b&since=2&until=2026-11-21T20%3A36%3A17Z&by=ops&reason=expired%2Coperator\
+             &order=asc"
         )
     };
     assert_eq!(node.lines(), [received(3, ""), received(1, "&cursor=c%261")]);

@@ -124,7 +124,8 @@ async fn a_list_of_instances_has_all_pages() {
     let listed = client(&[&node]).instances("pay", &["up", "suspect"]).await.expect("a list");
     assert_eq!(listed.iter().map(|one| one.revision.0).collect::<Vec<_>>(), [7, 8]);
     let first = "GET /v1/apps/pay/instances?limit=10000&state=up%2Csuspect";
-    assert_eq!(node.lines(), [first.to_owned(), format!("{first}&cursor=c")]);
+    let second = "GET /v1/apps/pay/instances?limit=10000&cursor=c&state=up%2Csuspect";
+    assert_eq!(node.lines(), [first, second]);
 }
 
 #[tokio::test]
