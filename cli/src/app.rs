@@ -8,6 +8,7 @@ use roster_registry::duration::Span;
 use roster_wire::app::{AppDeleted, AppLine, AppView, CountsView, PolicyBody};
 use roster_wire::document::{DocumentChanged, DocumentView};
 use roster_wire::list::{AppList, DocumentList};
+use roster_wire::query::{AuthorParams, DeleteAppParams, ListAppsParams};
 use roster_wire::scalar::Integer;
 use serde_json::value::RawValue;
 
@@ -269,13 +270,8 @@ fn of_apps(apps: Vec<String>) -> WatchRequest {
 
 impl List {
     async fn run(self) -> Result<(), CommandError> {
-        let mut call = Call::get("/v1/apps".into());
-        if let Some(text) = &self.q {
-            call = call.query("q", text);
-        }
-        if let Some(state) = &self.state {
-            call = call.query("state", state);
-        }
+        let params = ListAppsParams { q: self.q, state: self.state, after: None };
+        let call = Call::get("/v1/apps".into()).params(&params)?;
         let name = |app: &AppLine| app.app.clone();
         let source = Source { target: &self.target, call, columns: &LISTED, row: listed_row, name };
         source.show_list::<AppList>(self.paging, of_apps(Vec::new())).await
@@ -331,16 +327,13 @@ impl Put {
 impl Delete {
     async fn run(self) -> Result<(), CommandError> {
         let client = self.target.client()?;
-        let mut call = Call::delete(app_path(&self.app, &[])?);
-        if self.cascade {
-            call = call.query("cascade", true);
-            if !self.yes {
-                let there: AppView =
-                    client.send(Call::get(app_path(&self.app, &[])?)).await?.json()?;
-                let instances = there.counts.unwrap_or_default().total();
-                let app = escaped(&self.app);
-                confirm(self.yes, &format!("delete app {app} and its {instances} instances"))?;
-            }
+        let params = DeleteAppParams { cascade: self.cascade };
+        let call = Call::delete(app_path(&self.app, &[])?).params(&params)?;
+        if self.cascade && !self.yes {
+            let there: AppView = client.send(Call::get(app_path(&self.app, &[])?)).await?.json()?;
+            let instances = there.counts.unwrap_or_default().total();
+            let app = escaped(&self.app);
+            confirm(self.yes, &format!("delete app {app} and its {instances} instances"))?;
         }
         let answer = client.send(call).await.map_err(by_flag)?;
         print_answer(self.target.output, &answer, &self.app, || {
@@ -424,10 +417,8 @@ fn read_document(file: &Path) -> Result<Box<RawValue>, Error> {
 impl DocumentPut {
     async fn run(self) -> Result<(), CommandError> {
         let document = read_document(&self.file)?;
-        let mut call = Call::put(self.of.path()?).json(&document)?;
-        if let Some(by) = &self.by {
-            call = call.query("by", by);
-        }
+        let author = AuthorParams { by: self.by.map(Into::into) };
+        let call = Call::put(self.of.path()?).params(&author)?.json(&document)?;
         let call = conditional(call, self.create_only, self.if_revision);
         let answer = self.of.target.client()?.send(call).await?;
         print_answer(self.of.target.output, &answer, &self.of.name, || {

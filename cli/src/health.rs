@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roster_client::{Call, Error, Options};
+use roster_wire::query::ReadinessParams;
 use serde_json::json;
 
 use crate::connection::Connection;
@@ -32,7 +33,8 @@ impl Health {
         let connection = self.target.connection()?;
         let endpoints = connection.nodes();
         let check = Call::get(if self.live { "/livez" } else { "/readyz" }.into());
-        let check = if self.stale { check.query("stale", true) } else { check };
+        let stale = self.stale.then(|| "true".into());
+        let check = check.params(&ReadinessParams { stale, verbose: None })?;
         let asked = endpoints.iter().map(|node| ask(connection.at(node.clone()), check.clone()));
         let answers = join_all(asked).await;
         let mut table = self.target.table(&["NODE", "HEALTH"]);

@@ -14,6 +14,7 @@ use roster_wire::instance::{
     ChangedView, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged, PatchBody,
 };
 use roster_wire::list::InstanceList;
+use roster_wire::query::{ClearOverrideParams, HeartbeatParams, SearchParams};
 use roster_wire::scalar::Integer;
 use serde_json::{Value, json};
 
@@ -299,24 +300,18 @@ fn source(target: &Target, call: Call) -> Source<'_, InstanceView> {
 
 impl List {
     async fn run(self) -> Result<(), CommandError> {
-        let mut call = match &self.app {
+        let call = match &self.app {
             Some(app) => Call::get(path(&["v1", "apps", app, "instances"])?),
             None => Call::get("/v1/instances".into()),
         };
-        if let Some(filter) = &self.filter {
-            call = call.query("filter", filter);
-        }
-        if let Some(text) = &self.q {
-            call = call.query("q", text);
-        }
-        if let Some(states) = &self.state {
-            call = call.query("state", states);
-        }
-        // Only `-o wide` shows the time of the last heartbeat. Omit it with `--watch`, where every
-        // heartbeat would print the row again.
-        if self.target.output == Output::Wide && !self.paging.follow.watch {
-            call = call.query("heartbeats", true);
-        }
+        let call = call.params(&SearchParams {
+            filter: self.filter.clone(),
+            q: self.q.clone(),
+            state: self.state.clone(),
+            // Only `-o wide` shows the time of the last heartbeat. Omit it with `--watch`, where
+            // every heartbeat would print the row again.
+            heartbeats: self.target.output == Output::Wide && !self.paging.follow.watch,
+        })?;
         let request = WatchRequest {
             apps: self.app.clone().into_iter().collect(),
             kinds: vec!["instance".into()],
@@ -498,10 +493,9 @@ impl Show {
 
 impl Heartbeat {
     async fn run(self) -> Result<(), CommandError> {
-        let mut call = Call::put(self.which.path(&["heartbeat"])?);
-        if let Some(incarnation) = self.incarnation {
-            call = call.query("incarnation", incarnation);
-        }
+        let params =
+            HeartbeatParams { incarnation: self.incarnation, ..HeartbeatParams::default() };
+        let call = Call::put(self.which.path(&["heartbeat"])?).params(&params)?;
         let name = self.which.name()?;
         let text = |RenewedView { ttl, heartbeat_interval: every, .. }| {
             let name = escaped(&name);
@@ -552,10 +546,9 @@ impl Override {
 
 impl Resume {
     async fn run(self) -> Result<(), CommandError> {
-        let mut call = Call::delete(self.which.path(&["override"])?);
-        if !self.reason.is_empty() {
-            call = call.query("reason", &self.reason);
-        }
+        let reason = Some(self.reason).filter(|reason| !reason.is_empty());
+        let call = Call::delete(self.which.path(&["override"])?)
+            .params(&ClearOverrideParams { reason })?;
         let name = self.which.name()?;
         let text = |_: OverrideChanged| format!("override of instance {} removed", escaped(&name));
         self.target.send(call, &name, text).await

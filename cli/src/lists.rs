@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use roster_client::{Answer, Call, Client, Error, Item, Revision, Watch, WatchRequest};
 use roster_wire::list::Page;
+use roster_wire::query::PageParams;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -254,13 +255,11 @@ pub(super) async fn each_page<P: Page>(
         // its first page, request full pages: objects that were already seen are dropped below and
         // do not count towards `limit`.
         let size = left.filter(|_| restarts == 0).unwrap_or(PAGE);
-        let mut call = call.clone().query("limit", size.min(PAGE));
-        if let Some(cursor) = &cursor {
-            call = call.query("cursor", cursor);
-        }
+        let page = PageParams { limit: Some(size.min(PAGE) as u64), cursor: cursor.take() };
+        let call = call.clone().params(&page)?;
         let mut answer = match client.send(call).await {
             Err(error) if error.code() == "compacted" && restarts < RESTARTS_MAX => {
-                (cursor, restarts) = (None, restarts + 1);
+                restarts += 1;
                 continue;
             }
             result => result?,

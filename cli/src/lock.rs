@@ -9,6 +9,7 @@ use roster_client::{
 use roster_registry::duration::Span;
 use roster_wire::list::LockList;
 use roster_wire::lock::{BrokenView, LockChanged, LockView, ReleaseBody};
+use roster_wire::query::BreakParams;
 use roster_wire::scalar::Integer;
 use serde::Serialize;
 use serde_json::json;
@@ -300,13 +301,9 @@ pub(super) async fn force_release(
     reason: Option<&String>,
     what: &str,
 ) -> Result<(), CommandError> {
-    let mut call = match fencing_token {
-        Some(fencing_token) => Call::delete(path).query("fencing_token", fencing_token),
-        None => Call::delete(path).not_idempotent(),
-    };
-    if let Some(reason) = reason {
-        call = call.query("reason", reason);
-    }
+    let call =
+        Call::delete(path).params(&BreakParams { fencing_token, reason: reason.cloned() })?;
+    let call = if fencing_token.is_some() { call } else { call.not_idempotent() };
     target
         .send(call, name, |BrokenView { broken, revision, .. }| {
             let sessions: Vec<_> = broken.iter().map(|holder| holder.session.to_string()).collect();

@@ -3,6 +3,7 @@
 
 use roster_client::Call;
 use roster_wire::cluster::{ClusterView, MemberView, NodeChanged, Role, VotersBody, VotersChanged};
+use roster_wire::query::{DrainParams, ShrinkParams};
 use roster_wire::scalar::Integer;
 
 use crate::output::{CommandError, Output, Target, confirm, print, print_json, print_name};
@@ -102,7 +103,7 @@ impl Node {
             }
             NodeCommand::Drain(Drain { node, force, target }) => {
                 let call = Call::post(format!("/v1/cluster/nodes/{node}/drain"));
-                change(&target, call.query("force", force), node, "is drained").await
+                change(&target, call.params(&DrainParams { force })?, node, "is drained").await
             }
             NodeCommand::Resume(One { node, target }) => {
                 let call = Call::post(format!("/v1/cluster/nodes/{node}/resume"));
@@ -121,7 +122,7 @@ async fn change(target: &Target, call: Call, node: u64, now: &str) -> Result<(),
 impl Voters {
     async fn run(self) -> Result<(), CommandError> {
         let Self { count, shrink, target } = self;
-        let call = Call::put("/v1/cluster/voters".into()).query("shrink", shrink);
+        let call = Call::put("/v1/cluster/voters".into()).params(&ShrinkParams { shrink })?;
         let text = |_: VotersChanged| match count {
             1 => "one node will vote".to_owned(),
             _ => format!("{count} nodes will vote, as soon as enough nodes have caught up"),
@@ -135,7 +136,7 @@ impl Remove {
         let Self { node, shrink, yes, target } = self;
         confirm(yes, &format!("remove node {node} from the cluster for good"))?;
         let call = Call::delete(format!("/v1/cluster/nodes/{node}"));
-        change(&target, call.query("shrink", shrink), node, "is removed").await
+        change(&target, call.params(&ShrinkParams { shrink })?, node, "is removed").await
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use roster_client::{Call, Client, Error};
 use roster_wire::instance::InstanceView;
 use roster_wire::list::InstanceList;
+use roster_wire::query::SearchParams;
 use roster_wire::scalar::Moment;
 use serde_json::json;
 
@@ -76,9 +77,10 @@ impl List {
 
     /// Reads all Nova instances page by page, and merges them into one row per binary and host.
     async fn rows(&self, client: &Client) -> Result<Rows, Error> {
-        let call = Call::get("/v1/instances".into()).query("filter", NOVA_FILTER);
+        let filter = Some(NOVA_FILTER.into());
+        let search = SearchParams { filter, heartbeats: true, ..SearchParams::default() };
+        let call = Call::get("/v1/instances".into()).params(&search)?;
         let mut rows = Rows::new();
-        let call = call.query("heartbeats", true);
         each_page::<InstanceList>(client, &call, instance::name, None, |_, page| {
             let is_listed = |one: &&InstanceView| one.app.starts_with(&self.prefix);
             fold(&mut rows, page.iter().filter(is_listed));

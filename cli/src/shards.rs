@@ -7,6 +7,7 @@ use roster_registry::duration::Span;
 use roster_registry::names::{AppName, InstanceId, ShardId};
 use roster_wire::assignment::{ReleaseBody, ReleaseView, Releasing, SetShardView, WorkerLine};
 use roster_wire::list::{SetShardList, ShardSetList, WorkerList};
+use roster_wire::query::ListAssignmentsParams;
 use roster_wire::ring::Joiner;
 use roster_wire::scalar::Integer;
 use roster_wire::shard_set::{
@@ -110,10 +111,10 @@ struct List {
     set: String,
     /// Only shards held by this worker
     #[arg(long, value_name = "ID")]
-    worker: Option<String>,
+    worker: Option<InstanceId>,
     /// Only shards of this app
     #[arg(long, value_name = "APP")]
-    app: Option<String>,
+    app: Option<AppName>,
     /// Include shards whose instance is gone, but which their worker has not released yet
     #[arg(long)]
     include_deleted: bool,
@@ -221,16 +222,12 @@ fn set_path(set: &str, more: &[&str]) -> Result<String, Error> {
 
 impl List {
     async fn run(self) -> Result<(), CommandError> {
-        let mut call = Call::get(set_path(&self.set, &["shards"])?);
-        if let Some(worker) = &self.worker {
-            call = call.query("worker", worker);
-        }
-        if let Some(app) = &self.app {
-            call = call.query("app", app);
-        }
-        if self.include_deleted {
-            call = call.query("deleted", true);
-        }
+        let call = Call::get(set_path(&self.set, &["shards"])?).params(&ListAssignmentsParams {
+            worker: self.worker,
+            app: self.app,
+            deleted: self.include_deleted,
+            ..ListAssignmentsParams::default()
+        })?;
         let request = changes_of(&["worker", "shard"]);
         let source = Source {
             target: &self.target,
@@ -500,7 +497,8 @@ impl Release {
 
     /// Reads the current fencing tokens, and reports shards that have no holder.
     async fn read_shard_tokens(&self, client: &Client) -> Result<Vec<Releasing>, CommandError> {
-        let call = Call::get(set_path(&self.set, &["shards"])?).query("deleted", true);
+        let params = ListAssignmentsParams { deleted: true, ..ListAssignmentsParams::default() };
+        let call = Call::get(set_path(&self.set, &["shards"])?).params(&params)?;
         let mut known = BTreeMap::new();
         each_page::<SetShardList>(client, &call, shard_name, None, |_, shards| {
             for SetShardView { shard, holder, fencing_token, .. } in shards {

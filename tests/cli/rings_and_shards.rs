@@ -211,7 +211,7 @@ async fn shards_are_listed_page_by_page() {
         "",
     ];
     assert_eq!(out, lines.join("\n"));
-    let first = "GET /v1/shard-sets/polling/shards?worker=f1&app=pay&deleted=true&limit=10000";
+    let first = "GET /v1/shard-sets/polling/shards?app=pay&worker=f1&deleted=true&limit=10000";
     assert_eq!((received[0].0.as_str(), &received[1].0), (first, &format!("{first}&cursor=c1")));
     let (_, out, _, _) = run(&["shards", "list", "polling", "-o", "json"], pages()).await;
     assert_eq!(out.lines().count(), 2, "a document per page: {out}");

@@ -2,6 +2,7 @@
 //! the operator's overrides that allow or suspend evictions.
 
 use roster_client::Call;
+use roster_wire::query::ScopeParams;
 use roster_wire::self_preservation::{
     AlarmView, EvictionOverrideBody, EvictionOverrideChanged, OverrideMode, PreservedScopeView,
     ScopeKind, SelfPreservationStatus, SelfPreservationView, SettingsView,
@@ -192,10 +193,9 @@ impl SetOverride {
 
 impl Clear {
     async fn run(self) -> Result<(), CommandError> {
-        let mut call = Call::delete(PATH.into());
-        if let Some(app) = &self.app {
-            call = call.query("scope", "app").query("app", app);
-        }
+        let scope = self.app.is_some().then_some(ScopeKind::App);
+        let params = ScopeParams { scope, app: self.app.as_ref().map(Into::into) };
+        let call = Call::delete(PATH.into()).params(&params)?;
         let text = |_: EvictionOverrideChanged| {
             format!("override for {} removed", whose(self.app.as_deref()))
         };

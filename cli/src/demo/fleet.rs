@@ -15,6 +15,7 @@ use roster_client::{
 use roster_registry::names::AppName;
 use roster_wire::app::PolicyBody;
 use roster_wire::list::{InstanceList, SetShardList};
+use roster_wire::query::{Consistency, DeleteAppParams, LIMIT_MAX, PageParams, ReadParams};
 use roster_wire::ring::RingBody;
 use roster_wire::scalar::{Integer, Millis};
 use roster_wire::shard_set::{ScalingBody, ScalingView, ShardSetBody};
@@ -22,6 +23,9 @@ use roster_wire::shard_set::{ScalingBody, ScalingView, ShardSetBody};
 use crate::connection::Connection;
 use crate::demo::assignment_diff::Holders;
 use crate::progress;
+
+/// Asks for as much of a list as one page can have.
+const LARGEST_PAGE: PageParams = PageParams { limit: Some(LIMIT_MAX as u64), cursor: None };
 
 /// TTL of all instances. Short, so that the demo does not take long.
 pub(super) const TTL: Duration = Duration::from_secs(5);
@@ -312,7 +316,7 @@ impl Fleet {
     pub async fn holders(&self) -> Result<(Holders, usize), Error> {
         let (mut holders, mut pending) = (Holders::new(), 0);
         let call = Call::get(path(&["v1", "shard-sets", self.set(), "shards"])?);
-        let list: SetShardList = self.client(0).send(call.query("limit", 10_000)).await?.json()?;
+        let list: SetShardList = self.client(0).send(call.params(&LARGEST_PAGE)?).await?.json()?;
         for shard in list.shards {
             pending += usize::from(shard.next.is_some() || shard.holder.is_none());
             if let Some(holder) = shard.holder {
@@ -328,7 +332,8 @@ impl Fleet {
         let mut known = BTreeSet::new();
         for app in self.services() {
             let call = Call::get(path(&["v1", "apps", &app, "instances"])?);
-            let call = call.query("consistency", "stale").query("limit", 10_000);
+            let stale = ReadParams { consistency: Consistency::Stale, min_revision: None };
+            let call = call.params(&stale)?.params(&LARGEST_PAGE)?;
             let list: InstanceList = node.send(call).await?.json()?;
             known.extend(list.instances.iter().map(|one| format!("{app}/{}", one.id)));
         }
@@ -354,7 +359,7 @@ impl Fleet {
         self.delete(set, &format!("shard set {}", self.set()), &mut left).await;
         for app in &self.apps() {
             let call = path(&["v1", "apps", app]).map(Call::delete);
-            let call = call.map(|call| call.query("cascade", true));
+            let call = call.and_then(|call| call.params(&DeleteAppParams { cascade: true }));
             self.delete(call, &format!("app {app}"), &mut left).await;
         }
         if left.is_empty() { Ok(()) } else { Err(format!("not deleted: {}", left.join("; "))) }

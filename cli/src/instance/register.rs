@@ -14,6 +14,7 @@ use roster_registry::duration::Span;
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::batch::{BatchBody, BatchView, ItemBody, ItemFailed, ItemView, Op};
 use roster_wire::instance::ChangedView;
+use roster_wire::query::DeregisterParams;
 use roster_wire::scalar::Integer;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -303,13 +304,9 @@ impl Deregister {
 
     async fn deregister(&self) -> Result<(), CommandError> {
         let which = InstanceRef { app: self.app.clone().unwrap_or_default(), id: self.id.clone() };
-        let mut call = Call::delete(which.path(&[])?);
-        if let Some(incarnation) = self.incarnation {
-            call = call.query("incarnation", incarnation);
-        }
-        if let Some(reason) = &self.reason {
-            call = call.query("reason", reason);
-        }
+        let params =
+            DeregisterParams { incarnation: self.incarnation, reason: self.reason.clone() };
+        let call = Call::delete(which.path(&[])?).params(&params)?;
         let name = which.name()?;
         let text = |ChangedView { revision, .. }| {
             format!("instance {} was deregistered at revision {revision}", escaped(&name))

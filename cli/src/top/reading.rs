@@ -9,6 +9,7 @@ use roster_client::{Call, Client, Error, Event, EventsRequest, Options, Order};
 use roster_wire::app::{AppLine, CountsView};
 use roster_wire::cluster::ClusterView;
 use roster_wire::list::{AppList, ShardSetList};
+use roster_wire::query::{Consistency, PageParams, ReadParams};
 use roster_wire::scalar::Hex;
 use roster_wire::shard_set::ShardSetView;
 
@@ -18,8 +19,8 @@ use crate::connection::Connection;
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum numbers of apps and shard sets that are read.
-const APPS_MAX: usize = 10_000;
-const SETS_MAX: usize = 500;
+const APPS_MAX: u64 = 10_000;
+const SETS_MAX: u64 = 500;
 
 /// Maximum number of events read per poll, newest first. If more events occur between two polls,
 /// the apps' change counts are too low.
@@ -263,10 +264,11 @@ impl Poller {
 }
 
 async fn ask(node: String, client: Client) -> Result<NodeAnswers, Error> {
-    let list = |path: &str, limit: usize| {
-        let call = Call::get(path.into()).query("limit", limit);
+    let list = async |path: &str, limit: u64| {
         // Use stale reads, so that `roster top` keeps working while the cluster has no leader.
-        client.send(call.query("consistency", "stale"))
+        let stale = ReadParams { consistency: Consistency::Stale, min_revision: None };
+        let page = PageParams { limit: Some(limit), cursor: None };
+        client.send(Call::get(path.into()).params(&page)?.params(&stale)?).await
     };
     let (cluster, apps, sets, events) = futures::join!(
         client.send(Call::get("/v1/cluster".into())),
