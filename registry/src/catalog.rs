@@ -24,7 +24,7 @@ mod usage;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet, Vector};
@@ -35,7 +35,6 @@ pub use store::Inconsistent;
 
 use crate::access::{Access, Author, LOCAL, SessionKey};
 use crate::command::{Command, LEVEL, Outcome, OverrideState, Refusal, ReleasedBy, Reply};
-use crate::compact_map::CompactMap;
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::limits::{STATE_HASH_EVERY, STATE_HASHES_KEPT, TIMERS_PER_ENTRY_MAX};
@@ -53,8 +52,8 @@ pub use crate::records::{
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     clock: Clock,
-    apps: CompactMap<AppName, Arc<App>>,
-    sessions: CompactMap<SessionId, Session>,
+    apps: OrdMap<AppName, Arc<App>>,
+    sessions: OrdMap<SessionId, Session>,
     overrides: OrdMap<InstanceKey, Override>,
     shard_sets: OrdMap<ShardSetName, Arc<ShardSet>>,
     locks: OrdMap<LockKey, Arc<LockQueue>>,
@@ -73,7 +72,7 @@ pub struct Catalog {
     // The following fields are derived from the maps above, and rebuilt when a snapshot is loaded.
     /// Instances attached to each shared session. Private sessions are not listed: each has a
     /// single instance, which is stored in its [`Session`].
-    held: CompactMap<(SessionId, InstanceKey), ()>,
+    held: OrdSet<(SessionId, InstanceKey)>,
     /// Sessions that are suspect: their TTL has passed without a heartbeat, but they are not
     /// evicted yet.
     suspects: OrdSet<SessionId>,
@@ -323,7 +322,7 @@ impl Catalog {
         &'a self,
         after: Option<&AppName>,
     ) -> impl Iterator<Item = (&'a AppName, &'a Arc<App>)> + 'a {
-        self.apps.range_from(after.map_or(Unbounded, Excluded))
+        self.apps.range::<_, AppName>((after.map_or(Unbounded, Excluded), Unbounded))
     }
 
     /// Like [`Self::app`], but also returns a reference to the name in the catalogue.
@@ -358,8 +357,8 @@ impl Catalog {
         &self,
         session: Option<SessionId>,
     ) -> impl Iterator<Item = (SessionId, &Session)> {
-        let from = session.as_ref().map_or(Unbounded, Excluded);
-        self.sessions.range_from(from).map(|(id, s)| (*id, s))
+        let from = session.map_or(Unbounded, Excluded);
+        self.sessions.range((from, Unbounded)).map(|(id, s)| (*id, s))
     }
 
     pub fn session_count(&self) -> usize {
@@ -395,8 +394,8 @@ impl Catalog {
         session: SessionId,
         from: InstanceKey,
     ) -> impl Iterator<Item = InstanceKey> {
-        let held = self.held.range_from(Included(&(session, from)));
-        let held = held.map(|(held, ())| held).take_while(move |(s, _)| *s == session);
+        let held = self.held.range((session, from)..);
+        let held = held.take_while(move |(s, _)| *s == session);
         held.map(|(_, key)| key.clone())
     }
 

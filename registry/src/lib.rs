@@ -9,7 +9,6 @@
 pub mod access;
 pub mod catalog;
 pub mod command;
-pub mod compact_map;
 pub mod duration;
 pub mod events;
 pub mod eviction;

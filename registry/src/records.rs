@@ -12,7 +12,6 @@ use twox_hash::XxHash64;
 
 use crate::access::{SessionKey, Token};
 use crate::command::{AppPolicy, FIRST_LEVEL, Outcome, OverrideState, ShardSetConfig, Stamp};
-use crate::compact_map::CompactMap;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::instance_profile::{PackedProfile, Shapes};
 use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX};
@@ -45,7 +44,7 @@ pub struct App {
     /// `Arc` instead of copying the name.
     pub(crate) name: Arc<AppName>,
     pub record: AppRecord,
-    pub instances: CompactMap<InstanceId, Arc<Instance>>,
+    pub instances: OrdMap<InstanceId, Arc<Instance>>,
     pub documents: OrdMap<DocumentName, Arc<Document>>,
     /// Derived: the size of the documents as counted against `DOCUMENTS_BYTES_MAX`.
     pub document_bytes: u64,

@@ -416,7 +416,8 @@ fn of_app<'a>(
     after: Option<&InstanceId>,
 ) -> impl Iterator<Item = Line<'a>> + use<'a> {
     use std::ops::Bound::{Excluded, Unbounded};
-    let instances = app.instances.range_from(after.map_or(Unbounded, Excluded));
+    let instances =
+        app.instances.range::<_, InstanceId>((after.map_or(Unbounded, Excluded), Unbounded));
     instances.map(move |(id, instance)| (name, id, instance))
 }
 

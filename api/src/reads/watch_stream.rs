@@ -426,7 +426,10 @@ impl<'a> InitialState<'a> {
         let Some((name, app)) = self.app() else { return false };
         let after = self.position.id.as_ref();
         let next = match &self.options.interest.id {
-            None => app.instances.range_from(after.map_or(Unbounded, Excluded)).next(),
+            None => {
+                let from = after.map_or(Unbounded, Excluded);
+                app.instances.range::<_, InstanceId>((from, Unbounded)).next()
+            }
             Some(id) => app.instances.get_key_value(id.as_str()).filter(|_| after.is_none()),
         };
         let Some((id, instance)) = next else { return false };

@@ -162,7 +162,7 @@ fn live<'a>(
     apps.into_iter().flat_map(|(_, name, app, from)| {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = from.as_ref().map_or(Unbounded, Excluded);
-        let instances = app.instances.range_from(from);
+        let instances = app.instances.range::<_, InstanceId>((from, Unbounded));
         let instances = instances.filter(|(_, live)| set.record.config.selects(&live.profile));
         instances.map(|(id, _)| ShardId::from(&InstanceKey::new(name.clone(), id.clone())))
     })

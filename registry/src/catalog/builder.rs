@@ -1,12 +1,12 @@
-//! Rebuilds a catalogue from the records of a snapshot. Two things make this fast: records come
-//! sorted by key, so the large maps are built in bulk, and each record is hashed by the thread that
-//! decoded it.
+//! Rebuilds a catalogue from the records of a snapshot. Records come sorted by key, and each is
+//! hashed by the thread that decoded it.
 
 use std::sync::Arc;
 
+use imbl::OrdSet;
+
 use super::{App, Catalog, Clock, Inconsistent, Instance, Record, Session, StateHash};
 use crate::command::{LEVEL, newer_level};
-use crate::compact_map::CompactMap;
 use crate::eviction::TtlScale;
 use crate::limits::SHARD_SETS_MAX;
 use crate::names::{AppName, InstanceId, InstanceKey, SessionId};
@@ -221,7 +221,7 @@ impl CatalogBuilder {
             let bytes = instances.iter().map(|(id, live)| Usage::of_instance(id, live).bytes);
             app.instance_bytes = bytes.sum();
             catalog.instances += instances.len() as u64;
-            app.instances = CompactMap::from_sorted(instances);
+            app.instances = instances.into_iter().collect();
         }
     }
 
@@ -231,18 +231,18 @@ impl CatalogBuilder {
         self.finish_block();
         self.held.sort_unstable();
         let mut sessions = self.sessions.iter_mut().peekable();
-        let mut held = Vec::new();
+        let mut held = OrdSet::new();
         for (id, app, instance) in self.held {
             while sessions.next_if(|(known, _)| *known < id).is_some() {}
             let session = sessions.peek_mut().filter(|(known, _)| *known == id);
             let known = session.is_some_and(|(_, stored)| stored.set_instance(&app, &instance));
             if !known {
-                held.push(((id, InstanceKey::new(AppName::clone(&app), instance)), ()));
+                held.insert((id, InstanceKey::new(AppName::clone(&app), instance)));
             }
         }
         let mut catalog = Catalog {
-            sessions: CompactMap::from_sorted(self.sessions),
-            held: CompactMap::from_sorted(held),
+            sessions: self.sessions.into_iter().collect(),
+            held,
             hash: self.hash,
             ..self.catalog
         };

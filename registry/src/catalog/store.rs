@@ -12,7 +12,6 @@ use super::{
 };
 use crate::access::{Access, SessionKey, Token};
 use crate::command::ShardSetConfig;
-use crate::compact_map::CompactMap;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation, TtlScale};
 use crate::instance_profile::Shapes;
 use crate::lock::{LockQueue, LockRequest};
@@ -35,7 +34,7 @@ impl Catalog {
     pub(super) fn insert_app(&mut self, name: AppName, record: AppRecord) {
         self.hash.change_app(&name, None, Some(&record));
         self.charge(record.token.as_ref(), Usage::default(), Usage::of_app(&name));
-        let (instances, documents) = (CompactMap::default(), OrdMap::new());
+        let (instances, documents) = (OrdMap::new(), OrdMap::new());
         let app = App {
             name: Arc::new(name.clone()),
             record,
@@ -132,7 +131,7 @@ impl Catalog {
     /// an expired session decrements `App::suspects` for each attached instance, but the new
     /// instance was never counted as a suspect.
     pub(super) fn attach_to_session(&mut self, session: SessionId, key: &InstanceKey) {
-        self.held.insert((session, key.clone()), ());
+        self.held.insert((session, key.clone()));
     }
 
     pub(super) fn remove_instance(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {

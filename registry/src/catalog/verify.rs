@@ -41,7 +41,7 @@ impl Catalog {
     /// Checks that each session counts its instances and lock requests correctly. One pass is
     /// enough, since sessions, their instances and their lock requests are sorted by session id.
     fn verify_sessions(&self) -> Result<(), Inconsistent> {
-        let mut held = self.held.keys().map(|(session, _)| *session).peekable();
+        let mut held = self.held.iter().map(|(session, _)| *session).peekable();
         let mut lock_requests = self.lock_requests.keys().map(|(by, _)| by.session).peekable();
         for (id, session) in self.sessions() {
             let held = std::iter::from_fn(|| held.next_if_eq(&id)).count()
@@ -101,7 +101,7 @@ impl Catalog {
             for (id, instance) in &app.instances {
                 let key = InstanceKey::new(name.clone(), id.clone());
                 let private = self.instance_of(instance.session).is_some_and(|only| only == key);
-                check(private || self.held.contains_key(&(instance.session, key)), || {
+                check(private || self.held.contains(&(instance.session, key)), || {
                     format!("{name}/{id} is not attached to its session {}", instance.session)
                 })?;
             }
