@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use http::Method;
 use roster_cli::output::CommandError;
-use serde::Deserialize;
+use roster_wire::batch::{BatchView, ItemView};
+use roster_wire::instance::RegisteredView;
 use serde_json::{Value, json};
 
 use crate::MANY;
-use crate::connection::{Endpoint, Request};
+use crate::connection::{Answer, Endpoint, Request};
 use crate::load::Load;
 use crate::runner::{Runner, delete_app, line};
 
@@ -57,17 +58,8 @@ pub fn registration(app: &str, worker: usize, call: usize) -> Request {
     )
 }
 
-/// The answer to a registration.
-#[derive(Deserialize)]
-pub struct Registered {
-    app: String,
-    id: String,
-    incarnation: u64,
-    pub ttl: String,
-}
-
 /// Returns the heartbeat that a client sends after this answer to its registration.
-pub fn heartbeat(Registered { app, id, incarnation, .. }: &Registered) -> Request {
+pub fn heartbeat(RegisteredView { app, id, incarnation, .. }: &RegisteredView) -> Request {
     let path = format!("/v1/apps/{app}/instances/{id}/heartbeat?incarnation={incarnation}");
     Request::new(Method::PUT, path)
 }
@@ -78,10 +70,13 @@ pub fn batch(items: impl Iterator<Item = Value>) -> Request {
     Request::new(Method::POST, "/v1/instances:batch").json(body.to_string())
 }
 
-/// The answer to a [`batch`] whose items have all succeeded.
-#[derive(Deserialize)]
-pub struct Batch {
-    pub results: Vec<Registered>,
+/// Returns a heartbeat for each instance that a [`batch`] has registered. Fails if an item failed.
+pub fn heartbeats_after(answer: &Answer) -> Result<Vec<Request>, String> {
+    let of_item = |item: &ItemView| match item {
+        ItemView::Registered(registered) => Ok(heartbeat(registered)),
+        other => Err(format!("an instance was not registered: {other:?}")),
+    };
+    answer.json::<BatchView>()?.results.iter().map(of_item).collect()
 }
 
 /// An app with [`LISTED`] instances.
@@ -100,8 +95,8 @@ impl App {
                 "version": "1.8.9", "zone": "a", "metadata": {"build": "4711"}, "ttl": "10m",
             })
         });
-        let Batch { results } = node.send(batch(items)).await?.json()?;
-        Ok(Self { name: name.to_owned(), heartbeats: results.iter().map(heartbeat).collect() })
+        let heartbeats = heartbeats_after(&node.send(batch(items)).await?)?;
+        Ok(Self { name: name.to_owned(), heartbeats })
     }
 
     pub fn heartbeats(&self) -> Load {

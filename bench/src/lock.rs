@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::Method;
 use roster_cli::output::{CommandError, note};
 use roster_client::session_number;
-use serde::Deserialize;
+use roster_wire::session::SessionOpened;
 
 use crate::MANY;
 use crate::connection::Request;
@@ -22,7 +22,7 @@ pub async fn run(runner: &Runner) -> Result<(), CommandError> {
         .json(br#"{"ttl":"1h","name":"roster-bench lock"}"#.as_slice());
     let opened = node.send(opening).await;
     let opened = opened.map_err(|e| format!("cannot open a session for the locks: {e}"))?;
-    let Opened { session } = opened.json()?;
+    let SessionOpened { session, .. } = opened.json()?;
     let result = match runner.print_header() {
         Ok(()) => runner.run(loads(&session), line).await,
         closed => closed,
@@ -70,9 +70,4 @@ fn take_and_release(session: &str, lock: impl Fn(usize) -> String + Send + Sync 
         let body = format!(r#"{{"session":"{session}","owner":"{worker}"{wait}}}"#);
         Request::new(Method::POST, path).json(body)
     })
-}
-
-#[derive(Deserialize)]
-struct Opened {
-    session: String,
 }

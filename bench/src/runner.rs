@@ -9,7 +9,7 @@ use roster_cli::nodes::find_nodes;
 use roster_cli::output::{CommandError, note, print};
 use roster_cli::progress::during;
 use roster_registry::duration::Span;
-use serde::Deserialize;
+use roster_wire::cluster::NodeView;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Endpoint, Request};
@@ -121,16 +121,11 @@ pub fn line(load: &Load, measured: &Measured, cpu: f64) -> String {
     )
 }
 
-#[derive(Deserialize)]
-struct NodeUsage {
-    cpu_seconds: f64,
-}
-
 /// Returns the CPU time that these nodes report, together.
 pub async fn cpu_seconds(nodes: &[Endpoint]) -> Result<f64, String> {
     let mut sum = 0.0;
     for node in nodes {
-        sum += node.send(Request::get("/v1/node")).await?.json::<NodeUsage>()?.cpu_seconds;
+        sum += node.send(Request::get("/v1/node")).await?.json::<NodeView>()?.cpu_seconds;
     }
     Ok(sum)
 }

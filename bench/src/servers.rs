@@ -16,7 +16,7 @@ use roster_cli::child_guard::kill_and_wait;
 use roster_cli::connection::Connection as ClusterConnection;
 use roster_cli::dev::free_ports;
 use roster_client::Token;
-use serde::Deserialize;
+use roster_wire::cluster::{NodeView, Role};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
@@ -248,8 +248,8 @@ impl Servers {
     /// Returns the node that is the leader.
     pub async fn leader(&self) -> Result<usize, String> {
         for node in 0..NODES {
-            let status: Node = self.nodes[node].send(Request::get("/v1/node")).await?.json()?;
-            if status.role == "leader" {
+            let status: NodeView = self.nodes[node].send(Request::get("/v1/node")).await?.json()?;
+            if status.role == Role::Leader {
                 return Ok(node);
             }
         }
@@ -287,11 +287,6 @@ impl Drop for Servers {
     fn drop(&mut self) {
         kill_and_wait(self.processes.iter_mut().flatten());
     }
-}
-
-#[derive(Deserialize)]
-struct Node {
-    role: String,
 }
 
 /// Runs a command that must succeed, and returns the first line that it prints.

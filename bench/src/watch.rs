@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use roster_cli::output::{CommandError, print};
-use serde::Deserialize;
+use roster_wire::cluster::NodeView;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -108,13 +108,8 @@ async fn idle(nodes: &[Endpoint], app: &str) -> Result<(), CommandError> {
     ))
 }
 
-#[derive(Deserialize)]
-struct Usage {
-    memory_bytes: u64,
-}
-
 async fn memory(node: &Endpoint) -> Result<u64, String> {
-    Ok(node.send(Request::get("/v1/node")).await?.json::<Usage>()?.memory_bytes)
+    Ok(node.send(Request::get("/v1/node")).await?.json::<NodeView>()?.memory_bytes)
 }
 
 /// Counts the watchers that have received the latest change.

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use serde::Deserialize;
+use roster_wire::app::AppLine;
+use roster_wire::list::{AppList, InstanceList};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::MANY;
-use crate::basic::{Batch, PAGE, batch, heartbeat};
+use crate::basic::{PAGE, batch, heartbeats_after};
 use crate::connection::{Endpoint, Request};
 use crate::load::Load;
 
@@ -67,8 +68,7 @@ impl Fleet {
         let answers = try_join_all(writers).await?;
         let took = begun.elapsed();
         for answer in answers.into_iter().flatten() {
-            let Batch { results } = answer.json()?;
-            Arc::make_mut(&mut self.heartbeats).extend(results.iter().map(heartbeat));
+            Arc::make_mut(&mut self.heartbeats).extend(heartbeats_after(&answer)?);
         }
         let count = count(&nodes[0]).await?;
         if count != size {
@@ -91,7 +91,7 @@ impl Fleet {
 
 /// Counts the members of the fleet with a linearizable read.
 pub async fn count(node: &Endpoint) -> Result<usize, String> {
-    Ok(apps(node).await?.iter().map(|app| app.counts.up + app.counts.suspect).sum())
+    Ok(apps(node).await?.iter().map(|app| app.counts.total() as usize).sum())
 }
 
 /// Reads all members of the fleet with linearizable reads, and returns their number.
@@ -102,7 +102,8 @@ pub async fn read_all(node: &Endpoint) -> Result<usize, String> {
         let mut read = 0;
         for app in apps {
             let list = Request::get(format!("/v1/apps/{}/instances?limit={PAGE}", app.app));
-            read += connection.send(&list).await?.ok()?.json::<InstanceList>()?.instances.len();
+            let page: InstanceList<Vec<IgnoredAny>> = connection.send(&list).await?.ok()?.json()?;
+            read += page.instances.len();
         }
         Ok::<_, String>(read)
     });
@@ -139,29 +140,6 @@ fn metadata(number: usize) -> Value {
         "started": format!("2026-01-{:02}T10:00:{:02}Z", number % 28 + 1, number % 60),
         "n": format!("{:052}", random.u64(..)),
     })
-}
-
-#[derive(Deserialize)]
-struct InstanceList {
-    instances: Vec<IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-struct AppList {
-    apps: Vec<AppLine>,
-}
-
-#[derive(Deserialize)]
-struct AppLine {
-    app: String,
-    counts: Counts,
-}
-
-#[derive(Deserialize)]
-struct Counts {
-    up: usize,
-    #[serde(default)]
-    suspect: usize,
 }
 
 #[cfg(test)]

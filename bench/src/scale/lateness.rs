@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use http::Method;
 use parking_lot::Mutex;
-use serde::Deserialize;
+use roster_wire::event::{Action, EventView};
+use roster_wire::instance::RegisteredView;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::basic::{Registered, heartbeat};
+use crate::basic::heartbeat;
 use crate::connection::{Endpoint, Lines, Request};
 use crate::servers::{NODES, Servers};
 
@@ -111,15 +112,10 @@ async fn note(mut lines: Lines, node: usize, seen: Seen, woken: mpsc::UnboundedS
     }
 }
 
-#[derive(Deserialize)]
-struct Event {
-    event: String,
-    id: String,
-}
-
 /// Returns the number of the instance whose deletion this line of a watch reports.
 fn deleted(line: &str) -> Option<usize> {
-    let event = serde_json::from_str(line).ok().filter(|event: &Event| event.event == "delete");
+    let event =
+        serde_json::from_str(line).ok().filter(|event: &EventView| event.event == Action::Delete);
     event?.id.parse().ok()
 }
 
@@ -132,8 +128,8 @@ async fn run_instance(node: &Endpoint, number: usize) -> Result<Instant, String>
     let body = format!(r#"{{"ip":"10.0.0.1","port":8080,"ttl":"{}s"}}"#, TTL.as_secs());
     let path = format!("/v1/apps/late-{number}/instances/{number}");
     let registration = Request::new(Method::PUT, path).json(body);
-    let registered: Registered = connection.send(&registration).await?.ok()?.json()?;
-    let ttl = roster_registry::duration::parse(&registered.ttl).map_err(|e| e.to_string())?;
+    let registered: RegisteredView = connection.send(&registration).await?.ok()?.json()?;
+    let ttl = Duration::from_millis(registered.ttl.0);
     for _ in 0..fastrand::u32(HEARTBEATS) {
         sleep(HEARTBEAT_EVERY.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         let begun = Instant::now();

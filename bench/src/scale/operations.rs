@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
+use roster_wire::cluster::ClusterView;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -109,14 +109,8 @@ pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
 }
 
 async fn all_vote(node: &Endpoint) -> bool {
-    #[derive(Deserialize)]
-    struct Cluster {
-        nodes: Vec<Member>,
-    }
-    #[derive(Deserialize)]
-    struct Member {
-        votes: bool,
-    }
     let cluster = node.send(Request::get("/v1/cluster")).await.and_then(|it| it.json());
-    cluster.is_ok_and(|Cluster { nodes }| nodes.iter().filter(|node| node.votes).count() == NODES)
+    cluster.is_ok_and(|ClusterView { nodes, .. }| {
+        nodes.iter().filter(|node| node.votes).count() == NODES
+    })
 }
