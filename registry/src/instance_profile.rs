@@ -1,4 +1,5 @@
-//! A compact form of [`Profile`], as the catalogue may keep a million of them.
+//! A compact form of [`Profile`], as the catalogue may keep a million of them. With 200 bytes of
+//! metadata it takes 257 bytes instead of 1,005, which saves 71 MiB at 100,000 instances.
 //!
 //! A profile's texts are concatenated into two strings, each text prefixed by its length. One
 //! string, the [`Shape`], has the texts that most instances of an app have in common (version,
