@@ -77,9 +77,10 @@ impl Check {
         }
         let file = self.serve.file().map_err(usage)?;
         let config = self.serve.settings.over(file).resolve().map_err(usage)?;
-        let cluster = match config.join.is_empty() {
-            true => format!("of {} ({})", config.cluster.0.len(), config.cluster),
-            false => format!("joins the cluster of {}", config.join.join(",")),
+        let cluster = if config.join.is_empty() {
+            format!("of {} ({})", config.cluster.0.len(), config.cluster)
+        } else {
+            format!("joins the cluster of {}", config.join.join(","))
         };
         print(&format!(
             "settings are valid: node {} {cluster}, data in {}",

@@ -27,9 +27,12 @@ const PORTS: u32 = 20_000;
 /// process binds one first, the node fails to start.
 pub fn free(host: IpAddr, count: usize) -> Vec<SocketAddr> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    let next = |_| match host == Ipv4Addr::LOCALHOST {
-        true => 0,
-        false => (PORTS_FROM + NEXT.fetch_add(1, Ordering::Relaxed) % PORTS) as u16,
+    let next = |_| {
+        if host == Ipv4Addr::LOCALHOST {
+            0
+        } else {
+            (PORTS_FROM + NEXT.fetch_add(1, Ordering::Relaxed) % PORTS) as u16
+        }
     };
     let free = (0..PORTS).filter_map(|n| TcpListener::bind((host, next(n))).ok());
     let taken: Vec<_> = free.take(count).collect();

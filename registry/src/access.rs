@@ -65,10 +65,7 @@ impl Grant {
     }
 
     fn covers(&self, name: &str) -> bool {
-        match self.is_prefix {
-            true => name.starts_with(&*self.name),
-            false => *name == *self.name,
-        }
+        if self.is_prefix { name.starts_with(&*self.name) } else { *name == *self.name }
     }
 
     fn covers_all(&self) -> bool {
@@ -169,9 +166,10 @@ impl Grants {
 
     /// Requires a grant of at least this level for the app, shard set, lock or election `name`.
     pub fn require(&self, level: Level, name: &str) -> Result<(), Missing> {
-        match self.0.iter().any(|grant| grant.level >= level && grant.covers(name)) {
-            true => Ok(()),
-            false => Err(Missing::ForName { level, name: name.into() }),
+        if self.0.iter().any(|grant| grant.level >= level && grant.covers(name)) {
+            Ok(())
+        } else {
+            Err(Missing::ForName { level, name: name.into() })
         }
     }
 
@@ -187,17 +185,19 @@ impl Grants {
 
     /// Requires a grant of at least this level for `*`, which covers all names.
     pub fn require_for_all(&self, level: Level) -> Result<(), Missing> {
-        match self.0.iter().any(|grant| grant.level >= level && grant.covers_all()) {
-            true => Ok(()),
-            false => Err(Missing::ForAll(level)),
+        if self.0.iter().any(|grant| grant.level >= level && grant.covers_all()) {
+            Ok(())
+        } else {
+            Err(Missing::ForAll(level))
         }
     }
 
     /// Requires a grant of at least this level, no matter for which name.
     pub fn require_for_some(&self, level: Level) -> Result<(), Missing> {
-        match self.0.iter().any(|grant| grant.level >= level) {
-            true => Ok(()),
-            false => Err(Missing::ForSome(level)),
+        if self.0.iter().any(|grant| grant.level >= level) {
+            Ok(())
+        } else {
+            Err(Missing::ForSome(level))
         }
     }
 }

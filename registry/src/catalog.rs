@@ -497,9 +497,10 @@ impl Catalog {
 
     /// Counts the live instances of all apps by state.
     pub fn total_counts(&self) -> Counts {
-        let suspects = match self.suspects.is_empty() {
-            true => 0,
-            false => self.apps.values().map(|app| app.suspects).sum(),
+        let suspects = if self.suspects.is_empty() {
+            0
+        } else {
+            self.apps.values().map(|app| app.suspects).sum()
         };
         self.counted(self.instances, suspects, self.overrides.iter())
     }
@@ -515,9 +516,10 @@ impl Catalog {
     ) -> Counts {
         let mut counts = Counts { up: live - suspect, suspect, ..Counts::default() };
         for (key, value) in overrides.filter(|(key, _)| self.instance(key).is_some()) {
-            match self.is_suspect(key) {
-                true => counts.suspect -= 1,
-                false => counts.up -= 1,
+            if self.is_suspect(key) {
+                counts.suspect -= 1
+            } else {
+                counts.up -= 1
             }
             match value.state {
                 OverrideState::Draining => counts.draining += 1,

@@ -48,9 +48,10 @@ fn check_shard_id(text: &str) -> Result<(), InvalidName> {
 /// characters are allowed.
 fn check_token_name(text: &str) -> Result<(), InvalidName> {
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    match (1..=TOKEN_NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed) {
-        true => Ok(()),
-        false => Err(InvalidName::NotATokenName),
+    if (1..=TOKEN_NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(InvalidName::NotATokenName)
     }
 }
 

@@ -213,11 +213,10 @@ fn describe(ParseErrors { errors }: ParseErrors) -> String {
     let Some(ParseError { pos: (line, column), msg, .. }) = errors.first() else {
         return "cannot be parsed".into();
     };
-    match msg.contains("Recursion limit") {
-        true => {
-            format!("is nested too deep at position {column}; the limit is {FILTER_NESTING_MAX}")
-        }
-        false => format!("is wrong at line {line}, position {column}: {msg}"),
+    if msg.contains("Recursion limit") {
+        format!("is nested too deep at position {column}; the limit is {FILTER_NESTING_MAX}")
+    } else {
+        format!("is wrong at line {line}, position {column}: {msg}")
     }
 }
 

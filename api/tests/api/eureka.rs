@@ -278,10 +278,7 @@ async fn an_override_ends_with_its_instance() {
         server.call(&format!("PUT {APPS}/PAY/a/status?value=OUT_OF_SERVICE"), "").await;
         // If `leaves` is false, simulate an expiry: remove the instance through Roster's own API,
         // without a request from its Eureka client.
-        let path = match leaves {
-            true => format!("{APPS}/PAY/a"),
-            false => "/v1/apps/PAY/instances/a".into(),
-        };
+        let path = if leaves { format!("{APPS}/PAY/a") } else { "/v1/apps/PAY/instances/a".into() };
         assert_eq!(server.call(&format!("DELETE {path}"), "").await.status.as_u16(), 200);
     }
     register(&server, "PAY", &instance("a", "UP")).await;

@@ -75,10 +75,7 @@ async fn a_bootstrap_node_that_lost_its_disk_before_the_first_entry_reports_what
     until("the node reports what to do", READY_WITHIN, async || {
         let not_ready = client.at(1).ready().await.expect_err("it is not ready");
         let detail = &not_ready.problem().detail;
-        match detail.contains("move their data folders away") {
-            true => Ok(()),
-            false => Err(detail.clone()),
-        }
+        if detail.contains("move their data folders away") { Ok(()) } else { Err(detail.clone()) }
     })
     .await;
     cluster.kill_all();

@@ -226,9 +226,10 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
         let record = client.at(1).get("/v1/apps/pay/instances/172.17.0.2:8719").await;
         let hostname = record.map_err(|e| e.to_string())?.json()["hostname"].clone();
         let shared = shared_ids(&client, 2).await;
-        match hostname == hostnames[2] && shared.is_empty() {
-            true => Ok(()),
-            false => Err(format!("{hostname} {shared:?}")),
+        if hostname == hostnames[2] && shared.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{hostname} {shared:?}"))
         }
     })
     .await;

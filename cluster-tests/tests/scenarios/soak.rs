@@ -333,9 +333,10 @@ async fn wait_for_evictions(
             .map(|f| f.observed(|observed| observed.removals.len()))
             .collect();
         let lost = population.lost();
-        match gone.iter().all(|gone| *gone >= silent) || !lost.is_empty() {
-            true => Ok(()),
-            false => Err(format!("{gone:?} of {silent}")),
+        if gone.iter().all(|gone| *gone >= silent) || !lost.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{gone:?} of {silent}"))
         }
     })
     .await;

@@ -163,9 +163,10 @@ async fn scaled_ttls_are_respected_across_a_leader_change() {
     let after = silent(&client, &history, "after").await;
     holds_throughout("the silent instance lives for the scaled TTL", before, async || {
         let (_, listed) = client.at(leader).list("before").await.map_err(|e| e.to_string())?;
-        match since.elapsed() < before && listed.is_empty() {
-            true => Err(format!("evicted {:?} after its registration", since.elapsed())),
-            false => Ok(()),
+        if since.elapsed() < before && listed.is_empty() {
+            Err(format!("evicted {:?} after its registration", since.elapsed()))
+        } else {
+            Ok(())
         }
     })
     .await;

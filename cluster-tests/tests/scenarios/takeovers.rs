@@ -127,9 +127,10 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
         let now = at.get(&instance("fetchers", "w")).await.map_err(|e| e.to_string())?.json();
         let assigned = shards(&at, "poll").await.map_err(|e| e.to_string())?;
         let assigned = assigned.into_iter().map(|shard| (shard.shard, shard.fencing_token.0));
-        match now["incarnation"] == worker["incarnation"] && assigned.eq(held.clone()) {
-            true => Ok(()),
-            false => Err(format!("{now}")),
+        if now["incarnation"] == worker["incarnation"] && assigned.eq(held.clone()) {
+            Ok(())
+        } else {
+            Err(format!("{now}"))
         }
     };
     holds_throughout("the old process does not come back", TTL * 2, is_as_before).await;

@@ -180,9 +180,10 @@ impl Catalog {
         }
         let before = self.clock.ttl_scale;
         let enforced_percent = before.enforced_percent.max(advertised_percent);
-        let enforced_until_ms = match enforced_percent > advertised_percent {
-            true => self.clock.cluster_ms + SCALED_TTL_MS_MAX + TTL_SCALE_MARGIN_MS,
-            false => 0,
+        let enforced_until_ms = if enforced_percent > advertised_percent {
+            self.clock.cluster_ms + SCALED_TTL_MS_MAX + TTL_SCALE_MARGIN_MS
+        } else {
+            0
         };
         self.insert_ttl_scale(TtlScale { advertised_percent, enforced_percent, enforced_until_ms });
         Reply::TtlScaleSet

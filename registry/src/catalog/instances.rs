@@ -198,10 +198,7 @@ impl Catalog {
             id: c.key.id.clone(),
         })?;
         may_end(at, live)?;
-        let reason = match c.by_operator {
-            true => Reason::operator(&c.reason),
-            false => Reason::Deregistered,
-        };
+        let reason = if c.by_operator { Reason::operator(&c.reason) } else { Reason::Deregistered };
         self.end_instance(at, &c.key, &reason, events);
         Ok(Reply::Deregistered { incarnation })
     }

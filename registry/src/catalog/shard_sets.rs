@@ -149,12 +149,13 @@ impl Catalog {
             let shard = ShardId::from(key);
             let is_selected = |set: &Arc<ShardSet>| set.record.config.selects(now);
             let is_selected = self.shard_sets.get(&set).is_some_and(is_selected);
-            self.update_shard_table(&set, |table| match is_selected {
-                true => {
+            self.update_shard_table(&set, |table| {
+                if is_selected {
                     table.add(&shard);
                     table.readdress(&shard);
+                } else {
+                    table.delete(&shard)
                 }
-                false => table.delete(&shard),
             });
             self.remember_address(key, before);
         }

@@ -315,9 +315,10 @@ impl Catalog {
     }
 
     fn count_suspect(&mut self, id: SessionId, suspect: bool) {
-        match suspect {
-            true => self.suspects.insert(id),
-            false => self.suspects.remove(&id),
+        if suspect {
+            self.suspects.insert(id)
+        } else {
+            self.suspects.remove(&id)
         };
         let apps: Vec<_> = self.instances_of_session(id).map(|key| key.app).collect();
         for app in apps {

@@ -77,9 +77,10 @@ impl Usage {
 
     /// A private session is a part of its instance.
     pub(super) fn of_session(session: &Session) -> Self {
-        match session.is_private() {
-            true => Self::default(),
-            false => Self::of_object(OBJECT_BYTES + session.name().len()),
+        if session.is_private() {
+            Self::default()
+        } else {
+            Self::of_object(OBJECT_BYTES + session.name().len())
         }
     }
 

@@ -78,9 +78,12 @@ impl Description {
         if self.kind != KIND {
             return Err(Malformed::Kind(self.kind.clone()));
         }
-        let check = |field, value, min, max| match (min..=max).contains(&value) {
-            true => Ok(()),
-            false => Err(Malformed::Number { field, value, min, max }),
+        let check = |field, value, min, max| {
+            if (min..=max).contains(&value) {
+                Ok(())
+            } else {
+                Err(Malformed::Number { field, value, min, max })
+            }
         };
         check("epoch", self.epoch.0, 0, (1 << 53) - 1)?;
         check("seed", self.seed, 0, RING_SEED_MAX)?;

@@ -870,9 +870,12 @@ fn pick_one() -> impl Strategy<Value = Pick> {
 }
 
 fn ring_less() -> impl Strategy<Value = Kind> {
-    (app(), condition_pick(), any::<bool>()).prop_map(|(app, condition, delete)| match delete {
-        true => Kind::DeleteRing { app, condition },
-        false => Kind::CompactRing { app, condition },
+    (app(), condition_pick(), any::<bool>()).prop_map(|(app, condition, delete)| {
+        if delete {
+            Kind::DeleteRing { app, condition }
+        } else {
+            Kind::CompactRing { app, condition }
+        }
     })
 }
 

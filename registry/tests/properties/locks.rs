@@ -158,9 +158,10 @@ impl Model {
         };
         let (broken, rest): (Vec<_>, Vec<_>) = queue.drain(..).partition(is_target);
         *queue = rest;
-        match broken.is_empty() {
-            true => Err(No::Stale),
-            false => Ok(Reply::LockBroken(broken.into_iter().map(Arc::new).collect())),
+        if broken.is_empty() {
+            Err(No::Stale)
+        } else {
+            Ok(Reply::LockBroken(broken.into_iter().map(Arc::new).collect()))
         }
     }
 }

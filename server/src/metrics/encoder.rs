@@ -104,9 +104,10 @@ impl Families<'_> {
     ) -> Result<(), Error> {
         let mut encoder = self.0.encode_descriptor(name, help, unit.as_ref(), kind)?;
         for (labels, value) in values {
-            match labels.is_empty() {
-                true => encode(&mut encoder, value)?,
-                false => encode(&mut encoder.encode_family(&labels)?, value)?,
+            if labels.is_empty() {
+                encode(&mut encoder, value)?
+            } else {
+                encode(&mut encoder.encode_family(&labels)?, value)?
             }
         }
         Ok(())

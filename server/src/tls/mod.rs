@@ -154,9 +154,10 @@ impl Certificates {
     ) -> Result<server::TlsStream<TcpStream>, String> {
         let hello = LazyConfigAcceptor::new(Default::default(), stream).await.map_err(describe)?;
         let set = self.current.load_full();
-        let (config, turns) = match is_peer {
-            true => (&set.peer_server, &self.peer_key_exchanges),
-            false => (&set.api_server, &self.client_key_exchanges),
+        let (config, turns) = if is_peer {
+            (&set.peer_server, &self.peer_key_exchanges)
+        } else {
+            (&set.api_server, &self.client_key_exchanges)
         };
         let accepting = {
             // Acquiring cannot fail, since the semaphore is never closed.
@@ -174,11 +175,10 @@ impl Certificates {
                 .verify_is_valid_for_subject_name(&node_name())
                 .ok()
         };
-        match is_peer && is_node(&stream).is_none() {
-            true => {
-                Err(format!("its certificate is not for a node: it lacks the name {NODE_NAME}"))
-            }
-            false => Ok(stream),
+        if is_peer && is_node(&stream).is_none() {
+            Err(format!("its certificate is not for a node: it lacks the name {NODE_NAME}"))
+        } else {
+            Ok(stream)
         }
     }
 

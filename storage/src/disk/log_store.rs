@@ -149,9 +149,10 @@ impl LogStore {
     /// Writes the committed index to the log's file without a sync, if it has changed since the
     /// last call. A restarted node applies the log up to that index without waiting for a leader.
     pub fn write_committed(&self) -> io::Result<()> {
-        match self.has_unwritten_commit.swap(false, Ordering::Relaxed) {
-            true => self.log.write().flush(false, None),
-            false => Ok(()),
+        if self.has_unwritten_commit.swap(false, Ordering::Relaxed) {
+            self.log.write().flush(false, None)
+        } else {
+            Ok(())
         }
     }
 

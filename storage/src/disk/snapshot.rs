@@ -497,9 +497,10 @@ mod tests {
                 let bytes: Vec<u8> = (0..length).map(|at| ((at * 31) >> 3) as u8).collect();
                 let temp_file = TempFile::create(folder.path()).expect("a file");
                 let file = temp_file.file.clone();
-                let mut out = match direct_io {
-                    true => SyncedPieces::direct_io(file),
-                    false => SyncedPieces::buffered(file),
+                let mut out = if direct_io {
+                    SyncedPieces::direct_io(file)
+                } else {
+                    SyncedPieces::buffered(file)
                 };
                 bytes.chunks(60_001).for_each(|some| out.write_all(some).expect("written"));
                 out.flush().expect("written");

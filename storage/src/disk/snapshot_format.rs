@@ -400,9 +400,10 @@ pub(super) fn verify_clock(path: &Path, catalog: &Catalog) -> Result<(), DiskErr
         return Err(DiskError::damaged(path, 0, format!("it has the impossible level {level}")));
     }
     let scales = [100, ttl_scale.advertised_percent, ttl_scale.enforced_percent, SCALE_PERCENT_MAX];
-    match cluster_ms <= BACKUP_MS_MAX && scales.is_sorted() {
-        true => Ok(()),
-        false => Err(DiskError::damaged(path, 0, "its cluster time or TTL scale is impossible")),
+    if cluster_ms <= BACKUP_MS_MAX && scales.is_sorted() {
+        Ok(())
+    } else {
+        Err(DiskError::damaged(path, 0, "its cluster time or TTL scale is impossible"))
     }
 }
 
@@ -536,9 +537,10 @@ fn thread_pool<'scope, In: Send + 'scope, Out: Send + 'scope>(
 impl Block {
     fn verify(&self, path: &Path) -> Result<(), DiskError> {
         let what = "the block that begins here has the wrong checksum";
-        match XxHash64::oneshot(0, &self.bytes) == self.checksum {
-            true => Ok(()),
-            false => Err(DiskError::damaged(path, self.at, what)),
+        if XxHash64::oneshot(0, &self.bytes) == self.checksum {
+            Ok(())
+        } else {
+            Err(DiskError::damaged(path, self.at, what))
         }
     }
 

@@ -70,9 +70,10 @@ fn lock_request(revision: u64) -> Event {
         last_request: revision,
         is_repeated: false,
     });
-    match revision.is_multiple_of(7) {
-        true => Event::LockRequestEnded { lock, lock_request, reason: Reason::LockReleased },
-        false => Event::LockRequestPut { lock, lock_request },
+    if revision.is_multiple_of(7) {
+        Event::LockRequestEnded { lock, lock_request, reason: Reason::LockReleased }
+    } else {
+        Event::LockRequestPut { lock, lock_request }
     }
 }
 

@@ -145,8 +145,7 @@ fn fits(template: &str, path: &str) -> bool {
     }
     let (template, path) = (template.split('/'), path.split('/'));
     template.clone().count() == path.clone().count()
-        && template.zip(path).all(|(part, segment)| match part.starts_with('{') {
-            true => !segment.is_empty(),
-            false => part == segment,
+        && template.zip(path).all(|(part, segment)| {
+            if part.starts_with('{') { !segment.is_empty() } else { part == segment }
         })
 }

@@ -344,19 +344,18 @@ impl Events for SingleNode {
 
     async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable> {
         let log = self.log.log.lock();
-        let (mut changes, reached) = match query.newest_first {
-            true => log.before(Revision(query.upto.0 + 1), 1),
-            false => log.after(query.after.max(log.floor()), 1).expect("it is kept"),
+        let (mut changes, reached) = if query.newest_first {
+            log.before(Revision(query.upto.0 + 1), 1)
+        } else {
+            log.after(query.after.max(log.floor()), 1).expect("it is kept")
         };
         changes.retain(|change| {
             change.at.revision > query.after
                 && change.at.revision <= query.upto
                 && query.interest.matches_change(change)
         });
-        let reached = match query.newest_first {
-            true => reached.max(query.after),
-            false => reached.min(query.upto),
-        };
+        let reached =
+            if query.newest_first { reached.max(query.after) } else { reached.min(query.upto) };
         Ok(HistoryPage { changes, reached })
     }
 }
@@ -410,9 +409,10 @@ impl Health for SingleNode {
 
     fn node(&self) -> NodeStatus {
         let version = self.version();
-        let result = match self.not_ready.load(Ordering::Relaxed) {
-            true => Err("no leader is known".to_owned()),
-            false => Ok(()),
+        let result = if self.not_ready.load(Ordering::Relaxed) {
+            Err("no leader is known".to_owned())
+        } else {
+            Ok(())
         };
         NodeStatus {
             id: NODE,

@@ -33,9 +33,10 @@ async fn a_lock_survives_a_leader_crash_and_a_restart_of_all_nodes() {
     let fencing_token = acquire(&first, LOCK, &holder, "0s").await.expect("it is free");
     for all_die in [false, true] {
         let leader = cluster.leader().await;
-        match all_die {
-            false => cluster.kill(leader),
-            true => cluster.kill_all(),
+        if all_die {
+            cluster.kill_all()
+        } else {
+            cluster.kill(leader)
         }
         for node in cluster.ids().into_iter().filter(|id| !cluster.runs(*id)).collect::<Vec<_>>() {
             cluster.start(node, &[]);
@@ -83,9 +84,10 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
         wait_for_queue_length(&at, PATH, 2).await;
 
         let before = touched(&at, second).await.expect("it is there");
-        match killed {
-            true => cluster.kill(lost_node),
-            false => cluster.stop(lost_node).await,
+        if killed {
+            cluster.kill(lost_node)
+        } else {
+            cluster.stop(lost_node).await
         }
         wait_for_new_request(&at, second, &before).await;
         wait_for_queue_length(&at, PATH, 2).await;

@@ -185,9 +185,10 @@ impl Scenario {
             let Answer { nodes } = answer.map_err(|e| e.to_string())?.parse();
             let voters = nodes.iter().filter(|node| node.votes).count();
             let ids: BTreeSet<u64> = nodes.iter().filter_map(|node| node.id.parse().ok()).collect();
-            match ids == self.members && voters == self.voters {
-                true => Ok(()),
-                false => Err(format!("{voters} of {ids:?} vote")),
+            if ids == self.members && voters == self.voters {
+                Ok(())
+            } else {
+                Err(format!("{voters} of {ids:?} vote"))
             }
         })
         .await;

@@ -47,9 +47,10 @@ async fn resumed_watches_deliver_one_history_despite_failures() {
             "node {victim} is {}; the leader is {leader}",
             if graceful { "stopped" } else { "killed" }
         );
-        match graceful {
-            true => cluster.stop(victim).await,
-            false => cluster.kill(victim),
+        if graceful {
+            cluster.stop(victim).await
+        } else {
+            cluster.kill(victim)
         }
         wait_for_writes(&watch_history).await;
         cluster.start(victim, &[]);
