@@ -391,11 +391,11 @@ impl Access {
     /// [`Token::restricted_at`]) in a revision that the authorizing node had not seen yet.
     pub(crate) fn confirm(&self, author: &Author) -> Result<(), Refusal> {
         let is_unchanged = |token: &Arc<Token>| token.restricted_at <= author.known_at;
-        match author.name.as_str() == LOCAL
-            || self.tokens.get(&author.name).is_some_and(is_unchanged)
-        {
-            true => Ok(()),
-            false => Err(Refusal::TokenRestricted(author.name.clone())),
+        let token = self.tokens.get(&author.name);
+        if author.name.as_str() == LOCAL || token.is_some_and(is_unchanged) {
+            Ok(())
+        } else {
+            Err(Refusal::TokenRestricted(author.name.clone()))
         }
     }
 }

@@ -517,9 +517,9 @@ impl Catalog {
         let mut counts = Counts { up: live - suspect, suspect, ..Counts::default() };
         for (key, value) in overrides.filter(|(key, _)| self.instance(key).is_some()) {
             if self.is_suspect(key) {
-                counts.suspect -= 1
+                counts.suspect -= 1;
             } else {
-                counts.up -= 1
+                counts.up -= 1;
             }
             match value.state {
                 OverrideState::Draining => counts.draining += 1,

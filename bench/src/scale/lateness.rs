@@ -115,7 +115,7 @@ async fn note(mut lines: Lines, node: usize, seen: Seen, woken: mpsc::UnboundedS
 /// Returns the number of the instance whose deletion this line of a watch reports.
 fn deleted(line: &str) -> Option<usize> {
     let event =
-        serde_json::from_str(line).ok().filter(|event: &EventView| event.event == Action::Delete);
+        serde_json::from_str(line).ok().filter(|event: &EventView| event.action == Action::Delete);
     event?.id.parse().ok()
 }
 

@@ -154,7 +154,7 @@ impl Catalog {
                     table.add(&shard);
                     table.readdress(&shard);
                 } else {
-                    table.delete(&shard)
+                    table.delete(&shard);
                 }
             });
             self.remember_address(key, before);

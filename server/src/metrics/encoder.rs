@@ -105,9 +105,9 @@ impl Families<'_> {
         let mut encoder = self.0.encode_descriptor(name, help, unit.as_ref(), kind)?;
         for (labels, value) in values {
             if labels.is_empty() {
-                encode(&mut encoder, value)?
+                encode(&mut encoder, value)?;
             } else {
-                encode(&mut encoder.encode_family(&labels)?, value)?
+                encode(&mut encoder.encode_family(&labels)?, value)?;
             }
         }
         Ok(())
