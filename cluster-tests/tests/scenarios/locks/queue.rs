@@ -34,9 +34,9 @@ async fn a_lock_survives_a_leader_crash_and_a_restart_of_all_nodes() {
     for all_die in [false, true] {
         let leader = cluster.leader().await;
         if all_die {
-            cluster.kill_all()
+            cluster.kill_all();
         } else {
-            cluster.kill(leader)
+            cluster.kill(leader);
         }
         for node in cluster.ids().into_iter().filter(|id| !cluster.runs(*id)).collect::<Vec<_>>() {
             cluster.start(node, &[]);
@@ -85,9 +85,9 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
 
         let before = touched(&at, second).await.expect("it is there");
         if killed {
-            cluster.kill(lost_node)
+            cluster.kill(lost_node);
         } else {
-            cluster.stop(lost_node).await
+            cluster.stop(lost_node).await;
         }
         wait_for_new_request(&at, second, &before).await;
         wait_for_queue_length(&at, PATH, 2).await;

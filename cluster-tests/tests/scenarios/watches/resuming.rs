@@ -48,9 +48,9 @@ async fn resumed_watches_deliver_one_history_despite_failures() {
             if graceful { "stopped" } else { "killed" }
         );
         if graceful {
-            cluster.stop(victim).await
+            cluster.stop(victim).await;
         } else {
-            cluster.kill(victim)
+            cluster.kill(victim);
         }
         wait_for_writes(&watch_history).await;
         cluster.start(victim, &[]);
