@@ -93,6 +93,19 @@ async fn refused_lines_are_reported_and_all_others_registered() {
 }
 
 #[tokio::test]
+async fn json_output_has_a_result_for_each_line_in_their_order() {
+    let file =
+        file("{\"app\":\"pay\",\"id\":\"a\"}\n{\"app\":\"pay\",\"id\":\"b\",\"port\":\"x\"}\n");
+    let node = Scripted::start([results(&[done()])]).await;
+    let path = file.path().display().to_string();
+    let arguments = ["instance", "register", "--file", &path, "-o", "json"];
+    let output = ended(&arguments, &endpoints(&[&node])).await;
+    let results = serde_json::Deserializer::from_str(&output.out).into_iter::<Value>();
+    let codes: Vec<_> = results.map(|result| result.expect("JSON")["code"].clone()).collect();
+    assert_eq!(codes, [Value::Null, json!("invalid-item")], "{output:?}");
+}
+
+#[tokio::test]
 async fn a_file_used_for_registering_can_be_used_for_deregistering() {
     let file = file("{\"app\":\"pay\",\"id\":\"a\",\"ip\":\"10.0.0.1\",\"ttl\":\"10m\"}\n");
     let node = Scripted::start([results(&[done()])]).await;

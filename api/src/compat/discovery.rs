@@ -111,31 +111,38 @@ pub(crate) fn instance_count(catalog: &Catalog, name: &AppName) -> usize {
     catalog.app(name).map_or(0, |app| app.instances.len())
 }
 
-/// Appends a comma and `item` as JSON to an encoded list. Even the first item gets a comma, so that
-/// lists can be concatenated; `array` drops the leading one.
+/// Appends `item` as JSON to an encoded list: items with commas between them, and no brackets.
 pub(crate) fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {
-    list.push(b',');
+    if !list.is_empty() {
+        list.push(b',');
+    }
     // Encoding cannot fail: the writer is a vector, and all keys are strings.
     let _ = serde_json::to_writer(list, item);
 }
 
 /// Joins lists that were built with [`push_item`] into one JSON array.
 pub(crate) fn array(lists: Vec<Bytes>) -> Body {
-    joined("[", lists, "]")
+    joined("[", lists, ",", "]")
 }
 
-/// Joins lists of `,"name":value` entries into one JSON object.
+/// Joins lists of `"name":value` entries into one JSON object.
 pub(crate) fn object(lists: Vec<Bytes>) -> Body {
-    joined("{", lists, "}")
+    joined("{", lists, ",", "}")
 }
 
-/// Concatenates encoded lists between `open` and `close`. Every item must begin with a one-byte
-/// separator; the separator of the very first item is dropped.
-pub(crate) fn joined(open: impl Into<Bytes>, lists: Vec<Bytes>, close: &'static str) -> Body {
+/// Joins encoded lists into a body without copying them, so that answers share the cached ones.
+pub(crate) fn joined(
+    open: impl Into<Bytes>,
+    lists: Vec<Bytes>,
+    separator: &'static str,
+    close: &'static str,
+) -> Body {
     let mut frames = vec![open.into()];
-    frames.extend(lists.into_iter().filter(|list| !list.is_empty()));
-    if let Some(first) = frames.get_mut(1) {
-        *first = first.slice(1..);
+    for (index, list) in lists.into_iter().filter(|list| !list.is_empty()).enumerate() {
+        if index > 0 {
+            frames.push(Bytes::from_static(separator.as_bytes()));
+        }
+        frames.push(list);
     }
     frames.push(Bytes::from_static(close.as_bytes()));
     Body::new(Frames::new(frames))

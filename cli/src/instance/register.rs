@@ -408,7 +408,7 @@ impl<'a> Batches<'a> {
                     let name = qualified(body.app.as_str(), body.id.as_str());
                     self.items.push(Item { line: number, name, body });
                 }
-                Err(problem) => self.refused(number, &problem),
+                Err(problem) => self.invalid(number, problem).await?,
             }
         }
         self.send().await?;
@@ -468,6 +468,18 @@ impl<'a> Batches<'a> {
             (Output::Table | Output::Wide, _) | (Output::Name, ItemView::Failed(_)) => Ok(()),
             (Output::Name, _) => self.progress.suspend(|| print_name(&item.name)),
         }
+    }
+
+    /// Reports a line that cannot be sent. JSON output has a result for it, in the order of the
+    /// lines.
+    async fn invalid(&mut self, line: u64, detail: String) -> Result<(), CommandError> {
+        self.refused(line, &detail);
+        if !matches!(self.output, Output::Json) {
+            return Ok(());
+        }
+        self.send().await?;
+        let failed = ItemFailed { code: "invalid-item".into(), detail, outcome: Outcome::Nothing };
+        self.progress.suspend(|| print_json(&json_line(&failed)?))
     }
 
     fn refused(&mut self, line: u64, problem: &str) {

@@ -156,21 +156,20 @@ impl Format {
                 let open = format!(
                     r#"{{"applications":{{"versions__delta":"{revision}","apps__hashcode":"{hash}","application":["#
                 );
-                Answer::json_body(joined(open, apps, "]}}"))
+                Answer::json_body(joined(open, apps, ",", "]}}"))
             }
             Self::Xml => {
                 let open = format!(
                     "<applications><versions__delta>{revision}</versions__delta>\
                      <apps__hashcode>{hash}</apps__hashcode>"
                 );
-                Answer::xml(joined(open, apps, "</applications>"))
+                Answer::xml(joined(open, apps, "\n", "</applications>"))
             }
         }
     }
 
-    /// Encodes an app as one item of Eureka's list of apps, with the leading one-byte separator
-    /// that [`joined`] expects. Returns no bytes for an app without instances, which leaves the app
-    /// out.
+    /// Encodes an app as one item of Eureka's list of apps. Returns no bytes for an app without
+    /// instances, which leaves the app out.
     fn application(self, name: &AppName, instances: impl IntoIterator<Item = Value>) -> Bytes {
         // A `Value` takes many times the memory of its text, so only one exists at a time.
         let mut instances = instances.into_iter().peekable();
@@ -185,7 +184,7 @@ impl Format {
                 json.into()
             }
             Self::Xml => {
-                let mut xml = String::from("\n<application>");
+                let mut xml = String::from("<application>");
                 instances.for_each(|instance| write_xml(&mut xml, "instance", &instance));
                 write_xml(&mut xml, "name", &name.as_str().into());
                 (xml + "</application>").into()
@@ -196,8 +195,8 @@ impl Format {
     /// Answers with one app that [`Self::application`] has encoded.
     fn one_application(self, app: Bytes) -> Answer {
         match self {
-            Self::Json => Answer::json_body(joined(r#"{"application":"#, vec![app], "}")),
-            Self::Xml => Answer::xml(app.slice(1..).into()),
+            Self::Json => Answer::json_body(joined(r#"{"application":"#, vec![app], ",", "}")),
+            Self::Xml => Answer::xml(app.into()),
         }
     }
 }
