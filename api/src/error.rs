@@ -40,10 +40,10 @@ struct Problem {
     /// The revision at which the request was refused. If `None`, the response reports the revision
     /// that the request read or, if it read nothing, this node's last applied revision.
     revision: Option<Revision>,
-    /// The instance's current incarnation (the revision at which its registration began), for the
-    /// errors `stale-incarnation` and `instance-exists`.
+    /// The instance's current incarnation, for the errors `stale-incarnation` and
+    /// `instance-exists`.
     incarnation: Option<Incarnation>,
-    /// The ring's current epoch (the revision of its last change), if the request named another.
+    /// The ring's current epoch, if the request named another.
     epoch: Option<Revision>,
     /// The current fencing token, if the request named another one.
     fencing_token: Option<Revision>,

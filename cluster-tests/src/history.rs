@@ -241,8 +241,8 @@ impl History {
     /// acknowledged before the read (invariant S2).
     fn check_reads(&self, removals: &[Removal]) {
         let inner = self.lock();
-        // For each instance, the revisions at which it changed, each with the incarnation (the
-        // number of the registration) that exists from then on, or `None` after a removal.
+        // For each instance, the revisions at which it changed, each with the incarnation that
+        // exists from then on, or `None` after a removal.
         let mut changes: BTreeMap<(&str, &str), BTreeMap<u64, Option<u64>>> = BTreeMap::new();
         for Removal { revision, incarnation, .. } in removals {
             changes.entry((&incarnation.app, &incarnation.id)).or_default().insert(*revision, None);

@@ -29,11 +29,9 @@ pub struct RingHistory(Arc<Mutex<Seen>>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// First ring description seen for each app and epoch (the ring's version), with the name of
-    /// the client that saw it.
+    /// First ring description seen for each app and epoch, with the name of the client that saw it.
     rings: BTreeMap<(String, u64), (Value, String)>,
-    /// First owners seen for each app, epoch (the ring's version) and key, with the name of the
-    /// client that saw them.
+    /// First owners seen for each app, epoch and key, with the name of the client that saw them.
     owners: BTreeMap<(String, u64, String), (Value, String)>,
     /// Number of compared answers.
     answers: usize,
@@ -48,7 +46,7 @@ impl RingHistory {
         self.0.lock().expect("no test task panicked meanwhile")
     }
 
-    /// Checks that a ring description equals earlier ones with the same epoch (the ring's version).
+    /// Checks that a ring description equals earlier ones with the same epoch.
     pub fn described(&self, who: &str, app: &str, description: &Value) {
         let epoch = epoch_of(description);
         let reported = (computed_from(description), who.to_owned());
@@ -62,8 +60,7 @@ impl RingHistory {
         );
     }
 
-    /// Checks that the owners of keys equal those in earlier answers with the same epoch (the
-    /// ring's version).
+    /// Checks that the owners of keys equal those in earlier answers with the same epoch.
     fn owned(&self, who: &str, app: &str, keys: &[String], answer: &Value) {
         let epoch = epoch_of(answer);
         let results = answer["results"].as_array().expect("results");
@@ -82,8 +79,8 @@ impl RingHistory {
         }
     }
 
-    /// Checks that the ring descriptions from a watch equal earlier ones with the same epoch (the
-    /// ring's version). Also checks that each epoch equals the revision of its event.
+    /// Checks that the ring descriptions from a watch equal earlier ones with the same epoch. Also
+    /// checks that each epoch equals the revision of its event.
     pub fn record_run(&self, run: &EventRun) {
         for (revision, events) in &run.revisions {
             for event in events.iter().filter(|event| event["event"] == "put") {
@@ -120,8 +117,7 @@ impl RingHistory {
     }
 }
 
-/// Returns the ring's epoch (the revision of its last change) from a ring description or from an
-/// answer about owners.
+/// Returns the ring's epoch from a ring description or from an answer about owners.
 pub fn epoch_of(answer: &Value) -> u64 {
     answer["epoch"].as_u64().unwrap_or_else(|| panic!("there is no epoch in {answer}"))
 }

@@ -329,8 +329,8 @@ pub struct Secret {
     pub digest: Digest,
     /// The leader's wall clock when the secret was created, milliseconds since 1970, for display.
     pub created_at_ms: u64,
-    /// The time at which the secret expires, in milliseconds of cluster time (a replicated clock
-    /// that advances only while there is a leader). `None` if it never expires.
+    /// The time at which the secret expires, in milliseconds of cluster time. `None` if it never
+    /// expires.
     pub expires_at_ms: Option<u64>,
     /// The expiry time on the leader's wall clock. A node also refuses the secret once its own wall
     /// clock has passed this time. `expires_at_ms` alone is not enough, because cluster time does

@@ -93,8 +93,7 @@ pub enum Command {
     /// without ticks no timer would fire while there are no writes. Also ends the grace period
     /// after a restore, once its time is over.
     Tick,
-    /// The leader marks sessions as suspect (expired but not evicted yet), or clears the mark when
-    /// their heartbeats resume.
+    /// The leader marks sessions as suspect, or clears the mark when their heartbeats resume.
     Suspect(Suspect),
     /// The leader begins or ends self-preservation, which slows evictions (invariant L2).
     SetSelfPreservation(SetSelfPreservation),
@@ -259,8 +258,8 @@ fn is_false(flag: &bool) -> bool {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Patch {
     pub key: InstanceKey,
-    /// The incarnation (one registration of the instance id) to change. If set, the command is
-    /// refused if the id has been registered anew since.
+    /// The incarnation to change. If set, the command is refused if the id has been registered anew
+    /// since.
     pub incarnation: Option<Incarnation>,
     pub metadata: MetadataPatch,
     pub weight: Option<u16>,
@@ -280,8 +279,8 @@ pub struct MetadataPatch {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Deregister {
     pub key: InstanceKey,
-    /// The incarnation (one registration of the instance id) to remove. If another one is live, the
-    /// command is refused, so that a late retry cannot remove a newer registration of the same id.
+    /// The incarnation to remove. If another one is live, the command is refused, so that a late
+    /// retry cannot remove a newer registration of the same id.
     pub incarnation: Option<Incarnation>,
     /// True if an operator removes the instance, false if the instance deregisters itself.
     pub by_operator: bool,
@@ -533,8 +532,7 @@ pub enum BatchItem {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Displace {
     pub key: InstanceKey,
-    /// The incarnation (one registration of the instance id) to remove. The item is refused if the
-    /// id has been registered anew since.
+    /// The incarnation to remove. The item is refused if the id has been registered anew since.
     pub incarnation: Incarnation,
     /// The instance of another app that has taken over the IP address and port of `key`.
     pub by: InstanceKey,
@@ -593,7 +591,7 @@ pub struct SuspectChange {
     /// change. If a registration or lock request has renewed the session since, the change is
     /// ignored.
     pub touched: Revision,
-    /// True marks the session as suspect (expired but not evicted yet); false clears the mark.
+    /// True marks the session as suspect; false clears the mark.
     pub suspect: bool,
 }
 
@@ -773,9 +771,9 @@ pub enum Reply {
         ended: u64,
         dropped: u64,
     },
-    /// `changed` sessions were marked as suspect (expired but not evicted yet), or had that mark
-    /// cleared. `dropped` sessions were skipped, because the session was renewed or had ended since
-    /// the proposal, or the leader had changed.
+    /// `changed` sessions were marked as suspect, or had that mark cleared. `dropped` sessions were
+    /// skipped, because the session was renewed or had ended since the proposal, or the leader had
+    /// changed.
     Suspected {
         changed: u64,
         dropped: u64,

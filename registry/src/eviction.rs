@@ -49,8 +49,8 @@ impl Scope {
     }
 }
 
-/// The record of an ongoing self-preservation (slowed evictions) for one [`Scope`]: all instances,
-/// one app or one node.
+/// The record of an ongoing self-preservation for one [`Scope`]: all instances, one app or one
+/// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfPreservation {
     /// The revision at which self-preservation began.

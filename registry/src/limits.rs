@@ -83,8 +83,8 @@ pub const EVICTION_SESSIONS_MAX: usize = 1_000;
 /// Maximum number of instances that one `Evict` command removes; the rest go into the next command.
 pub const EVICTION_INSTANCES_MAX: usize = 10_000;
 
-/// Maximum number of sessions that one `Suspect` command marks or unmarks as suspect (expired, but
-/// not evicted yet); the rest go into the next command.
+/// Maximum number of sessions that one `Suspect` command marks or unmarks as suspect; the rest go
+/// into the next command.
 pub const SUSPECT_CHANGES_MAX: usize = 1_000;
 
 /// Maximum size of an encoded command. Larger batches are split; any other larger command is
@@ -144,8 +144,8 @@ pub const RING_SLOTS_MAX: usize = 1 << 20;
 /// exceeded: `invalid-seed`.
 pub const RING_SEED_MAX: u64 = (1 << 53) - 1;
 
-/// Maximum number of rings for which one heartbeat can report the epoch (version of the ring) that
-/// its sender has applied. Error if exceeded: `invalid-acked_epochs`.
+/// Maximum number of rings for which one heartbeat can report the epoch that its sender has
+/// applied. Error if exceeded: `invalid-acked_epochs`.
 pub const ACKED_EPOCHS_MAX: usize = 100;
 
 /// Maximum number of apps with per-app metrics enabled, each of which adds time series to

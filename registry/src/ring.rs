@@ -36,8 +36,8 @@ pub const KIND: &str = "jump-probe-1";
 
 /// A hash ring: its workers, the holder of each slot, and the order in which slots became vacant.
 ///
-/// Two rings are equal if these parts, the seed, the number of replicas and the epoch (the revision
-/// of the last change) are equal. Equal rings give every key the same owners.
+/// Two rings are equal if these parts, the seed, the number of replicas and the epoch are equal.
+/// Equal rings give every key the same owners.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(into = "State", try_from = "State")]
 pub struct Ring {
@@ -246,9 +246,8 @@ impl Ring {
         }
     }
 
-    /// A checksum of the ring's state, without its epoch (the revision of its last change). Rings
-    /// with equal state have equal fingerprints, whatever their history. Cheap to read: each
-    /// operation updates it.
+    /// A checksum of the ring's state, without its epoch. Rings with equal state have equal
+    /// fingerprints, whatever their history. Cheap to read: each operation updates it.
     pub fn fingerprint(&self) -> u64 {
         fingerprint::settings(self.seed(), self.replicas)
             .wrapping_add(self.held_fingerprint)

@@ -354,7 +354,7 @@ impl ShardTable {
         before
     }
 
-    /// Restores the epoch (the revision of the last change of a shard record) from a snapshot.
+    /// Restores the epoch from a snapshot.
     pub fn set_epoch(&mut self, epoch: Revision) {
         self.epoch = epoch;
         self.note(RebalanceReason::PlanInputChanged);

@@ -72,7 +72,7 @@ async fn grows_and_outlives_the_first_node(plan: Plan) {
     cluster.ready().await;
     let client = cluster.client();
     wait_for_voters(&client, 2, &[1]).await;
-    // Node 3 is a standby (a node without a vote), but still serves all requests.
+    // Node 3 is a standby, but still serves all requests.
     register(&client, 3, &history, "through-a-standby").await;
 
     client.at(2).put("/v1/cluster/voters", &json!({"count": 3})).await.expect("it is set");
@@ -103,7 +103,7 @@ async fn a_standby_takes_the_place_of_a_lost_voter() {
     let voters: Vec<u64> = (1..=4).filter(|id| *id != lost).collect();
     wait_for_voters(&client, leader, &voters).await;
 
-    // The lost node returns as a standby (without a vote), since there are enough voters.
+    // The lost node returns as a standby, since there are enough voters.
     cluster.start(lost, &[]);
     cluster.ready().await;
     wait_for_voters(&client, lost, &voters).await;
@@ -387,8 +387,7 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
     let remove = async |id: u64| {
         change(&client, leader, Method::DELETE, &format!("/v1/cluster/nodes/{id}")).await
     };
-    // The standby (the node without a vote) can take the place of one removed voter, but not of
-    // two.
+    // The standby can take the place of one removed voter, but not of two.
     let (first, second) = tokio::join!(remove(others[0]), remove(others[1]));
     let (refused, left) = match first {
         Ok(()) => (second, others[1]),

@@ -136,7 +136,7 @@ impl Catalog {
         Ok(Reply::OverrideCleared)
     }
 
-    /// Removes an override (an operator's `draining` or `maintenance`) whose time has run out.
+    /// Removes an override whose time has run out.
     pub(super) fn end_override(&mut self, at: At, key: &InstanceKey, events: &mut Vec<Event>) {
         let before = self.state_of(key);
         self.remove_override(key);

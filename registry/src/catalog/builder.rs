@@ -201,8 +201,8 @@ impl CatalogBuilder {
         is_next
     }
 
-    /// Ends a block of session or instance records: notes which sessions are suspect (expired, but
-    /// not evicted yet), and inserts the collected instances into their app.
+    /// Ends a block of session or instance records: notes which sessions are suspect, and inserts
+    /// the collected instances into their app.
     fn finish_block(&mut self) {
         let catalog = &mut self.catalog;
         if !self.has_all_sessions && !self.sessions.is_empty() {

@@ -1,8 +1,7 @@
-//! Commands that control evictions. They mark sessions as suspect (expired, but not evicted yet),
-//! set self-preservation (slower evictions while many instances expire at once), and set the TTL
-//! scale (longer TTLs while there are too many heartbeats). The leader makes these decisions, and
-//! replicates them so that the next leader and watchers know them. Operators can override
-//! self-preservation.
+//! Commands that control evictions. They mark sessions as suspect, set self-preservation, and set
+//! the TTL scale (longer TTLs while there are too many heartbeats). The leader makes these
+//! decisions, and replicates them so that the next leader and watchers know them. Operators can
+//! override self-preservation.
 
 use smol_str::SmolStr;
 
@@ -23,8 +22,8 @@ use crate::names::SessionId;
 const TTL_SCALE_MARGIN_MS: u64 = 10_000;
 
 impl Catalog {
-    /// Marks sessions as suspect (expired, but not evicted yet), or clears that mark. A suspect
-    /// session keeps its locks, and its instances keep their shards and places on rings.
+    /// Marks sessions as suspect, or clears that mark. A suspect session keeps its locks, and its
+    /// instances keep their shards and places on rings.
     pub(super) fn suspect(&mut self, at: At, c: &Suspect, events: &mut Vec<Event>) -> Reply {
         let (mut changed, mut dropped) = (0, 0);
         for suspicion in &c.sessions {
@@ -45,9 +44,8 @@ impl Catalog {
     }
 
     /// Updates the shard sets and emits an event for every instance of a session that became
-    /// suspect (expired, but not evicted yet) or is no longer suspect. Emits none for instances
-    /// whose state an operator has overridden, such as with `draining`, since clients keep seeing
-    /// that state.
+    /// suspect or is no longer suspect. Emits none for instances whose state an operator has
+    /// overridden, such as with `draining`, since clients keep seeing that state.
     pub(super) fn suspect_changed(
         &mut self,
         at: At,

@@ -80,8 +80,8 @@ impl Catalog {
         Ok(registered)
     }
 
-    /// Creates the instance as a new incarnation (one life of its id, from registration to
-    /// removal). The instance joins the session that the command names, or gets its own.
+    /// Creates the instance as a new incarnation. The instance joins the session that the command
+    /// names, or gets its own.
     ///
     /// The app must already exist. `app` is its shared name, or `None` to look the name up.
     ///
@@ -312,8 +312,8 @@ impl Catalog {
         self.store_renewed_session(at, session, value, events);
     }
 
-    /// Stores a renewed session. If the session was marked as suspect (expired, but not evicted
-    /// yet), clears the mark and emits the state changes of its instances.
+    /// Stores a renewed session. If the session was marked as suspect, clears the mark and emits
+    /// the state changes of its instances.
     fn store_renewed_session(
         &mut self,
         at: At,

@@ -68,8 +68,8 @@ impl Catalog {
             self.end_instance(at, key, reason, events);
         }
         self.end_lock_requests(at, session, |_| true, reason, events);
-        // A private session (one that was created for a single instance) is already gone here:
-        // `end_instance` has removed it together with its instance.
+        // A private session is already gone here: `end_instance` has removed it together with its
+        // instance.
         if self.remove_session(session).is_some() {
             events.push(Event::SessionEnded { session, reason: reason.clone() });
         }

@@ -44,7 +44,7 @@ const SETS: [&str; 2] = ["S", "T"];
 #[derive(Clone, Debug)]
 pub struct Action {
     kind: Kind,
-    /// Milliseconds by which cluster time (the replicated clock) advances from the previous entry.
+    /// Milliseconds by which cluster time advances from the previous entry.
     pass_ms: u64,
     /// Milliseconds by which the test `clocks_never_go_back` moves the entry's timestamp back.
     /// Other tests ignore this field.

@@ -213,8 +213,7 @@ proptest! {
         }
     }
 
-    /// Invariant S6: each incarnation (one registration of an instance id) begins and ends exactly
-    /// once, together with its shard.
+    /// Invariant S6: each incarnation begins and ends exactly once, together with its shard.
     #[test]
     fn each_incarnation_begins_once_and_ends_once_with_its_shard(actions in actions(120)) {
         let mut model = Instances::default();
@@ -259,7 +258,7 @@ proptest! {
     }
 
     /// The state of rings can be rebuilt from the events alone. A ring changes at most once per log
-    /// entry, and its epoch (the revision of its last change) rises each time (invariant S11).
+    /// entry, and its epoch rises each time (invariant S11).
     #[test]
     fn the_rings_follow_from_the_events(actions in actions(120)) {
         let mut rings = Rings::default();
@@ -270,8 +269,8 @@ proptest! {
     }
 
     /// The assignments of shards can be rebuilt from the events alone. A shard has one holder at a
-    /// time, and its fencing tokens rise. A set's epoch (the revision of its last change) never
-    /// goes back, and advances whenever the assignments change (invariant S11).
+    /// time, and its fencing tokens rise. A set's epoch never goes back, and advances whenever the
+    /// assignments change (invariant S11).
     #[test]
     fn the_shard_assignments_follow_from_the_events(actions in actions(120)) {
         let mut work = Work::default();

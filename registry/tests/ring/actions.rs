@@ -66,7 +66,7 @@ pub fn perform(ring: &mut Ring, action: &Action) -> bool {
 }
 
 /// Performs `actions` in order, as the log entry at `index` would. If any of them changes the ring,
-/// sets its epoch (the revision of its last change) to `index`. Returns whether the ring changed.
+/// sets its epoch to `index`. Returns whether the ring changed.
 pub fn apply(ring: &mut Ring, index: u64, actions: &[Action]) -> bool {
     let changes = actions.iter().filter(|action| perform(ring, action)).count();
     if changes > 0 {

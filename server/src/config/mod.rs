@@ -67,8 +67,7 @@ pub struct Config {
     /// The grace period after a restore; `None` if the backup decides it.
     pub restore_grace: Option<Duration>,
     pub election_timeout: Duration,
-    /// Time for which a Raft voter may fail to answer before a standby (a non-voting node) takes
-    /// its place.
+    /// Time for which a Raft voter may fail to answer before a standby takes its place.
     pub replace_voter_after: Duration,
     pub self_preservation: SelfPreservationSettings,
     pub lease_reads: bool,

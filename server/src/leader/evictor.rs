@@ -43,8 +43,8 @@ const COUNTED_PER_TURN: usize = 100_000;
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 
 /// Maximum number of sessions that one call of [`Evictor::reconcile_suspects`] takes from each of
-/// its two lists: the sessions that the replicated state marks as suspect (expired, but not evicted
-/// yet), and the sessions that this leader knows to be expired.
+/// its two lists: the sessions that the replicated state marks as suspect, and the sessions that
+/// this leader knows to be expired.
 const COMPARED_PER_TURN: usize = 1_024;
 
 /// Interval between updates of the self-preservation status in the replicated state.
@@ -99,7 +99,7 @@ enum ProposalOutcome {
 
 impl Evictor {
     /// Creates the evictor of a new leader. Takes over the self-preservation status and the
-    /// suspects (expired sessions that are not evicted yet) from the replicated state.
+    /// suspects from the replicated state.
     pub async fn resume(
         leader: &Arc<Leader>,
         table: &Arc<LeaseTable>,
@@ -213,7 +213,7 @@ impl Evictor {
     }
 
     /// Returns the nodes that have not answered this leader's Raft heartbeats for longer than the
-    /// leader lease (one election timeout).
+    /// leader lease.
     fn unreachable_members(&self) -> BTreeSet<NodeId> {
         let lease = self.leader.lease;
         let own = *self.leader.raft.node_id();
@@ -450,9 +450,8 @@ impl Evictor {
         marked.silent_ms.saturating_sub(self.table.enforced_ttl(ttl_ms))
     }
 
-    /// Proposes a `Suspect` command that marks sessions as suspect (expired, but not evicted yet)
-    /// in the replicated state, or removes such marks. Only one such command is in flight at a
-    /// time.
+    /// Proposes a `Suspect` command that marks sessions as suspect in the replicated state, or
+    /// removes such marks. Only one such command is in flight at a time.
     async fn update_suspects(&mut self, version: &Version) {
         if self.updating_suspects || !self.leader.may_propose() {
             return;

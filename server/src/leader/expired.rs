@@ -96,8 +96,8 @@ pub fn describe_expired(
     })
 }
 
-/// Describes a session that an earlier leader marked as suspect (expired but not evicted yet) in
-/// the replicated state, and that this leader has not found expired yet.
+/// Describes a session that an earlier leader marked as suspect in the replicated state, and that
+/// this leader has not found expired yet.
 pub fn describe_suspect(
     table: &LeaseTable,
     catalog: &Catalog,

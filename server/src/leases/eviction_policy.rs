@@ -230,8 +230,8 @@ impl Losses {
 struct PendingEviction {
     expired: ExpiredSession,
     fault_of: Option<NodeId>,
-    /// True for a session that an earlier leader marked as suspect (expired, but not evicted yet),
-    /// and that this leader has not found expired itself yet.
+    /// True for a session that an earlier leader marked as suspect, and that this leader has not
+    /// found expired itself yet.
     inherited: bool,
 }
 

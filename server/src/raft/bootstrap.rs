@@ -379,8 +379,8 @@ async fn send_cluster_id(node: &Arc<Node>, members: &BTreeMap<NodeId, PeerNode>)
     true
 }
 
-/// Joins an existing cluster if one of its members has this node's id and disk id (the random id of
-/// the data folder). Otherwise asks the leader to add this node, or reports why it cannot join.
+/// Joins an existing cluster if one of its members has this node's id and disk id. Otherwise asks
+/// the leader to add this node, or reports why it cannot join.
 async fn join(
     node: &Arc<Node>,
     cluster_id: &str,

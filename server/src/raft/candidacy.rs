@@ -25,9 +25,8 @@ pub const SILENT_TIMEOUTS: u32 = 4;
 const DOUBLINGS_MAX: u64 = 4;
 
 /// Decides whether this node may stand for election: only if the membership lists it as a voter
-/// with its current disk id (the random id of its data folder), and it may vote for itself. A node
-/// that an operator has drained stands only as a last resort: it may be the only one whose log can
-/// win.
+/// with its current disk id, and it may vote for itself. A node that an operator has drained stands
+/// only as a last resort: it may be the only one whose log can win.
 ///
 /// A node with a new disk may have the id of an earlier node. It first receives old log entries,
 /// and some of these may have memberships in which this id votes, perhaps alone. Without this

@@ -1,7 +1,7 @@
 //! A record of refused calls between this node and its peers. A call is refused if one side has
-//! another cluster id or disk id (the random id of its data folder) than the other side expects.
-//! This keeps nodes with an emptied or foreign disk from voting (invariant S14 in ARCHITECTURE.md).
-//! The reasons are logged, and a node without a leader reports the last one in its readiness check.
+//! another cluster id or disk id than the other side expects. This keeps nodes with an emptied or
+//! foreign disk from voting (invariant S14 in ARCHITECTURE.md). The reasons are logged, and a node
+//! without a leader reports the last one in its readiness check.
 
 use std::time::Duration;
 

@@ -50,8 +50,7 @@ pub mod header {
     /// The caller's node id. `FROM_DISK` carries its disk id: the random id of its data folder.
     pub const FROM: HeaderName = HeaderName::from_static("roster-from");
     pub const FROM_DISK: HeaderName = HeaderName::from_static("roster-from-disk");
-    /// The disk id (random id of a data folder) that the caller's Raft membership lists for the
-    /// called node.
+    /// The disk id that the caller's Raft membership lists for the called node.
     pub const TO_DISK: HeaderName = HeaderName::from_static("roster-to-disk");
     /// Log index of a membership that includes the caller. If the called node does not know the
     /// caller, this index tells it why: the caller was removed if the called node's membership is

@@ -1,5 +1,5 @@
-//! Writes the event history to disk. A dedicated thread copies changes from the watch cache (the
-//! recent changes in memory), so that applying entries need not wait for the disk.
+//! Writes the event history to disk. A dedicated thread copies changes from the watch cache, so
+//! that applying entries need not wait for the disk.
 //!
 //! A Raft snapshot does wait for this thread, because a restart cannot replay the changes before
 //! the newest snapshot. Changes that leave the cache before they are written are recorded as a gap.

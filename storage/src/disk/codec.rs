@@ -30,8 +30,8 @@ use crate::raft_types::{EntryPayload, LogId, TypeConfig, Vote};
 use roster_registry::command::{EncodedCommand, Proposal, Stamp};
 use roster_registry::histogram::Histogram;
 
-/// The size of a command's [`Stamp`]: two u64s for the time of its proposal, as cluster time (a
-/// clock that runs only while there is a leader) and as wall time.
+/// The size of a command's [`Stamp`]: two u64s for the time of its proposal, as cluster time and as
+/// wall time.
 const STAMP_BYTES: usize = 16;
 
 /// The maximum size of a payload's body, far above that of any command or membership. Longer bodies

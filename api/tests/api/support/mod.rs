@@ -195,8 +195,8 @@ impl SingleNode {
         let known = catalog.session(session).ok_or(HeartbeatError::UnknownSession(session))?;
         let heard = LastHeartbeat { wall_ms: STARTED_MS + 500, ago_ms: 0, mark, is_observed };
         self.heard.lock().insert(session, heard);
-        // A real leader reports an epoch (version of a ring) as stable once all members of the ring
-        // have acknowledged it. This fake does so as soon as the sender acknowledges it.
+        // A real leader reports an epoch as stable once all members of the ring have acknowledged
+        // it. This fake does so as soon as the sender acknowledges it.
         let ttl_ms = known.ttl_ms();
         Ok(Renewed { session, ttl_ms, stable_epochs: acked_epochs, is_shared: false })
     }

@@ -193,9 +193,8 @@ fn body_with_weight(weight: u16) -> Value {
     json!({"ip": "192.0.2.1", "port": 1, "ttl": "10m", "weight": weight})
 }
 
-/// Checks that the watch reported every epoch (version of a ring) that any reader saw, exactly
-/// once. Also checks that the owners returned by the nodes match those computed from the ring
-/// descriptions.
+/// Checks that the watch reported every epoch that any reader saw, exactly once. Also checks that
+/// the owners returned by the nodes match those computed from the ring descriptions.
 fn check_epoch_events(ring_history: &RingHistory, run: &EventRun) {
     ring_history.record_run(run);
     ring_history.for_each_epoch(|description, named| {

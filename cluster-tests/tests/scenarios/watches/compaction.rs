@@ -12,7 +12,7 @@ use crate::three_nodes;
 const KEPT: usize = 64;
 
 /// Number of log entries to write. Their events are far larger than a connection's buffers and the
-/// watch cache (the recent changes that a node keeps in memory).
+/// watch cache.
 const ENTRIES: usize = 30;
 
 /// Number of instances per log entry, and bytes of metadata per instance. Together they come close

@@ -134,8 +134,8 @@ impl World {
         }
     }
 
-    /// Returns the sessions that the policy wants to mark as suspect (expired, but not evicted yet)
-    /// or to unmark. `self.marked` stands in for the marks in the replicated state.
+    /// Returns the sessions that the policy wants to mark as suspect or to unmark. `self.marked`
+    /// stands in for the marks in the replicated state.
     fn marks(&mut self) -> Vec<SuspectChange> {
         let known =
             |session: SessionId| Some((Revision(session.0), self.marked.contains(&session)));
