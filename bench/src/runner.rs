@@ -8,6 +8,7 @@ use roster_cli::connection::ConnectionOptions;
 use roster_cli::nodes::find_nodes;
 use roster_cli::output::{CommandError, note, print};
 use roster_cli::progress::during;
+use roster_client::Call;
 use roster_registry::duration::Span;
 use roster_wire::cluster::NodeView;
 use tokio_util::sync::CancellationToken;
@@ -29,10 +30,15 @@ pub struct Options {
 }
 
 impl Options {
-    /// Finds all nodes of the cluster.
+    /// Finds all nodes of the cluster, and checks that it has a leader.
     pub async fn connect(self, stop: CancellationToken) -> Result<Runner, CommandError> {
         let given = self.connection.connection()?;
-        let finding = async { find_nodes(&given).await.map_err(CommandError::from) };
+        let finding = async {
+            let cluster = find_nodes(&given).await?;
+            // A linearizable read, so that a cluster without a leader is reported as such.
+            cluster.client()?.send(Call::get("/v1/apps".into())).await?;
+            Ok::<_, CommandError>(cluster)
+        };
         let nodes = Endpoint::all_of(&until(&stop, finding).await?)?;
         Ok(Runner { nodes, duration: self.duration.0, only: self.only, stop })
     }

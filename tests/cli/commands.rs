@@ -196,7 +196,9 @@ async fn a_watch_from_a_compacted_revision_fails_and_names_the_revision_to_resta
 /// Builds a page of the history with one event.
 fn page(event: &str, next: Option<&str>, covered: &serde_json::Value) -> Action {
     let event: serde_json::Value = serde_json::from_str(event).expect("JSON");
-    Action::Answer(200, json!({"events": [event], "next_cursor": next, "covered": covered}))
+    let page =
+        json!({"events": [event], "next_cursor": next, "covered": covered, "first_revision": 1});
+    Action::Answer(200, page)
 }
 
 #[tokio::test]

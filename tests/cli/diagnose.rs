@@ -71,7 +71,8 @@ async fn alarms_clocks_and_unstable_instances_are_causes() {
             json!({"event": "delete", "kind": "instance", "revision": revision, "app": "pay",
                    "id": "flapping", "reason": "expired"})
         };
-        let events = json!({"events": [event(9), event(7), event(5)], "next_cursor": null});
+        let events = json!({"events": [event(9), event(7), event(5)], "next_cursor": null,
+                            "covered": [[1, 9]], "first_revision": 1});
         let diagnostics = json!({"time": time, "settings": {}, "log": []});
         let status = answers::node(id, json!({}));
         let always = |answer: Value| {

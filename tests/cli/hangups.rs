@@ -42,11 +42,12 @@ async fn node() -> Scripted {
         "heartbeat_interval": "20s", "revision": 2,
     });
     let held = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
+    let leads = json!({"name": "db", "leader": true, "fencing_token": 5, "revision": 5});
     let ended = json!({"app": "pay", "id": "a", "incarnation": 2, "instances": 0, "revision": 6});
     Scripted::on([
         ("/heartbeat", always(200, session.clone())),
-        ("/acquire", always(200, held.clone())),
-        ("/campaign", always(200, held)),
+        ("/acquire", always(200, held)),
+        ("/campaign", always(200, leads)),
         ("/v1/watch", vec![stream(&[], Then::Stay)]),
         ("PUT /v1/apps/pay/instances/a", always(201, registered)),
         ("POST /v1/sessions", always(201, session)),

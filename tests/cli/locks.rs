@@ -433,7 +433,8 @@ async fn watched_locks_and_elections_follow_the_events_of_their_kind() {
 #[tokio::test]
 async fn the_history_of_a_lock_has_a_row_per_request() {
     let event: Value = serde_json::from_str(BROKEN).expect("JSON");
-    let page = json!({"events": [event], "next_cursor": null, "covered": [[1, 9]]});
+    let page =
+        json!({"events": [event], "next_cursor": null, "covered": [[1, 9]], "first_revision": 1});
     let node = Scripted::start([Action::Answer(200, page)]).await;
     let (code, out, error) = output(&["events", "--lock", "db", "--limit", "1"], &[&node]).await;
     assert_eq!(code, Some(0), "{error}");
