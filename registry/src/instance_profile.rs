@@ -2,7 +2,7 @@
 //! metadata it takes 257 bytes instead of 1,005, which saves 71 MiB at 100,000 instances.
 //!
 //! A profile's texts are concatenated into two strings, each text prefixed by its length. One
-//! string, the [`Shape`], has the texts that most instances of an app have in common (version,
+//! string, the `Shape`, has the texts that most instances of an app have in common (version,
 //! zone, metadata keys) and is shared between them. The other string has the rest. Readers use the
 //! accessors of [`PackedProfile`] and need not know the format.
 //!

@@ -2,7 +2,7 @@
 //!
 //! A [`ShardTable`] is the state of one shard set: its workers and a record per shard.
 //! [`ShardTable::rebalance`] computes the *plan*, which says which worker should have each shard
-//! ([`plan`]), and changes only the records that differ from it. An unassigned shard is assigned
+//! (`plan`), and changes only the records that differ from it. An unassigned shard is assigned
 //! immediately. A shard that another worker holds gets a `next` worker, and is handed over when its
 //! holder releases it or dies. So no two workers ever hold the same shard at the same time, and
 //! shards that do not move are not touched.

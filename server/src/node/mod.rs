@@ -1,6 +1,6 @@
 //! A node as the API and its peers see it. [`Node`] exists from the start of the process, so that
-//! the API can report progress while the node joins or loads; [`RaftNode`] exists once Raft runs.
-//! [`registry`] serves the API's requests.
+//! the API can report progress while the node joins or loads; `RaftNode` exists once Raft runs.
+//! `registry` serves the API's requests.
 
 mod admin_socket;
 pub(crate) mod background;
@@ -369,7 +369,7 @@ impl Node {
     }
 
     /// Records on disk that this node joined a cluster created by another node. `joined_at` is a
-    /// log index, see [`ClusterIdentity::joined_at`].
+    /// log index, see `ClusterIdentity::joined_at`.
     pub fn store_joined_cluster(
         &self,
         id: String,

@@ -83,7 +83,7 @@ impl Threads {
     }
 
     /// Runs a node on the core threads. When the node ends, shuts the other two runtimes down
-    /// immediately, and waits at most [`LAST_WORK_TIMEOUT`] for the core's remaining work.
+    /// immediately, and waits at most `LAST_WORK_TIMEOUT` for the core's remaining work.
     pub fn run<T>(self, node: impl Future<Output = T>) -> T {
         let ended = self.core.block_on(node);
         self.background.shutdown_background();
