@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::convert::event::Format;
 use crate::error::ApiError;
-use crate::http::conventions::{CONSISTENCY, REVISION, revision_header};
+use crate::http::conventions::{CONSISTENCY, REVISION};
 use crate::registry::{Consistency, Encoding};
 
 pub(crate) type HandlerResult = Result<Answer, ApiError>;
@@ -101,7 +101,7 @@ impl Answer {
 
     /// Sets the header `Roster-Revision`.
     pub fn at(mut self, revision: Revision) -> Self {
-        self.0.headers_mut().insert(REVISION, revision_header(revision));
+        self.0.headers_mut().insert(REVISION, revision.0.into());
         self
     }
 

@@ -3,10 +3,9 @@
 //! lines, and logs failures. Every heartbeat passes through here, and each layer costs several
 //! allocations, so this is one function instead of a stack of layers.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::LocalKey;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -64,30 +63,6 @@ pub(crate) fn record_read(version: &Version, consistency: Consistency) {
     // `try_with` fails if a watch reads the state after its response headers were sent. That is
     // harmless, since the revision is only needed for those headers.
     let _ = STATE_READ.try_with(|read| read.set(Some(state_read)));
-}
-
-/// A cached number together with its formatted header value.
-type NumberHeader = RefCell<(u64, HeaderValue)>;
-
-thread_local! {
-    static LAST_REVISION: NumberHeader = RefCell::new((0, 0.into()));
-    static LAST_TERM: NumberHeader = RefCell::new((0, 0.into()));
-}
-
-/// Returns the value of the header [`REVISION`].
-pub(crate) fn revision_header(revision: Revision) -> HeaderValue {
-    number_header(&LAST_REVISION, revision.0)
-}
-
-/// Formats a number as a header value. Reuses the value cached in `last` if the number is
-/// unchanged, which saves two allocations.
-fn number_header(last: &'static LocalKey<NumberHeader>, number: u64) -> HeaderValue {
-    last.with_borrow_mut(|last| {
-        if last.0 != number {
-            *last = (number, number.into());
-        }
-        last.1.clone()
-    })
 }
 
 /// The state of the middleware that adds common headers and error bodies, and counts and logs
@@ -196,12 +171,12 @@ fn finish(
     let read_at = state_read.map_or(response_header.applied, |read| read.revision);
     let revision = error.as_ref().and_then(ApiError::revision).unwrap_or(read_at);
     let headers = response.headers_mut();
-    headers.entry(REVISION).or_insert_with(|| revision_header(revision));
+    headers.entry(REVISION).or_insert_with(|| revision.0.into());
     if let Some(StateRead { consistency, .. }) = state_read {
         headers.insert(CONSISTENCY, HeaderValue::from_static(consistency.as_str()));
     }
     headers.insert(NODE, conventions.node.clone());
-    headers.insert(TERM, number_header(&LAST_TERM, response_header.term));
+    headers.insert(TERM, response_header.term.into());
     let id = || request_id.to_str().unwrap_or_default();
     tracing::debug!(
         target: ACCESS,
