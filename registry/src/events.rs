@@ -577,11 +577,13 @@ impl Event {
         }
     }
 
-    /// The approximate memory that the event uses, in bytes, including its serialized form.
+    /// The approximate memory that the event uses, in bytes, including its serialized forms.
     fn bytes(&self) -> u64 {
-        /// Estimated size in bytes of an event and its serialized form, without variable-length
+        /// Number of copies of an event's data: its own, and the two of [`Change::serialized`].
+        const COPIES: usize = 3;
+        /// Estimated size in bytes of an event and its serialized forms, without variable-length
         /// data.
-        const FIXED: usize = 512;
+        const FIXED: usize = 768;
         /// Estimated size in bytes of the serialized notification about an instance's shard.
         const SHARD: usize = 256;
         /// Estimated size in bytes of an event about a shard assignment. Lower than `FIXED`, since
@@ -591,16 +593,16 @@ impl Event {
         let seen = |seen: &InstanceState| seen.instance.profile.memory_bytes();
         let own = match self {
             Self::InstancePut { now, before, .. } => {
-                let shard = if self.puts_shard() { SHARD } else { 0 };
-                2 * seen(now) + before.as_ref().map_or(0, seen) + shard
+                let shard = if self.puts_shard() { 2 * SHARD } else { 0 };
+                COPIES * seen(now) + before.as_ref().map_or(0, seen) + shard
             }
             Self::InstanceDeleted { last, .. } => seen(last),
-            Self::DocumentPut { document, .. } => 2 * document.value.len(),
+            Self::DocumentPut { document, .. } => COPIES * document.value.len(),
             Self::RingPut { ring, .. } => ring.memory_bytes(),
             Self::AssignmentPut { .. } | Self::AssignmentEnded { .. } => return WORK,
             Self::LockRequestPut { lock_request, .. }
             | Self::LockRequestEnded { lock_request, .. } => {
-                2 * (lock_request.value.len() + lock_request.by.owner.len())
+                COPIES * (lock_request.value.len() + lock_request.by.owner.len())
             }
             _ => 0,
         };
