@@ -19,11 +19,11 @@ COPY . .
 RUN --mount=type=cache,id=roster-registry,target=/usr/local/cargo/registry \
     --mount=type=cache,id=roster-target,target=/build/target,sharing=locked \
     find . -path ./target -prune -o -name '*.rs' -exec touch {} + \
-    && cargo build --release --locked --bin roster \
-        --config 'profile.release.debug="line-tables-only"' --config 'profile.release.package."*".debug=false' \
+    && cargo build --profile dist --locked --bin roster \
+        --config 'profile.dist.debug="line-tables-only"' --config 'profile.dist.package."*".debug=false' \
     && mkdir -p /image/data /symbols \
-    && objcopy --only-keep-debug --compress-debug-sections target/release/roster /symbols/roster.debug \
-    && objcopy --strip-debug --add-gnu-debuglink=/symbols/roster.debug target/release/roster /image/roster
+    && objcopy --only-keep-debug --compress-debug-sections target/dist/roster /symbols/roster.debug \
+    && objcopy --strip-debug --add-gnu-debuglink=/symbols/roster.debug target/dist/roster /image/roster
 
 FROM scratch AS symbols
 COPY --from=build /symbols/roster.debug /
