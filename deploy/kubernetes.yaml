@@ -183,7 +183,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
-            # An instance takes about 700 bytes, in addition to the memory of an empty node.
+            # An instance takes about 1,200 bytes, in addition to the memory of an empty node.
             requests: { cpu: 250m, memory: 256Mi }
             limits: { memory: 8Gi }
           securityContext:
